@@ -1,0 +1,73 @@
+"""Our server against a running etcd or d-engine, each measured by its own benchmark program."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from functools import partial
+from pathlib import Path
+
+from benchmarks.measure import compare
+from benchmarks.server import server
+from dengine_sm.cli.app import run_async
+from dengine_sm.etcd.messages import pb
+from dengine_sm.rpc import Channel
+
+_PEERS = {
+    "BENCH_ETCD": (
+        "benchmark",
+        (1, 100, 1000),
+        {
+            "puts": "put --val-size 256 --sequential-keys --key-space-size 10000",
+            "linearizable reads": "range key --consistency l",
+        },
+    ),
+    "BENCH_D_ENGINE": (
+        "standalone-bench",
+        (1, 100),
+        {
+            "writes": "--sequential-keys --key-space 10000 put",
+            "linearizable reads": "--sequential-keys --key-space 10000 range --consistency l",
+        },
+    ),
+}
+"""By the variable with its address: a peer's program, numbers of clients, and what they do."""
+
+
+def _rate(program: str, arguments: str, clients: int, address: str) -> float:
+    """Run a benchmark program, and return the calls per second that it reports."""
+    options = f"--endpoints http://{address} --clients {clients} --conns {min(clients, 100)}"
+    total = 4_000 if clients == 1 else 30_000
+    command = f"{program} {options} --total {total} {arguments}".split()
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    found = re.search(r"(?:Requests/sec|Throughput):\s+([\d.]+)", output)
+    if found is None or "Error distribution" in output:
+        raise RuntimeError(f"{' '.join(command)} failed:\n{output}")
+    return float(found[1])
+
+
+async def _put_key(address: str) -> None:
+    """Write the key that etcd's benchmark reads."""
+    request = pb.PutRequest(key=b"key", value=bytes(256))
+    async with Channel(address) as channel:
+        await channel.call("/etcdserverpb.KV/Put", request.SerializeToString())
+
+
+def run(directory: Path) -> None:
+    """Print every figure. The peers' data is overwritten."""
+    for variable, (program, numbers, loads) in _PEERS.items():
+        peer = os.environ.get(variable)
+        if not peer or not shutil.which(program):
+            print(f"{variable} is not set, or the program {program!r} is not installed; skipped")
+            continue
+        with server(directory / program) as (ours, _):
+            if variable == "BENCH_ETCD":
+                for address in (ours, peer):
+                    run_async(_put_key(address))
+            for title, arguments in loads.items():
+                for clients in numbers:
+                    rate = partial(_rate, program, arguments, clients)
+                    what = f"{title}, {clients} at a time"
+                    compare(what, partial(rate, ours), partial(rate, peer), variable)
