@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import count, repeat
 from types import MappingProxyType
-from typing import Any, Generic, Protocol, TypeVar, overload
+from typing import Generic, Protocol, TypeVar, overload
 
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome
 
@@ -59,7 +59,7 @@ class EntryBlock(_Columns[Entry]):
         payloads: the command of each entry.
     """
 
-    __slots__ = ("first_index", "payloads", "term", "times")
+    __slots__ = ("first_index", "last_id", "payloads", "term", "times")
 
     def __init__(
         self, first_index: int, term: int, times: list[tuple[int, int]], payloads: list[bytes]
@@ -68,11 +68,13 @@ class EntryBlock(_Columns[Entry]):
         self.term = term
         self.times = times
         self.payloads = payloads
+        self.last_id = LogId(term, first_index + len(payloads) - 1)
 
-    @property
-    def last_id(self) -> LogId:
-        """Id of the last entry."""
-        return LogId(self.term, self.first_index + len(self.payloads) - 1)
+    def extend(self, following: EntryBlock) -> None:
+        """Add the entries that come next."""
+        self.times += following.times
+        self.payloads += following.payloads
+        self.last_id = following.last_id
 
     def __len__(self) -> int:
         return len(self.payloads)
@@ -92,7 +94,7 @@ class EntryBlock(_Columns[Entry]):
 
         Only the last entry's term is kept, which is all that a machine stores.
         """
-        if isinstance(entries, cls):
+        if type(entries) is EntryBlock:
             return entries
         return cls(
             entries[0].index,
@@ -154,9 +156,5 @@ class Results(_Columns[ApplyResult]):
     def __iter__(self) -> Iterator[ApplyResult]:
         if self._rejected:
             return map(self._item, range(self._length))
-        indices: Any = count(self.first_index)
-        applied = repeat(Outcome.APPLIED, self._length)
-        if not self._values:
-            return map(ApplyResult, indices, applied)
-        positions = range(self._offset, self._offset + self._length)
-        return map(ApplyResult, indices, applied, map(self._values.get, positions))
+        values = map(self._values.get, range(self._offset, self._offset + self._length))
+        return map(ApplyResult, count(self.first_index), repeat(Outcome.APPLIED), values)

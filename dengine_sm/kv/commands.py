@@ -257,12 +257,18 @@ def encode_command(command: Command) -> bytes:
         and command.ttl_ms is None
         and command.lease == 0
         and not command.returns_previous
-        and type(command.key) is type(command.value) is bytes
+        and type(command.key) is bytes
+        and type(command.value) is bytes
     ):
-        return encode([1, command.key, command.value])
+        return encode_put(command.key, command.value)
     if type(command) not in _COMMANDS:
         raise TypeError(f"expected a command of {COMMAND_SET}, observed {command!r}")
     return encode(_to_array(command))
+
+
+def encode_put(key: bytes, value: bytes) -> bytes:
+    """Encode a put without options; cbor2 would take twice as long for the array."""
+    return b"\x83\x01" + encode(key) + encode(value)
 
 
 def _to_array(command: Any) -> list[Any]:
@@ -417,7 +423,7 @@ def is_in_range(key: bytes, start: bytes, end: bytes) -> bool:
     return start <= key and (end == b"\0" or key < end)
 
 
-@attrs.frozen
+@attrs.define
 class PlainPuts:
     """Puts without options among commands."""
 
@@ -449,13 +455,16 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
             joined[at::size] == joined[at : at + 1] * len(commands)
             for at in (*range(key_at), *range(key_end, value_at))
         ):
-            keys = [command[key_at:key_end] for command in commands]
+            keys: list[bytes | None] = [command[key_at:key_end] for command in commands]
             values = [command[value_at:] for command in commands]
             return PlainPuts(keys, values, key_size, value_size)
-    found = [_plain_put(command) or (None, b"") for command in commands]
-    values = [value for _, value in found]
-    longest_key = max(len(key or b"") for key, _ in found)
-    return PlainPuts([key for key, _ in found], values, longest_key, max(map(len, values)))
+    keys, values = [], []
+    for command in commands:
+        key, value = _plain_put(command) or (None, b"")
+        keys.append(key)
+        values.append(value)
+    longest_key = max(map(len, filter(None, keys)), default=0)
+    return PlainPuts(keys, values, longest_key, max(map(len, values)))
 
 
 def _plain_put(command: bytes) -> tuple[bytes, bytes] | None:

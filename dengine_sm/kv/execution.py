@@ -12,7 +12,7 @@ from typing import Any
 import attrs
 
 from dengine_sm.codec import decode_prefix, encode
-from dengine_sm.entries import EntryBlock
+from dengine_sm.entries import EntryBlock, Results
 from dengine_sm.kv.commands import (
     NO_USERS,
     Command,
@@ -67,6 +67,7 @@ from dengine_sm.kv.state import (
     LEASE,
     NEVER,
     PLAIN,
+    STATE,
     USERS,
     HistoryRow,
     Patched,
@@ -171,7 +172,6 @@ class Execution:
         self.state = state.copy()
         self.rows: dict[bytes, bytes | None] = {}
         self.rejected: set[int] = set()
-        self.values = Values(0)
         self.next_due = next_due
         """No deadline is earlier; there may be none at it any more."""
         self.trimmed = trimmed
@@ -194,11 +194,14 @@ class Execution:
 
     def run(self, block: EntryBlock) -> None:
         """Execute entries in order."""
-        self.values = Values(len(block))
+        length = len(block.payloads)
+        self.values = Values(length)
+        self.results = Results(block.first_index, length, self.rejected, self.values)
         try:
             self._run(block)
             self._store_history()
             self._trim()
+            self.rows[STATE] = self.state.pack()
         finally:
             self._start.close()
 

@@ -21,7 +21,7 @@ from dengine_sm.contract import (
     SnapshotMetadata,
     Survives,
 )
-from dengine_sm.entries import EntryBlock, Results
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     ConfigError,
     CorruptionError,
@@ -188,14 +188,12 @@ class KeyValueStateMachine(BaseStateMachine):
     def prepare(self, chunk: Sequence[Entry]) -> None:
         """Execute entries that may be applied next; nothing is written."""
         self._prepared = None
-        with suppress(DEngineError):  # applying them will tell
+        with suppress(Exception):  # applying them will tell
             self._prepared = chunk, self._execute(EntryBlock.of(chunk))
 
     def _execute(self, block: EntryBlock) -> Execution:
-        with self._engine_errors("apply"):
-            execution = Execution(self._engine, self._state, self._next_due, self._trimmed)
-            execution.run(block)
-            execution.rows[STATE] = execution.state.pack()
+        execution = Execution(self._engine, self._state, self._next_due, self._trimmed)
+        execution.run(block)
         return execution
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
@@ -204,10 +202,10 @@ class KeyValueStateMachine(BaseStateMachine):
             raise StorageError(f"stopped by an earlier failure: {self._failure}") from self._failure
         if self._get is refuse:
             refuse()
-        block = EntryBlock.of(chunk)
         prepared, execution = self._prepared or (None, None)
         if execution is None or prepared is not chunk:
-            execution = self._execute(block)
+            with self._engine_errors("apply"):
+                execution = self._execute(EntryBlock.of(chunk))
         self._prepared = None
         state = execution.state
         # Readers in other threads look closely while either state has expired keys.
@@ -225,7 +223,7 @@ class KeyValueStateMachine(BaseStateMachine):
         self._has_expired_keys = has_expired_keys
         self._trimmed = execution.trimmed
         self._users = execution.rows.get(USERS) or self._users
-        return Results(block.first_index, len(block), execution.rejected, execution.values)
+        return execution.results
 
     def next_deadline(self) -> int | None:
         """Return the elapsed time at which something expires next."""

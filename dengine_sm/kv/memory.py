@@ -96,15 +96,16 @@ class MemoryEngine(Engine):
         """Set rows, for every reader at once."""
         live = self._rows
         with self._lock:
-            absent = [key for key in rows if rows[key] is None] if None in rows.values() else []
-            deleted = [key for key in absent if key in live]
+            absent = [key for key in rows if rows[key] is None] if None in rows.values() else ()
             for view in self._views:
                 overwritten = view.overwritten
                 for key in rows:
                     if key not in overwritten:
                         overwritten[key] = live.get(key)
-                view.deleted.update(deleted)
-            for key in [key for key in rows if key < USER]:
+                view.deleted.update([key for key in absent if key in live])
+            for key in rows:
+                if key >= USER:
+                    continue
                 if rows[key] is None:
                     self._bookkeeping.discard(key)
                 elif key not in live:

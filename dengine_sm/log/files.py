@@ -27,7 +27,6 @@ import re
 import secrets
 import struct
 import time
-import zlib
 from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator
@@ -37,6 +36,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import attrs
+from zlib_ng.zlib_ng import crc32
 
 from dengine_sm.clock import LogClock
 from dengine_sm.codec import decode_prefix, encode
@@ -229,7 +229,7 @@ class FileLog:
             text = f"{batch.size_bytes} bytes are more than the log takes at once"
             batch.fail(CommitLogError(f"{text}, {self.max_append_bytes}; nothing was committed"))
             return
-        is_large = any(len(one) > _PIECE_BYTES for one in batch.commands)
+        is_large = batch.size_bytes > _PIECE_BYTES and max(map(len, batch.commands)) > _PIECE_BYTES
         try:
             parts = await self._write_ahead(worker, batch.commands) if is_large else batch.commands
             times = self._clock.stamp()
@@ -285,20 +285,20 @@ class FileLog:
         offset = segment.end
         crc = _checksum(payload, segment.salt, offset, count)
         end = offset + _FRAME.size + len(payload)
-        with storage_errors(segment.path, "append"):
-            require_room(self.directory)
+        try:
+            require_room(self._fd)
             if end > self._reserved and not self._has_pieces:
                 self._reserve(end)
             write_at(self._fd, _FRAME.pack(len(payload), count, crc) + payload, offset)
+        except OSError:
+            with storage_errors(segment.path, "append"):
+                raise
         entries = EntryBlock(segment.next_index, segment.term, [times] * count, commands)
         if batch:
             self._tell(Coming(entries))
         try:
             began_s = time.perf_counter()
             os.fdatasync(self._fd)
-            if batch:
-                self._tell(Committed(entries, batch))
-                segment.times = times
             self.syncs.add(time.perf_counter() - began_s)
             segment.note_frame(offset, end, count)
             self._write_synced()
@@ -306,6 +306,9 @@ class FileLog:
             # After a failed sync, a second one may report success though data is missing.
             self._broken = StorageError(f"{segment.path}: cannot sync: {exc.strerror}")
             raise self._broken from exc
+        if batch:
+            segment.times = times
+            self._tell(Committed(entries, batch))
         return offset
 
     def _tell(self, item: Coming | Committed) -> None:
@@ -352,7 +355,7 @@ class FileLog:
                 yield self._queue.popleft()
             if self._broken is not None:
                 raise self._broken
-            self._arrived = asyncio.get_running_loop().create_future()
+            self._arrived = self._loop.create_future()
             await self._arrived
 
     def _wake_follower(self) -> None:
@@ -435,7 +438,7 @@ def _create_segment(directory: Path, term: int, before: LogId, times: tuple[int,
     aside = path.with_suffix(".tmp")
     fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
-        write_at(fd, header + zlib.crc32(header).to_bytes(4, "big"), 0)
+        write_at(fd, header + crc32(header).to_bytes(4, "big"), 0)
         os.fsync(fd)
     finally:
         os.close(fd)
@@ -575,13 +578,13 @@ def _frames(data: bytes, segment: _Segment, offset: int) -> Iterator[tuple[int, 
 
 def _checksum(payload: bytes | memoryview, salt: int, offset: int, count: int) -> int:
     """Return a checksum that only this payload has, and only at this place of this file."""
-    return zlib.crc32(payload, zlib.crc32(b"%d %d %d" % (salt, offset, count)))
+    return crc32(payload, crc32(b"%d %d %d" % (salt, offset, count)))
 
 
 def _read_header(path: Path) -> _Segment:
     with storage_errors(path, "read"), open(path, "rb") as file:
         header = file.read(_HEADER.size)
-    if len(header) < _HEADER.size or zlib.crc32(header[:-4]) != int.from_bytes(header[-4:], "big"):
+    if len(header) < _HEADER.size or crc32(header[:-4]) != int.from_bytes(header[-4:], "big"):
         raise _lost(path, "the header is damaged")
     magic, version, salt, term, first, before, *times, _ = _HEADER.unpack(header)
     if magic != b"DSLG" or version != _VERSION or path.stem != f"{first:020}":
@@ -591,7 +594,7 @@ def _read_header(path: Path) -> _Segment:
 
 
 def _pack_synced(first_index: int, end: int) -> bytes:
-    return _SYNCED.pack(first_index, end, zlib.crc32(b"%d %d" % (first_index, end)))
+    return _SYNCED.pack(first_index, end, crc32(b"%d %d" % (first_index, end)))
 
 
 def _read_synced(path: Path) -> tuple[int, int]:

@@ -32,14 +32,15 @@ class Worker:
     def __init__(self, name: str) -> None:
         self._calls: SimpleQueue[tuple[asyncio.Future[Any], Callable[[], Any]] | None]
         self._calls = SimpleQueue()
+        self._loop = asyncio.get_running_loop()
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._thread.start()
 
-    async def run(self, function: Callable[[], T]) -> T:
+    def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Run a function; it goes on when the caller is cancelled."""
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[T] = self._loop.create_future()
         self._calls.put((future, function))
-        return await future
+        return future
 
     def close(self) -> None:
         """Finish what was handed over, and end the thread."""
@@ -53,7 +54,7 @@ class Worker:
                 result, error = function(), None
             except BaseException as exc:
                 result, error = None, exc
-            future.get_loop().call_soon_threadsafe(_settle, future, result, error)
+            self._loop.call_soon_threadsafe(_settle, future, result, error)
 
 
 def _settle(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:

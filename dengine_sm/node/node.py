@@ -354,18 +354,14 @@ class Node:
             ProposalOutcomeUnknown: the command may or may not be committed.
             TypeError: the command calls a method of a `Machine` with wrong arguments.
         """
-        self._check(command)
+        if type(machine := self._host.machine) is Application:
+            machine.check(command)
         return self._proposer.propose(command)
-
-    def _check(self, *commands: bytes) -> None:
-        machine = self._host.machine
-        if type(machine) is Application:
-            for command in commands:
-                machine.check(command)
 
     def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
         """Do what `propose` does, for callers that need a future."""
-        self._check(command)
+        if type(machine := self._host.machine) is Application:
+            machine.check(command)
         return self._proposer.submit(command)
 
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
@@ -375,7 +371,9 @@ class Node:
             NotRunningError, CommitLogError: as for `propose`.
             ProposalOutcomeUnknown: some, all or none of the commands may be committed.
         """
-        self._check(*commands)
+        if type(machine := self._host.machine) is Application:
+            for command in commands:
+                machine.check(command)
         return await self._proposer.propose_many(commands)
 
     async def open_session(self, *, timeout_s: float = 30.0) -> Session:
@@ -709,7 +707,7 @@ class Node:
 
     def users(self) -> bytes | None:
         """Return the latest `SetUsers`, see `dengine_sm.users`; None if no state machine has it."""
-        read = self._host.supports("users")
+        read = getattr(self._host.machine, "users", None)
         return read() if read else None
 
     # The key-value store

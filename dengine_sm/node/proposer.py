@@ -72,14 +72,15 @@ class Proposer:
         """Commit a command; the future gets its result."""
         if type(command) is not bytes:
             raise _not_bytes(command)
-        lane = self.lanes[len(command) > _LARGE_BYTES]
+        size = len(command)
+        lane = self.lanes[size > _LARGE_BYTES]
         batch = lane.newest
-        if batch is None or batch.size_bytes + len(command) > self._max_bytes:
+        if batch is None or batch.size_bytes + size > self._max_bytes:
             batch = self._begin_batch(lane)
         caller: asyncio.Future[ApplyResult] = self._new_future()
         batch.commands.append(command)
         batch.callers.append(caller)
-        batch.size_bytes += len(command)
+        batch.size_bytes += size
         if len(batch.commands) >= MAX_BATCH_COMMANDS:
             lane.newest = None
         return caller
@@ -136,20 +137,23 @@ class Proposer:
             await lane.wake.wait()
             lane.wake.clear()
             while lane.waiting:
-                await self._resumed.wait()
+                if not self._resumed.is_set():
+                    await self._resumed.wait()
                 batch = lane.waiting.popleft()
                 if batch is lane.newest:
                     lane.newest = None
                 self._appended.add(batch)
                 await self._log.append(batch)
-                # A rebuild may have ended it meanwhile; that says nothing of the log.
-                self._note(batch.error if batch in self._appended else None)
-                for failed in [one for one in self._appended if one.error is not None]:
-                    self._appended.discard(failed)
-                    self.failed += len(failed.commands)
+                if self._appended or self.is_log_refusing:
+                    self._note_failures(batch)
 
-    def _note(self, refusal: BaseException | None) -> None:
-        """Tell the log output when the log begins to refuse, and when it ends."""
+    def _note_failures(self, latest: Batch) -> None:
+        """Forget failed batches; report when the log begins to refuse, and when that ends."""
+        # A rebuild may have ended the latest one meanwhile; that says nothing of the log.
+        refusal = latest.error if latest in self._appended else None
+        for failed in [one for one in self._appended if one.error is not None]:
+            self._appended.discard(failed)
+            self.failed += len(failed.commands)
         if self.is_log_refusing != (refusal is not None):
             self.is_log_refusing = refusal is not None
             if refusal is not None:

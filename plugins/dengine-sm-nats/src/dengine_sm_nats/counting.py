@@ -232,7 +232,6 @@ def _add(items: list[Committed | SnapshotMark], new: Committed) -> None:
     if items and new.batch is None and isinstance(last := items[-1], Committed):
         block = last.entries
         if last.batch is None and len(block) + len(new.entries) <= MAX_BATCH_COMMANDS:
-            block.times += new.entries.times
-            block.payloads += new.entries.payloads
+            block.extend(new.entries)
             return
     items.append(new)
