@@ -128,6 +128,9 @@ class Outcome(enum.Enum):
     """Malformed, or a precondition failed: deterministic, and the state is unchanged."""
 
 
+_APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
+
+
 @attrs.frozen
 class ApplyResult:
     """The result of one entry."""
@@ -140,7 +143,7 @@ class ApplyResult:
     @property
     def succeeded(self) -> bool:
         """Whether the outcome is `APPLIED`."""
-        return self.outcome is Outcome.APPLIED
+        return self.outcome is _APPLIED
 
 
 @attrs.frozen

@@ -23,7 +23,7 @@ from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown, StorageErr
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.server import NodeServer
 from dengine_sm.server.access import Access
-from dengine_sm.server.monitoring import Monitoring, Traffic
+from dengine_sm.server.monitoring import Counts, Monitoring, Traffic
 
 PUT = encode_command(Put(b"a", b"1"))
 
@@ -56,8 +56,8 @@ async def get(port: int, path: str, method: str = "GET") -> tuple[int, str]:
 
 async def test_metrics(tmp_path: Path) -> None:
     traffic = Traffic(received_bytes=7)
-    traffic.handled["unary", "dengine_sm.v1.NodeService", "Scan", "OK"] += 2
-    traffic.handled["unary", "dengine_sm.v1.NodeService", "Scan", "RESOURCE_EXHAUSTED"] += 3
+    scans = traffic.calls["unary", "dengine_sm.v1.NodeService", "Scan"] = Counts()
+    scans.handled.update(OK=2, RESOURCE_EXHAUSTED=3)
     async with node_on(tmp_path) as node, serving(Monitoring(node, traffic)) as port:
         await node.propose_many([PUT] * 5)
         status, text = await get(port, "/metrics")
@@ -85,7 +85,8 @@ async def test_the_dashboard_shows_metrics_that_there_are(tmp_path: Path) -> Non
     queries = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
     queries += [one["query"] for one in dashboard["templating"]["list"]]
     traffic = Traffic()
-    traffic.handled["unary", "dengine_sm.v1.NodeService", "Scan", "OK"] += 1
+    scans = traffic.calls["unary", "dengine_sm.v1.NodeService", "Scan"] = Counts()
+    scans.handled.update(OK=1)
     async with node_on(tmp_path) as node, serving(Monitoring(node, traffic)) as port:
         await node.propose(PUT)
         _, text = await get(port, "/metrics")

@@ -441,6 +441,19 @@ def request(stream_id: int, *more: tuple[bytes, bytes], flags: int = END_HEADERS
     return frame(frames.HEADERS, flags, stream_id, frames.header_block(headers))
 
 
+async def test_answers_every_ping_in_order_without_other_output(service: Service) -> None:
+    async with serve(service) as server, asyncio.timeout(10):
+        reader, writer = await asyncio.open_connection(*server.address.split(":"))
+        writer.write(GREETING)
+        await reader.readuntil(frame(frames.SETTINGS, frames.ACK, 0))
+        for count in (1, 3, 1):
+            pings = [b"%8d" % number for number in range(count)]
+            writer.write(b"".join(frame(frames.PING, 0, 0, ping) for ping in pings))
+            expected = b"".join(frame(frames.PING, frames.ACK, 0, ping) for ping in pings)
+            assert expected == await reader.readexactly(len(expected))
+        writer.close()
+
+
 RESETS = [request(i) + frame(frames.RST_STREAM, 0, i, bytes(4)) for i in range(1, 40_000, 2)]
 BOMB = b"\x40\x01a\x7f\xa1\x1e" + bytes(4000) + b"\xbe" * 4000  # one header, 4,000 times
 

@@ -128,16 +128,28 @@ def _operation_of(operation: Any) -> Operation:
 
 def key_value(one: KeyValue | None) -> Any:
     """Return a key as etcd's message; None for None."""
+    return None if one is None else _fill(pb.KeyValue(), one)
+
+
+def _fill(message: Any, one: KeyValue) -> Any:
+    message.key = one.key
+    message.value = one.value
+    message.create_revision = one.create_revision
+    message.mod_revision = one.mod_revision
+    message.version = one.version
+    if one.lease > 0:  # those of keys with a time to live of their own are private
+        message.lease = one.lease
+    return message
+
+
+def encode_entry(one: KeyValue | None) -> bytes:
+    """Return the `RangeResponse` for one key, encoded and without a header."""
     if one is None:
-        return None
-    return pb.KeyValue(
-        key=one.key,
-        value=one.value,
-        create_revision=one.create_revision,
-        mod_revision=one.mod_revision,
-        version=one.version,
-        lease=max(0, one.lease),  # those of keys with a time to live of their own are private
-    )
+        return b""
+    response = pb.RangeResponse(count=1)
+    _fill(response.kvs.add(), one)
+    encoded: bytes = response.SerializeToString()
+    return encoded
 
 
 def _key_values(entries: Iterable[KeyValue]) -> list[Any]:

@@ -16,6 +16,7 @@ from dengine_sm.etcd.errors import error
 from dengine_sm.etcd.kv import (
     delete_of,
     delete_response,
+    encode_entry,
     encode_range,
     put_of,
     put_response,
@@ -43,6 +44,7 @@ from dengine_sm.kv import (
     decode_answer,
     revision_of,
 )
+from dengine_sm.kv.commands import encode_put
 from dengine_sm.node import Node
 from dengine_sm.rpc import Later, RpcError, Status
 
@@ -86,14 +88,13 @@ class Etcd(Recipes, Auth):
 
     def Range(self, request: Any) -> Any:
         """Read keys; one key without options at once."""
-        eventual, linearizable = ReadConsistency.EVENTUAL, ReadConsistency.LINEARIZABLE
-        consistency = eventual if request.serializable else linearizable
-        has_options = len(request.ListFields()) > 1 + request.serializable
-        if request.key and not has_options:
-            answer = self._node.range_at_once(request.key, consistency)
-            if answer is not None:
-                header = self._store.encoded_header(answer.revision)
-                return header + range_response(answer).SerializeToString()
+        key, is_eventual = request.key, request.serializable
+        consistency = ReadConsistency.EVENTUAL if is_eventual else ReadConsistency.LINEARIZABLE
+        if key and len(request.ListFields()) == 1 + is_eventual:
+            found = self._node.entry_at_once(key, consistency)
+            if found is not None:
+                revision, entry = found
+                return self._store.encoded_header(revision) + encode_entry(entry)
         return self._range(request, consistency)
 
     async def _range(self, request: Any, consistency: ReadConsistency) -> Any:
@@ -119,10 +120,13 @@ class Etcd(Recipes, Auth):
 
     def Put(self, request: Any) -> Any:
         """Write a key."""
-        command = put_of(request)
-        if command.returns_previous or command.lease:
-            return self._put(command)
-        return Later(self._store.submit(command), self._answer_put)
+        key = request.key
+        has_options = (
+            request.lease or request.prev_kv or request.ignore_value or request.ignore_lease
+        )
+        if key and not has_options:
+            return Later(self._node.submit(encode_put(key, request.value)), self._answer_put)
+        return self._put(put_of(request))
 
     def _answer_put(self, done: asyncio.Future[ApplyResult]) -> bytes:
         return self._store.encoded_header(revision_of(value_of(done.result())))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from typing import Any
 
@@ -54,6 +53,7 @@ class Store:
         self._cluster_id = number_of("dengine_sm")
         self._answer = pb.PutResponse()
         """Has only a header, and is used again and again, which takes a third of the time."""
+        self._answer_header = self._answer.header
 
     def header(self, revision: int) -> Any:
         """Return the header of an answer at a revision."""
@@ -63,12 +63,12 @@ class Store:
         header.cluster_id = self._cluster_id
         header.member_id = self.member_id
         header.revision = revision
-        header.raft_term = max(1, self.node.last_applied.term)
+        header.raft_term = self.node.last_applied.term or 1
         return header
 
     def encoded_header(self, revision: int) -> bytes:
         """Return the header as a part of any answer: all have it as their first field."""
-        self._fill(self._answer.header, revision)
+        self._fill(self._answer_header, revision)
         encoded: bytes = self._answer.SerializeToString()
         return encoded
 
@@ -82,15 +82,11 @@ class Store:
         Raises:
             RpcError: the machine rejected it.
         """
-        return value_of(await self.submit(command))
-
-    def submit(self, command: Change) -> asyncio.Future[ApplyResult]:
-        """Execute a command; the future gets its result."""
         try:
             encoded = encode_command(command)
         except ValueError as exc:  # a number that etcd allows and we do not
             raise error(f"etcdserver: {exc}") from exc
-        return self.node.submit(encoded)
+        return value_of(await self.node.submit(encoded))
 
     async def transact(
         self,

@@ -35,7 +35,7 @@ from dengine_sm.kv.commands import NO_USERS, Configure, Limits, Range, encode_co
 from dengine_sm.kv.engine import Engine, StoredEngine, View, refuse
 from dengine_sm.kv.execution import Execution
 from dengine_sm.kv.memory import MemoryEngine
-from dengine_sm.kv.results import Event, Lease, RangeAnswer
+from dengine_sm.kv.results import Event, KeyValue, Lease, RangeAnswer
 from dengine_sm.kv.state import (
     AFTER_HISTORY,
     ATTACHED,
@@ -314,15 +314,14 @@ class KeyValueStateMachine(BaseStateMachine):
         with self._live_rows() as (live, state), _revision_errors(state):
             return read_range(live, state, request, NEVER if max_bytes is None else max_bytes)[0]
 
-    def range_at_once(self, key: bytes) -> RangeAnswer | None:
-        """Answer a `Range` of one key without a view; None if that takes a closer look."""
+    def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None:
+        """Return the store's revision and one key, without a view; None if it takes one."""
         state = self._present()
         stored = stored_key(key)
         row = self._get(stored)
         if self._has_expired_keys or self._present() is not state:
             return None
-        entries = () if row is None else (key_value(stored, row),)
-        return RangeAnswer(state.revision, len(entries), False, entries)
+        return state.revision, None if row is None else key_value(stored, row)
 
     def events(
         self, revision: int, key: bytes = b"", end: bytes = b"\0"

@@ -39,7 +39,7 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import has_room, is_full_disk
-from dengine_sm.kv import Event, Lease, Range, RangeAnswer
+from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer
 from dengine_sm.log.contract import Coming, CommitLog, PurgedError, SharedCommitLog, SnapshotMark
 from dengine_sm.log.worker import in_thread
 from dengine_sm.node.directory import DataDirectory
@@ -731,15 +731,15 @@ class Node:
         """
         return cast("RangeAnswer", await self._read(consistency, "range", request, max_bytes))
 
-    def range_at_once(
+    def entry_at_once(
         self, key: bytes, consistency: ReadConsistency = _LINEARIZABLE
-    ) -> RangeAnswer | None:
-        """Answer a `Range` of one key without waiting; None if `range` has to."""
-        read = self._host.supports("range_at_once")
+    ) -> tuple[int, KeyValue | None] | None:
+        """Return the store's revision and one key without waiting; None if `range` has to."""
+        read = self._host.supports("entry_at_once")
         if read is None or (self._shared is not None and consistency is _LINEARIZABLE):
             return None
         try:
-            return cast("RangeAnswer | None", read(key))
+            return cast("tuple[int, KeyValue | None] | None", read(key))
         except DEngineError:  # `range` repairs the state, or says more
             return None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
 import struct
 import sys
@@ -140,16 +139,10 @@ class Call(Stream):
         self.connection = connection
         self.id = stream_id
         self._headers = request
-
-    @property
-    def path(self) -> str:
+        self.path = request.path
         """`/package.Service/Method`."""
-        return self._headers.path
-
-    @property
-    def headers(self) -> Mapping[str, str]:
+        self.headers = request.headers
         """The request's headers, which gRPC calls metadata."""
-        return self._headers.headers
 
     @property
     def peer(self) -> Any:
@@ -165,7 +158,7 @@ class Call(Stream):
         """Return seconds until the client gives up, or None if it waits for ever."""
         if self._deadline is None:
             return None
-        return max(0.0, self._deadline - asyncio.get_running_loop().time())
+        return max(0.0, self._deadline - self.connection.loop.time())
 
     async def send(self, message: bytes) -> None:
         """Send a message; returns when the client has room for it.
@@ -191,7 +184,7 @@ class Call(Stream):
     def start(self, unary: Handler | None, stream: StreamHandler | None) -> None:
         """Choose who answers, once the headers are there."""
         if self._headers.timeout_s is not None:
-            self._deadline = asyncio.get_running_loop().time() + self._headers.timeout_s
+            self._deadline = self.connection.loop.time() + self._headers.timeout_s
         if unary is not None:
             self._handler = unary
         elif stream is not None:
@@ -234,10 +227,10 @@ class Call(Stream):
     def run(self, work: Awaitable[bytes | None]) -> None:
         """Await a handler until the deadline."""
         self.connection.running.add(self)
-        loop = asyncio.get_running_loop()
+        loop = self.connection.loop
         if type(work) is Later:
-            self._task = work.future
-            self._task.add_done_callback(functools.partial(self._answer_with, work.answer))
+            self._task, self._make_answer = work.future, work.answer
+            self._task.add_done_callback(self._answer_later)
         elif sys.version_info >= (3, 12):  # what does not wait ends at once
             self._task = asyncio.Task(self._await(work), loop=loop, eager_start=True)
         else:
@@ -246,12 +239,10 @@ class Call(Stream):
             late = RpcError(Status.DEADLINE_EXCEEDED, "the call's time is over")
             self._timer = loop.call_at(self._deadline, self.refuse, late)
 
-    def _answer_with(
-        self, answer: Callable[[asyncio.Future[Any]], bytes], future: asyncio.Future[Any]
-    ) -> None:
+    def _answer_later(self, future: asyncio.Future[Any]) -> None:
         self.connection.running.discard(self)
         try:
-            self._answer(answer(future))
+            self._answer(self._make_answer(future))
         except asyncio.CancelledError:
             self.refuse(RpcError(Status.CANCELLED, "cancelled by the server"))
         except Exception as exc:
@@ -283,7 +274,8 @@ class Call(Stream):
         """
         connection, size = self.connection, len(message) + PREFIX.size
         if (
-            size > min(MAX_FRAME, connection.window, connection.peer_window + self.credit)
+            size > MAX_FRAME or size > connection.window
+            or size > connection.peer_window + self.credit
             or connection.is_paused or self.gzip or self.is_closed or self.ending
         ):  # fmt: skip
             self._answer_slowly(message, request)
@@ -357,7 +349,7 @@ class Call(Stream):
 
     def closed(self, reason: FrameError | None) -> None:
         """Cancel the handler, and free what the request held."""
-        super().closed(reason)
+        Stream.closed(self, reason)
         if self._request is not None:
             self.connection.late.pop(self, None)
         if self._timer is not None:
@@ -368,4 +360,4 @@ class Call(Stream):
     def _cancel(self) -> None:
         if self._task is not None and self in self.connection.running:
             # Not at once: a coroutine that never began could not clean up.
-            asyncio.get_running_loop().call_soon(self._task.cancel)
+            self.connection.loop.call_soon(self._task.cancel)

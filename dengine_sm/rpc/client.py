@@ -133,18 +133,18 @@ class ClientConnection(Connection[Response]):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Open the conversation."""
         super().connection_made(transport)
-        self._loop.call_later(1.0, self.tick)
+        self.loop.call_later(1.0, self.tick)
 
     def tick(self) -> None:
         """Do what is due every second."""
         if not self._transport.is_closing():
             super().tick()
-            self._loop.call_later(1.0, self.tick)
+            self.loop.call_later(1.0, self.tick)
 
     async def open(self, headers: bytes, message: bytes | None) -> ClientCall:
         """Start a call, with its only message if there is one."""
         while len(self.streams) >= self._allowed and not self.is_draining:
-            waiter = self._loop.create_future()
+            waiter = self.loop.create_future()
             self._waiting.append(waiter)
             try:
                 await waiter

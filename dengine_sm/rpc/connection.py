@@ -15,7 +15,12 @@ from dengine_sm.rpc.stream import Stream
 
 _WRITE = 256 << 10
 """Bytes to send at once."""
+_RENEW_BYTES = MAX_WINDOW // 4
+"""Bytes after which the peer's window is renewed."""
+_PONG_S = 0.02
+"""Longest that the answer to a ping waits for other output."""
 
+_PONG = FRAME_HEAD.pack(8 << 8 | frames.PING, frames.ACK, 0)
 _RARE_FLAGS = frames.PADDED | frames.WITH_PRIORITY
 _HEAD_BYTES, _unpack_head = FRAME_HEAD.size, FRAME_HEAD.unpack_from
 
@@ -60,6 +65,8 @@ class Connection(asyncio.Protocol, Generic[H]):
         self.cut_off: deque[int] = deque(maxlen=100)
         """Streams that were ended here first: frames of the peer may still be on their way."""
         self._output: list[bytes | memoryview] = []
+        self._pong = b""  # the answer to a ping, which goes with the next output
+        self._pong_timer: asyncio.TimerHandle | None = None
         self._is_corked = self._is_flushing = False
         self.is_paused = self.is_draining = self.is_closing = False
 
@@ -78,7 +85,7 @@ class Connection(asyncio.Protocol, Generic[H]):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Grant the whole connection the largest window: streams are what is limited."""
         self._transport = transport  # type: ignore[assignment]  # asyncio's own signature
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self.write(
             self.preface
             + frames.settings(
@@ -100,13 +107,14 @@ class Connection(asyncio.Protocol, Generic[H]):
         self._is_corked = True
         while (start := at + _HEAD_BYTES) <= size and not self.is_closing:
             word, flags, stream_id = _unpack_head(buffer, at)
-            end = start + (word >> 8)
+            length, kind = word >> 8, word & 0xFF
+            end = start + length
             try:
-                if end > size or word >> 8 > MAX_FRAME:
-                    if word >> 8 > MAX_FRAME:
-                        raise FrameError(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
+                if length > MAX_FRAME:
+                    raise FrameError(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
+                if end > size:
                     break
-                kind, stream_id = word & 0xFF, stream_id & MAX_WINDOW
+                stream_id &= MAX_WINDOW
                 if self._block_stream and (kind != 9 or stream_id != self._block_stream):
                     raise _broken("a header block is not complete")
                 if kind < 10:
@@ -118,7 +126,8 @@ class Connection(asyncio.Protocol, Generic[H]):
             at = end
         self._rest = buffer[at:]
         self._is_corked = False
-        self.flush()
+        if self._output:
+            self.flush()
 
     def pause_writing(self) -> None:
         """Keep data until the peer reads."""
@@ -139,20 +148,21 @@ class Connection(asyncio.Protocol, Generic[H]):
     # Frames
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self._received += len(payload)
-        if self._received > MAX_WINDOW // 2:
+        size = len(payload)
+        self._received += size
+        if self._received > _RENEW_BYTES:
             self.write(self._grant(0, self._received))
             self._received = 0
         stream = self.streams.get(stream_id)
-        if stream is None and self.is_draining and stream_id > self.last_stream:
-            return
         if stream is None or stream.is_received:
+            if stream is None and self.is_draining and stream_id > self.last_stream:
+                return
             self._check_not_idle(stream_id)
             self.annoyed()
             if stream_id in self.cut_off:
                 return
             raise FrameError(ErrorCode.STREAM_CLOSED, "data after the end", stream_id)
-        stream.window -= len(payload)
+        stream.window -= size
         if stream.window < 0:
             raise FrameError(ErrorCode.FLOW_CONTROL_ERROR, "window exceeded", stream_id)
         if flags & frames.PADDED:
@@ -171,10 +181,15 @@ class Connection(asyncio.Protocol, Generic[H]):
             if flags & frames.WITH_PRIORITY:
                 _check_priority(stream_id, payload[:5])
                 payload = payload[5:]
-        if flags & frames.END_HEADERS:
-            self._on_block(flags, stream_id, payload)
-        else:
+        if not flags & frames.END_HEADERS:
             self._block, self._block_flags, self._block_stream = payload, flags, stream_id
+            return
+        try:
+            headers = self._headers.read(payload)
+        except ValueError as exc:
+            self.last_stream = max(self.last_stream, stream_id)
+            raise FrameError(ErrorCode.PROTOCOL_ERROR, str(exc), stream_id) from exc
+        self.headers_received(stream_id, headers, flags & frames.END_STREAM > 0)
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         if not self._block_stream:
@@ -185,15 +200,8 @@ class Connection(asyncio.Protocol, Generic[H]):
             raise FrameError(ErrorCode.ENHANCE_YOUR_CALM, "too many headers")
         if flags & frames.END_HEADERS:
             self._block_stream = 0
-            self._on_block(self._block_flags, stream_id, self._block)
-
-    def _on_block(self, flags: int, stream_id: int, block: bytes) -> None:
-        try:
-            headers = self._headers.read(block)
-        except ValueError as exc:
-            self.last_stream = max(self.last_stream, stream_id)
-            raise FrameError(ErrorCode.PROTOCOL_ERROR, str(exc), stream_id) from exc
-        self.headers_received(stream_id, headers, bool(flags & frames.END_STREAM))
+            flags = self._block_flags & frames.END_STREAM | frames.END_HEADERS
+            self._on_headers(flags, stream_id, self._block)
 
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.annoyed()
@@ -239,8 +247,20 @@ class Connection(asyncio.Protocol, Generic[H]):
         if stream_id:
             raise _broken("PING on a stream")
         _check_size(payload, 8)
-        if not flags & frames.ACK:
-            self.write(frames.frame(frames.PING, frames.ACK, 0, payload))
+        if flags & frames.ACK:
+            return
+        if self._pong:
+            self.write(_PONG + payload)
+            return
+        # Go's clients ping after every answer. A packet for each would double their packets.
+        self._pong = _PONG + payload
+        if self._pong_timer is None:
+            self._pong_timer = self.loop.call_later(_PONG_S, self._send_pong)
+
+    def _send_pong(self) -> None:
+        self._pong_timer = None
+        if self._pong:
+            self.write(b"")
 
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
@@ -249,7 +269,8 @@ class Connection(asyncio.Protocol, Generic[H]):
 
     def _on_window(self, flags: int, stream_id: int, payload: bytes) -> None:
         _check_size(payload, 4)
-        self._check_not_idle(stream_id, or_zero=True)
+        if stream_id:
+            self._check_not_idle(stream_id)
         grant = int.from_bytes(payload, "big") & MAX_WINDOW
         if not grant:
             raise FrameError(ErrorCode.PROTOCOL_ERROR, "window update of 0", stream_id)
@@ -271,8 +292,8 @@ class Connection(asyncio.Protocol, Generic[H]):
     def peer_leaves(self, last_stream: int) -> None:
         """Take note that the peer ignores later streams."""
 
-    def _check_not_idle(self, stream_id: int, or_zero: bool = False) -> None:
-        if (stream_id > self.last_stream and not self.is_draining) or not (stream_id or or_zero):
+    def _check_not_idle(self, stream_id: int) -> None:
+        if (stream_id > self.last_stream and not self.is_draining) or not stream_id:
             raise _broken(f"stream {stream_id} was not opened")
 
     def annoyed(self, weight: int = 1) -> None:
@@ -300,7 +321,7 @@ class Connection(asyncio.Protocol, Generic[H]):
         if not self._is_corked and not self._is_flushing:
             if len(self.streams) > 1:
                 self._is_flushing = True
-                self._loop.call_soon(self.flush)
+                self.loop.call_soon(self.flush)
             else:
                 self.flush()
 
@@ -308,10 +329,11 @@ class Connection(asyncio.Protocol, Generic[H]):
         """Hand what was written to the transport."""
         self._is_flushing = False
         if self._output:
-            output, self._output = self._output, []
+            output = self._pong + b"".join(self._output)
+            self._output, self._pong = [], b""
             if self.is_closing or self._transport.is_closing():
                 return
-            self._transport.write(output[0] if len(output) == 1 else b"".join(output))
+            self._transport.write(output)
             if self.is_paused:
                 kept = self._transport.get_write_buffer_size()
                 if kept > self.limits.output_bytes:
@@ -390,7 +412,7 @@ class Connection(asyncio.Protocol, Generic[H]):
         self._count_unsent(-len(stream.unsent))
         stream.unsent = memoryview(b"")
         if self.late:
-            self._loop.call_soon(self._answer_late)
+            self.loop.call_soon(self._answer_late)
 
     @property
     def is_full(self) -> bool:
@@ -442,7 +464,7 @@ class Connection(asyncio.Protocol, Generic[H]):
                 if stream.ending:
                     self.finish(stream, stream.ending)
         if gathered >= _WRITE:
-            self._loop.call_soon(self.pump)  # after other connections
+            self.loop.call_soon(self.pump)  # after other connections
         self._is_corked = was_corked
         if not was_corked:
             self.flush()

@@ -37,14 +37,15 @@ class ServerConnection(Connection[Request]):
         if not headers.method:
             raise FrameError(ErrorCode.PROTOCOL_ERROR, "a request without a method", stream_id)
         # Cancelled calls count until their handlers have ended.
-        if max(len(self.streams), len(self.running)) >= self.limits.streams:
+        most = self.limits.streams
+        if len(self.streams) >= most or len(self.running) >= most:
             self.annoyed()
             raise FrameError(ErrorCode.REFUSED_STREAM, "too many calls", stream_id)
         server = self._server
         call = (Call if headers.is_grpc else WebCall)(self, stream_id, headers)
         self.streams[stream_id] = call
         call.is_received = ended
-        if isinstance(call, WebCall):
+        if type(call) is WebCall:
             call.run(call.answer(server.web))
         else:
             call.start(server.unary.get(headers.path), server.streaming.get(headers.path))

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 _OVERHEAD = 64
 """Bytes that even an empty message takes."""
+_PREFIX_BYTES, _unpack_prefix = PREFIX.size, PREFIX.unpack_from
 
 
 class Stream:
@@ -86,12 +87,20 @@ class Stream:
 
     def data_received(self, data: bytes) -> None:
         """Cut what is received into messages."""
+        length = len(data) - _PREFIX_BYTES
         if self._parts:
             self._parts.append(data)
             self._have += len(data)
             if self._have < self._need:
                 return
             data, self._parts = b"".join(self._parts), None
+        elif 0 <= length <= self.connection.limits.message_bytes and _unpack_prefix(data) == (
+            False,
+            length,
+        ):  # the usual frame: one whole message, not compressed
+            if self._hold(length + _OVERHEAD):
+                self.message_received(data[_PREFIX_BYTES:])
+            return
         at, size, need = 0, len(data), PREFIX.size
         while size - at >= PREFIX.size and not self.is_closed:
             is_compressed, length = PREFIX.unpack_from(data, at)
@@ -211,7 +220,7 @@ class Stream:
 
     async def changed(self) -> None:
         """Wait until something was received or sent, or the call has ended."""
-        waiter = asyncio.get_running_loop().create_future()
+        waiter = self.connection.loop.create_future()
         self._waiters += (waiter,)
         await waiter
 

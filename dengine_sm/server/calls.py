@@ -39,7 +39,8 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
 )
-from dengine_sm.kv import Change, CompareAndSwap, Delete, Put, encode_command
+from dengine_sm.kv import CompareAndSwap, Delete, Put, encode_command
+from dengine_sm.kv.commands import encode_put
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
 from dengine_sm.rpc import Later
@@ -80,23 +81,28 @@ class Calls:
 
     def HandleClientWrite(self, request: client_pb.ClientWriteRequest) -> Later:
         """Commit and apply one command; a failed comparison is no error."""
-        command = _command_of(request.command)
-
-        def answer(done: asyncio.Future[ApplyResult]) -> bytes:
-            if done.result().succeeded:
-                return _SUCCEEDED
-            if isinstance(command, CompareAndSwap):
-                return _NOT_SWAPPED
-            raise InvalidRequestError("rejected: the key or the value is too long for this state")
-
-        return Later(self._node.submit(encode_command(command)), answer)
+        write = request.command
+        match write.WhichOneof("operation"):
+            case "insert":
+                return Later(self._node.submit(_encode_insert(write.insert)), _answer_write)
+            case "delete":
+                command = encode_command(Delete(write.delete.key))
+                return Later(self._node.submit(command), _answer_write)
+            case "compare_and_swap":
+                swap = write.compare_and_swap
+                expected = swap.expected_value if swap.HasField("expected_value") else None
+                command = encode_command(CompareAndSwap(swap.key, expected, swap.new_value))
+                return Later(self._node.submit(command), _answer_swap)
+        raise InvalidRequestError(
+            "expected insert, delete or compare_and_swap, observed no operation"
+        )
 
     def HandleClientRead(self, request: client_pb.ClientReadRequest) -> bytes | Awaitable[bytes]:
         """Return the keys that exist, in the order of the request, as d-engine does."""
         # A lease promises less than a linearizable read, and costs the same here.
         is_eventual = request.consistency_policy == _EVENTUAL_POLICY
         consistency = _consistency(is_eventual)
-        return self._read(list(request.keys), consistency, _pack_found, self._d_engine_bytes)
+        return self._read(request.keys[:], consistency, _pack_found, self._d_engine_bytes)
 
     async def HandleClientScan(self, request: client_pb.ScanRequest) -> bytes:
         """Return everything under a prefix, sorted; the empty prefix is everything."""
@@ -177,7 +183,7 @@ class Calls:
         """Return values at one point in time."""
         is_eventual = request.consistency == _EVENTUAL
         consistency = _consistency(is_eventual)
-        return self._read(list(request.keys), consistency, _pack_values, self._max_answer_bytes)
+        return self._read(request.keys[:], consistency, _pack_values, self._max_answer_bytes)
 
     def _read(
         self,
@@ -333,11 +339,11 @@ def _consistency(is_eventual: bool) -> ReadConsistency:
 
 def _pack_found(keys: list[bytes], values: Sequence[bytes | None]) -> bytes:
     """Encode a `ClientResponse`; protobuf's own objects would take most of the time of a read."""
-    found = [
-        _field(1, _field(1, key) + _field(2, value))
-        for key, value in zip(keys, values, strict=True)
-        if value is not None
-    ]
+    found = []
+    for at, value in enumerate(values):
+        if value is not None:
+            key = keys[at]
+            found.append(_field(1, _head(1, len(key)) + key + _head(2, len(value)) + value))
     return _field(3, b"".join(found))
 
 
@@ -378,24 +384,26 @@ def _node_id(address: str) -> int:
     return zlib.crc32(address.encode()) or 1
 
 
-def _command_of(write: client_pb.WriteCommand) -> Change:
-    match write.WhichOneof("operation"):
-        case "insert":
-            insert = write.insert
-            key, value, ttl_s = insert.key, insert.value, insert.ttl_secs
-            if len(key) + len(value) > _LARGEST_ENTRY_BYTES:
-                raise InvalidRequestError(
-                    f"key and value have {len(key) + len(value)} bytes, expected at most "
-                    f"{_LARGEST_ENTRY_BYTES}: d-engine's clients could not read it"
-                )
-            return Put(key, value, min(ttl_s * 1000, _LONGEST_TTL_MS) if ttl_s else None)
-        case "delete":
-            return Delete(write.delete.key)
-        case "compare_and_swap":
-            swap = write.compare_and_swap
-            expected = swap.expected_value if swap.HasField("expected_value") else None
-            return CompareAndSwap(swap.key, expected, swap.new_value)
-    raise InvalidRequestError("expected insert, delete or compare_and_swap, observed no operation")
+def _encode_insert(insert: client_pb.WriteCommand.Insert) -> bytes:
+    key, value, ttl_s = insert.key, insert.value, insert.ttl_secs
+    if len(key) + len(value) > _LARGEST_ENTRY_BYTES:
+        raise InvalidRequestError(
+            f"key and value have {len(key) + len(value)} bytes, expected at most "
+            f"{_LARGEST_ENTRY_BYTES}: d-engine's clients could not read it"
+        )
+    if ttl_s:
+        return encode_command(Put(key, value, min(ttl_s * 1000, _LONGEST_TTL_MS)))
+    return encode_put(key, value)
+
+
+def _answer_write(done: asyncio.Future[ApplyResult]) -> bytes:
+    if done.result().succeeded:
+        return _SUCCEEDED
+    raise InvalidRequestError("rejected: the key or the value is too long for this state")
+
+
+def _answer_swap(done: asyncio.Future[ApplyResult]) -> bytes:
+    return _SUCCEEDED if done.result().succeeded else _NOT_SWAPPED
 
 
 def _command_result(result: ApplyResult) -> node_pb.CommandResult:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from importlib.metadata import version
 from importlib.resources import files
@@ -50,13 +50,20 @@ _PAGE = {
 
 
 @attrs.define
+class Counts:
+    """The calls of one method."""
+
+    started: int = 0
+    handled: defaultdict[str, int] = attrs.field(factory=lambda: defaultdict(int, OK=0))
+    """By the name of the status."""
+
+
+@attrs.define
 class Traffic:
     """What a server counts of its gRPC calls."""
 
-    started: Counter[tuple[str, ...]] = attrs.field(factory=Counter)
+    calls: dict[tuple[str, str, str], Counts] = attrs.field(factory=dict)
     """By type, service and method, such as `("unary", "dengine_sm.v1.NodeService", "Scan")`."""
-    handled: Counter[tuple[str, ...]] = attrs.field(factory=Counter)
-    """By the same and the status, such as `OK`."""
     received_bytes: int = 0
     sent_bytes: int = 0
 
@@ -136,7 +143,7 @@ class Monitoring:
             "shared_log": shared_log,
             "machine": await self._node.describe_machine(),
             "bounds_s": BOUNDS_S,
-            "calls": self._traffic.handled.total(),
+            "calls": sum(sum(one.handled.values()) for one in self._traffic.calls.values()),
             "pending": counted.pending,
             "failed": counted.failed,
             "replay_bytes": counted.replay_bytes,
@@ -224,13 +231,13 @@ def _histogram(name: str, text: str, durations: Durations) -> Metric:
 def _calls(traffic: Traffic) -> Iterator[Metric]:
     labels = ["grpc_type", "grpc_service", "grpc_method"]
     started = CounterMetricFamily("grpc_server_started", "Calls that began.", labels=labels)
-    for names, count in traffic.started.items():
-        started.add_metric(names, count)
-    yield started
     labels = [*labels, "grpc_code"]
     handled = CounterMetricFamily("grpc_server_handled", "Calls that ended.", labels=labels)
-    for (*call, code), count in traffic.handled.items():
-        handled.add_metric([*call, Status[code].go_name], count)
+    for names, counts in traffic.calls.items():
+        started.add_metric(names, counts.started)
+        for code, count in counts.handled.items():
+            handled.add_metric([*names, Status[code].go_name], count)
+    yield started
     yield handled
     prefix = "etcd_network_client_grpc"
     yield CounterMetricFamily(

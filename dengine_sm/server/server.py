@@ -31,7 +31,7 @@ from dengine_sm.node import Node
 from dengine_sm.rpc import Call, Later, RpcError, Status
 from dengine_sm.server.access import Access, refuse_foreign
 from dengine_sm.server.calls import Calls, InvalidRequestError
-from dengine_sm.server.monitoring import Monitoring, Traffic
+from dengine_sm.server.monitoring import Counts, Monitoring, Traffic
 from dengine_sm.server.standard import Health, Reflection, service
 
 _OWN_SERVICES = (
@@ -170,33 +170,31 @@ class NodeServer:
                         unary[path] = self._handler(path, method, run)
         return unary, streaming
 
-    def _count(self, method: Any) -> tuple[str, str, str]:
-        """Begin to count a call, with 0, and return what it is counted by."""
+    def _count(self, method: Any) -> Counts:
+        """Begin to count the calls of a method."""
         kinds = ("unary", "server_stream", "client_stream", "bidi_stream")
         kind = kinds[2 * method.client_streaming + method.server_streaming]
-        counted = kind, method.containing_service.full_name, method.name
-        self._traffic.started[counted] += 0
-        self._traffic.handled[*counted, "OK"] += 0
-        return counted
+        names = kind, method.containing_service.full_name, method.name
+        return self._traffic.calls.setdefault(names, Counts())
 
     def _handler(self, path: str, method: Any, run: Callable[[Any], Any]) -> rpc.Handler:
         """Wrap a call: from bytes to bytes, checked, counted, and with errors as statuses."""
         parse = GetMessageClass(method.input_type).FromString
         check, traffic, counted = self._access.check, self._traffic, self._count(method)
-        ok = (*counted, "OK")
 
         def answer(data: bytes, call: Call) -> bytes | Awaitable[bytes]:
-            traffic.started[counted] += 1
+            counted.started += 1
             traffic.received_bytes += len(data)
             try:
                 request = parse(data)
-                checked = partial(check, call, request)
-                if (checking := checked()) is not None:
-                    return wait(run_after(checking, request), checked)
-                response = run(request)
+                checking = check(call, request)
+                response = run(request) if checking is None else run_after(checking, request)
+                if type(response) is bytes:
+                    return finish(response)
                 if type(response) is Later:
-                    return Later(response.future, partial(answer_later, response.answer))
-                return finish(response) if type(response) is bytes else wait(response, checked)
+                    response.answer = partial(answer_later, response.answer)
+                    return response
+                return wait(response, partial(check, call, request))
             except Exception as exc:
                 raise refuse(exc) from exc
 
@@ -204,7 +202,7 @@ class NodeServer:
             try:
                 return finish(make(done))
             except asyncio.CancelledError:
-                traffic.handled[*counted, "CANCELLED"] += 1
+                counted.handled["CANCELLED"] += 1
                 raise
             except Exception as exc:
                 raise refuse(exc) from exc
@@ -220,19 +218,19 @@ class NodeServer:
                 response = await work
                 return finish(response if type(response) is bytes else response.SerializeToString())
             except asyncio.CancelledError:
-                traffic.handled[*counted, "CANCELLED"] += 1
+                counted.handled["CANCELLED"] += 1
                 raise
             except Exception as exc:
                 raise refuse(exc) from exc
 
         def finish(response: bytes) -> bytes:
-            traffic.handled[ok] += 1
+            counted.handled["OK"] += 1
             traffic.sent_bytes += len(response)
             return response
 
         def refuse(error: Exception) -> RpcError:
             refusal = _refusal(path, error)
-            traffic.handled[*counted, refusal.status.name] += 1
+            counted.handled[refusal.status.name] += 1
             return refusal
 
         return answer
@@ -243,7 +241,7 @@ class NodeServer:
         traffic, counted = self._traffic, self._count(method)
 
         async def answer(call: Call) -> None:
-            traffic.started[counted] += 1
+            counted.started += 1
             code = "CANCELLED"
             try:
                 await run(_Conversation(call, parse, self._access, traffic))
@@ -253,7 +251,7 @@ class NodeServer:
                 code = refusal.status.name
                 raise refusal from exc
             finally:
-                traffic.handled[*counted, code] += 1
+                counted.handled[code] += 1
 
         return answer
 
