@@ -238,9 +238,10 @@ class KeyValueModel:
         """Return the keys of a range, after the end of their leases that are due."""
         if end:
             self._expire(self._by_deadline())
-        elif key in self.keys:
+            return [one for name, one in sorted(self.keys.items()) if is_in_range(name, key, end)]
+        if key in self.keys:
             self._expire([self.keys[key].lease])
-        return [one for name, one in sorted(self.keys.items()) if is_in_range(name, key, end)]
+        return [self.keys[key]] if key in self.keys else []
 
     def _holds(self, compare: Compare) -> bool:
         found: list[Any] = self._in_range(compare.key, compare.end)
