@@ -66,7 +66,6 @@ _CONVERTED_PER_CHUNK = 250
 """Takes 2 to 4 ms."""
 _BLOCK_PARTS = 1000
 _FILE = "machine.cbor"
-_CALL = [int, str, list]
 _CALL_ONCE = [int, str, list, int, int]
 _VERSION_OF_NODE = [str, str, int]
 _OPEN_SESSION = encode_command(OpenSession())
@@ -176,7 +175,6 @@ class Application(BaseStateMachine):
             if due[0] or due[1] or state.sessions:
                 self._run_due(index)
             if data:
-                self.machine.seed(index)
                 succeeded, answer = self._execute(data, index)
                 if not succeeded:
                     rejected.add(position)
@@ -204,26 +202,30 @@ class Application(BaseStateMachine):
                         raise TypeError(f"{name}: {exc}; nothing was proposed") from exc
 
     def _execute(self, data: bytes, index: int) -> tuple[bool, bytes | None]:
-        if data == _OPEN_SESSION:
-            if len(self._state.sessions) >= _MAX_SESSIONS:
-                return False, None
-            self._state.sessions[index] = [self._state.elapsed_ms, 0, False, None]
-            return True, index.to_bytes(8, "big")
         try:
             call = decode_any(data)
         except ValueError:
             return False, None
-        # The class patterns of a `match` would take longer than the command itself.
-        classes = [*map(type, call)] if type(call) is list else None
-        if classes == _CALL:
-            return self._call(*call)
+        if type(call) is not list:
+            return False, None
+        if len(call) == 3:  # the class patterns of a `match` would take longer than the command
+            version, name, arguments = call
+            if type(version) is int and type(name) is str and type(arguments) is list:
+                return self._call(call, (index,))
+        classes = [*map(type, call)]
         if classes == _CALL_ONCE:
-            return self._call_once(call[:3], *call[3:])
+            return self._call_once(call, index)
         if classes == _VERSION_OF_NODE and call[0] == "node":
             self._hear(*call[1:])
             self._choose_version()
             return True, None
-        return self._set_users(data)
+        return self._open_session(index) if data == _OPEN_SESSION else self._set_users(data)
+
+    def _open_session(self, index: int) -> tuple[bool, bytes | None]:
+        if len(self._state.sessions) >= _MAX_SESSIONS:
+            return False, None
+        self._state.sessions[index] = [self._state.elapsed_ms, 0, False, None]
+        return True, index.to_bytes(8, "big")
 
     def _set_users(self, data: bytes) -> tuple[bool, bytes | None]:
         try:
@@ -241,20 +243,21 @@ class Application(BaseStateMachine):
         """Return the latest `SetUsers`."""
         return self._state.users
 
-    def _call(self, version: int, name: str, arguments: list[Any]) -> tuple[bool, bytes | None]:
+    def _call(self, call: list[Any], seed: tuple[int, ...]) -> tuple[bool, bytes | None]:
         """Run a command; return whether it succeeded, and its result or error.
 
         Args:
-            version: of the class that encoded the arguments.
-            name: of the command.
-            arguments: encoded.
+            call: version of the class that encoded it, name of the command, and arguments.
+            seed: of its random numbers.
         """
+        version, name, arguments = call
         machine = self.machine
+        machine.seed(seed)
         operation = caller = machine.operations.get(name)
         if operation is None or version != operation.version:
             known = version <= machine.version  # some nodes may not know a newer one yet
             caller = self.versions.get(version, Machine).operations.get(name) if known else None
-        if operation is None or caller is None or isinstance(operation, Query):
+        if operation is None or caller is None or type(operation) is Query:
             error = f"no command {name!r} of version {version}: {machine.version} is in force"
             return False, encode(["Rejected", {"message": error}])
         try:
@@ -276,7 +279,8 @@ class Application(BaseStateMachine):
             self._note_timers()
         return True, answer
 
-    def _call_once(self, call: list[Any], session: int, sequence: int) -> tuple[bool, bytes | None]:
+    def _call_once(self, call: list[Any], index: int) -> tuple[bool, bytes | None]:
+        session, sequence = call[3:]
         used = self._state.sessions.pop(session, None)
         if used is None:
             return False, SESSION_UNKNOWN
@@ -285,7 +289,7 @@ class Application(BaseStateMachine):
             return False, SEQUENCE_PASSED
         used[0] = self._state.elapsed_ms
         if sequence > used[1]:
-            succeeded, answer = self._call(*call)
+            succeeded, answer = self._call(call[:3], (index,))
             kept = answer if succeeded or answer is None else _without_place(answer)
             used[1:] = sequence, succeeded, kept
             return succeeded, answer
@@ -317,10 +321,9 @@ class Application(BaseStateMachine):
             if timer is None:
                 continue
             left -= 1
-            machine.seed(index, number)
             machine.cancel(number)
             call = decode_prefix(timer[2])
-            succeeded, answer = self._call(*call)
+            succeeded, answer = self._call(call, (index, number))
             if not succeeded:
                 logger.warning("the scheduled command %s failed: %s", call[1], error_of(answer))
         for session, (used_ms, *_) in [*islice(state.sessions.items(), 1)]:

@@ -185,21 +185,24 @@ class Operation(Generic[M_contra, P, R_co]):
         count = len(self.arguments)
         array = encode([0] * count)[: -count or None]
         self._call_head = encode(self.version) + encode(self.name) + array
-        self._usual_head = _ARRAYS[3] + self._call_head
         self._answer_head = encode([self.version, None])[:-1]
         self._may_be_none = NoneType in self.result.classes
         self.codecs = [codec_of(hints[name], names, in_call=True) for name in self.arguments]
-        classes = tuple(hints[name] for name in self.arguments)
+        classes = [hints[name] for name in self.arguments]
         self._plain = classes if all(one in _PLAIN for one in classes) else None
 
     def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int) -> bytes:
         """Return a call for the log, defaults included; raise TypeError for wrong arguments."""
         values: Any = args
-        if kwargs or tuple(map(type, args)) != self._plain:
+        if kwargs or [*map(type, args)] != self._plain:
             values = self._encoded(args, kwargs)
         # The arrays are put together here, because cbor2 takes long for them.
-        head = _ARRAYS[3 + len(session)] + self._call_head if session else self._usual_head
-        return b"".join((head, *map(encode, values), *map(encode, session)))
+        call = self._call_head
+        for value in values:
+            call += encode(value)
+        if session:
+            return _ARRAYS[5] + call + b"".join(map(encode, session))
+        return _ARRAYS[3] + call
 
     def _encoded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Any]:
         if kwargs or len(args) != len(self.arguments):
@@ -222,7 +225,7 @@ class Operation(Generic[M_contra, P, R_co]):
 
     def decode(self, values: list[Any]) -> list[Any]:
         """Return the arguments of a call; raise TypeError if they do not fit."""
-        if tuple(map(type, values)) == self._plain:
+        if [*map(type, values)] == self._plain:
             return values
         if len(values) != len(self.codecs):
             raise TypeError(f"{self.name}: expected {len(self.codecs)} arguments")
@@ -443,7 +446,7 @@ class Machine:
         saved = self._save() if depth or read_only else None
         state["_depth"] = depth + 1
         try:
-            result = function(self, *args, **kwargs)
+            result = function(self, *args, **kwargs) if kwargs else function(self, *args)
             if read_only and self._save() != saved:
                 raise TypeError("a query changed the state: expected a command for that")
         except BaseException:
@@ -453,7 +456,7 @@ class Machine:
             state["_depth"] = depth
         if not depth:
             self.commit()
-            return copied(result)
+            return None if result is None else copied(result)
         return result
 
     def _save(self) -> Any:
@@ -488,7 +491,7 @@ class Machine:
         """Set the times for the commands that follow."""
         vars(self).update(now=EPOCH + timedelta(milliseconds=time_ms), _elapsed_ms=elapsed_ms)
 
-    def seed(self, *seed: int) -> None:
+    def seed(self, seed: tuple[int, ...]) -> None:
         """Choose the random numbers of the next command."""
         self.__dict__["_seed"] = seed
 
