@@ -168,6 +168,8 @@ class ScanResult:
     """Id of the state that was read."""
     is_cut: bool = False
     """More entries follow, which `max_bytes` has left out."""
+    revision: int | None = attrs.field(default=None, eq=False)
+    """Of the state that was read, if the machine counts revisions."""
 
 
 class Survives(enum.Enum):

@@ -131,10 +131,13 @@ async def address(node: Node) -> AsyncIterator[str]:
 
 
 async def outcome(channel: Channel, path: str, request: Any, token: str | None) -> str:
-    """Return the status of a call."""
+    """Return the status of a call; of a stream, OK when its first answer comes."""
     login = {"authorization": f"Bearer {token}"} if token else {}
     try:
-        await channel.call(path, request.SerializeToString(), 10, login)
+        async with channel.stream(path, 10, login) as call:
+            await call.send(request.SerializeToString())
+            call.end()
+            await anext(call)
     except RpcError as exc:
         return exc.status.name
     return "OK"
@@ -148,7 +151,7 @@ SAMPLES: dict[str, dict[str, Any]] = {
     "CallMachine": {"name": "take"},
 }
 """Requests that ask for something. Others are empty, which is everything for a scan."""
-FOR_ALL_USERS = {"GetClusterMetadata", "DiscoverLeader", "Status"}
+FOR_ALL_USERS = {"GetClusterMetadata", "DiscoverLeader", "Status", "WatchMembership"}
 
 
 async def test_every_call_asks_who_calls_and_for_a_role(address: str) -> None:
@@ -180,6 +183,8 @@ async def test_every_call_asks_who_calls_and_for_a_role(address: str) -> None:
         (KV + "HandleClientRead", {"keys": [b"shop/1", b"other"]}, False),
         (KV + "HandleClientScan", {"prefix": b"prices/1"}, True),
         (KV + "HandleClientScan", {"prefix": b"price"}, False),
+        (KV + "Watch", {"key": b"other"}, False),
+        (KV + "Watch", {"key": b"price", "prefix": True}, False),
         (OWN + "Get", {"keys": [b"prices/1"]}, True),
         (OWN + "Scan", {"prefix": b"shop/"}, True),
         (OWN + "Scan", {"prefix": b"", "start_after": b"shop/"}, False),

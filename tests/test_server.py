@@ -21,7 +21,7 @@ from dengine_sm import Node, NodeBuilder, NodeConfig, ServerError
 from dengine_sm.api import client_pb2 as pb
 from dengine_sm.api import cluster_pb2, node_pb2
 from dengine_sm.config import NodeSection
-from dengine_sm.kv import Put, Range, Transaction, encode_command
+from dengine_sm.kv import Compact, Delete, Put, Range, Transaction, encode_command
 from dengine_sm.rpc import frames
 from dengine_sm.rpc.messages import PREFIX
 from dengine_sm.server import NodeServer
@@ -89,6 +89,57 @@ async def test_bytes_of_a_d_engine_client_are_answered_in_kind(channel: grpc.aio
     observed = [await channel.unary_unary(SERVICE + name)(request) for name, request, _ in calls]
 
     assert observed == [answer for *_, answer in calls]
+
+
+async def test_a_watch_and_a_scan_count_the_same_revisions(kv: Any, node: Node) -> None:
+    await kv.HandleClientWrite(insert(b"/a/1", b"old"))
+    prefix = kv.Watch(pb.WatchRequest(key=b"/a/", prefix=True, prev_kv=True), timeout=20)
+    one = kv.Watch(pb.WatchRequest(key=b"/a/1"), timeout=20)
+    await asyncio.gather(prefix.initial_metadata(), one.initial_metadata())
+
+    await node.propose_many([b""] * 5)  # entries without a revision
+    for key in (b"/a/1", b"/b", b"/a/11"):
+        await kv.HandleClientWrite(insert(key, b"new"))
+    scan = await kv.HandleClientScan(pb.ScanRequest(prefix=b"/a/"))
+    await node.propose(encode_command(Delete(b"/a/1")))
+
+    deleted = pb.WATCH_EVENT_TYPE_DELETE
+    assert scan.revision == 5
+    assert [await prefix.read() for _ in range(3)] == [
+        pb.WatchResponse(key=b"/a/1", value=b"new", revision=3, prev_value=b"old"),
+        pb.WatchResponse(key=b"/a/11", value=b"new", revision=5),
+        pb.WatchResponse(key=b"/a/1", event_type=deleted, revision=6, prev_value=b"new"),
+    ]
+    assert [await one.read() for _ in range(2)] == [
+        pb.WatchResponse(key=b"/a/1", value=b"new", revision=3),
+        pb.WatchResponse(key=b"/a/1", event_type=deleted, revision=6),
+    ]
+
+
+async def test_a_watch_that_has_missed_a_change_is_cancelled(kv: Any, node: Node) -> None:
+    watch = kv.Watch(pb.WatchRequest(key=b"k"), timeout=20)
+    await watch.initial_metadata()
+
+    await node.propose_many([*map(encode_command, [Put(b"k", b""), Put(b"k", b""), Compact(3)])])
+
+    [ended] = [response async for response in watch]
+    assert (ended.event_type, ended.error) == (pb.WATCH_EVENT_TYPE_CANCELED, 5001)
+
+
+async def test_idle_watches_report_and_end_with_the_node(
+    kv: Any, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dengine_sm.server.calls._PROGRESS_S", 0.05)
+    keys = kv.Watch(pb.WatchRequest(key=b"k"), timeout=20)
+    members = kv.WatchMembership(pb.WatchMembershipRequest(), timeout=20)
+    assert (await anext(aiter(keys))).event_type == pb.WATCH_EVENT_TYPE_PROGRESS
+    assert len((await anext(aiter(members))).members) == 1
+
+    await node.stop()
+
+    for watch in (keys, members):
+        with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
+            _ = [response async for response in watch]
 
 
 async def test_d_engine_clients_find_their_leader(

@@ -13,9 +13,20 @@ class ReadConsistencyPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     READ_CONSISTENCY_POLICY_LEASE_READ: _ClassVar[ReadConsistencyPolicy]
     READ_CONSISTENCY_POLICY_LINEARIZABLE_READ: _ClassVar[ReadConsistencyPolicy]
     READ_CONSISTENCY_POLICY_EVENTUAL_CONSISTENCY: _ClassVar[ReadConsistencyPolicy]
+
+class WatchEventType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    WATCH_EVENT_TYPE_PUT: _ClassVar[WatchEventType]
+    WATCH_EVENT_TYPE_DELETE: _ClassVar[WatchEventType]
+    WATCH_EVENT_TYPE_CANCELED: _ClassVar[WatchEventType]
+    WATCH_EVENT_TYPE_PROGRESS: _ClassVar[WatchEventType]
 READ_CONSISTENCY_POLICY_LEASE_READ: ReadConsistencyPolicy
 READ_CONSISTENCY_POLICY_LINEARIZABLE_READ: ReadConsistencyPolicy
 READ_CONSISTENCY_POLICY_EVENTUAL_CONSISTENCY: ReadConsistencyPolicy
+WATCH_EVENT_TYPE_PUT: WatchEventType
+WATCH_EVENT_TYPE_DELETE: WatchEventType
+WATCH_EVENT_TYPE_CANCELED: WatchEventType
+WATCH_EVENT_TYPE_PROGRESS: WatchEventType
 
 class WriteCommand(_message.Message):
     __slots__ = ("insert", "delete", "compare_and_swap")
@@ -123,3 +134,47 @@ class ScanResponse(_message.Message):
     entries: _containers.RepeatedCompositeFieldContainer[KvEntry]
     revision: int
     def __init__(self, entries: _Optional[_Iterable[_Union[KvEntry, _Mapping]]] = ..., revision: _Optional[int] = ...) -> None: ...
+
+class WatchRequest(_message.Message):
+    __slots__ = ("client_id", "key", "prefix", "prev_kv")
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    PREV_KV_FIELD_NUMBER: _ClassVar[int]
+    client_id: int
+    key: bytes
+    prefix: bool
+    prev_kv: bool
+    def __init__(self, client_id: _Optional[int] = ..., key: _Optional[bytes] = ..., prefix: bool = ..., prev_kv: bool = ...) -> None: ...
+
+class WatchResponse(_message.Message):
+    __slots__ = ("key", "value", "event_type", "error", "revision", "prev_value")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    EVENT_TYPE_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    PREV_VALUE_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    value: bytes
+    event_type: WatchEventType
+    error: _error_pb2.ErrorCode
+    revision: int
+    prev_value: bytes
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., event_type: _Optional[_Union[WatchEventType, str]] = ..., error: _Optional[_Union[_error_pb2.ErrorCode, str]] = ..., revision: _Optional[int] = ..., prev_value: _Optional[bytes] = ...) -> None: ...
+
+class WatchMembershipRequest(_message.Message):
+    __slots__ = ("client_id",)
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    client_id: int
+    def __init__(self, client_id: _Optional[int] = ...) -> None: ...
+
+class MembershipSnapshot(_message.Message):
+    __slots__ = ("members", "learners", "committed_index")
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    LEARNERS_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    members: _containers.RepeatedScalarFieldContainer[int]
+    learners: _containers.RepeatedScalarFieldContainer[int]
+    committed_index: int
+    def __init__(self, members: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., committed_index: _Optional[int] = ...) -> None: ...

@@ -52,14 +52,27 @@ class Watcher:
         self.was_skipped = False
         """It was up to date when the feed was not."""
         self.unread: deque[tuple[int, bytes]] = deque()
-        """Revisions and changes, encoded as the field `events` of a WatchResponse."""
+        """Revisions and changes, as `encode` returns them."""
         self._unread_bytes = 0
         self.wake = wake
-        self._with_previous = with_previous
+        self.with_previous = with_previous
+        self._format = type(self), with_previous
+        """Watchers of one format share encoded changes."""
         self._puts = puts
         self._deletes = deletes
 
-    def receive(self, event: Event, encoded: dict[bool, bytes]) -> bool:
+    def encode(self, event: Event) -> bytes:
+        """Return a change as the field `events` of etcd's WatchResponse."""
+        if event.entry is None:
+            kind, kv = 1, pb.KeyValue(key=event.key, mod_revision=event.revision)
+        else:
+            kind, kv = 0, key_value(event.entry)
+        previous = key_value(event.previous) if self.with_previous else None
+        change = pb.Event(type=kind, kv=kv, prev_kv=previous)
+        encoded: bytes = pb.WatchResponse(events=[change]).SerializeToString()
+        return encoded
+
+    def receive(self, event: Event, encoded: dict[object, bytes]) -> bool:
         """Keep a change, or fall behind if there is too much already; return whether it is kept."""
         is_wanted = self._deletes if event.entry is None else self._puts
         if self.is_behind or event.revision < self.revision or not is_wanted:
@@ -68,10 +81,11 @@ class Watcher:
             self.is_behind = True
             self.revision = event.revision
             return False
-        if self._with_previous not in encoded:
-            encoded[self._with_previous] = _encode(event, self._with_previous)
-        self.unread.append((event.revision, encoded[self._with_previous]))
-        self._unread_bytes += len(encoded[self._with_previous])
+        change = encoded.get(self._format)
+        if change is None:
+            change = encoded[self._format] = self.encode(event)
+        self.unread.append((event.revision, change))
+        self._unread_bytes += len(change)
         return True
 
     def read(self, most_bytes: int) -> tuple[int, list[bytes]]:
@@ -87,17 +101,6 @@ class Watcher:
             size += len(change)
         self._unread_bytes -= size
         return revision, changes
-
-
-def _encode(event: Event, with_previous: bool) -> bytes:
-    if event.entry is None:
-        kind, kv = 1, pb.KeyValue(key=event.key, mod_revision=event.revision)
-    else:
-        kind, kv = 0, key_value(event.entry)
-    previous = key_value(event.previous) if with_previous else None
-    change = pb.Event(type=kind, kv=kv, prev_kv=previous)
-    encoded: bytes = pb.WatchResponse(events=[change]).SerializeToString()
-    return encoded
 
 
 class Feed:
@@ -179,7 +182,7 @@ class Feed:
         """Give events to their watchers, and wake each of these once."""
         with_news: dict[Watcher, None] = {}
         for event in events:
-            encoded: dict[bool, bytes] = {}
+            encoded: dict[object, bytes] = {}
             watchers = self._of_keys.get(event.key, [])
             if self._of_ranges:
                 key = event.key

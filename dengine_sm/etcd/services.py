@@ -72,6 +72,8 @@ class Etcd(Recipes, Auth):
         self._logins = logins
         self._node = node
         self._store = Store(node)
+        self.feed = self._store.feed
+        """Other services watch keys through it, too."""
         self._url = ""
         self._alarms: list[Any] = []
 
@@ -79,10 +81,6 @@ class Etcd(Recipes, Auth):
         """Set where clients reach this node."""
         self._url = f"http{'s' * is_encrypted}://{address}"
         self._store.member_id = number_of(address)
-
-    def close(self) -> None:
-        """End watches."""
-        self._store.feed.close()
 
     # KV
 

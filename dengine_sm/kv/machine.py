@@ -292,10 +292,9 @@ class KeyValueStateMachine(BaseStateMachine):
             stop = after(stored_key(prefix)) if prefix else None
             rows = islice(live.scan(max(start, USER), stop), limit)
             entries = ((user_key(key), row[HEADER_BYTES:]) for key, row in rows)
-            if max_bytes is None:
-                return ScanResult(tuple(entries), state.last_applied)
-            found = tuple(_up_to(max_bytes, entries))
-            return ScanResult(found, state.last_applied, is_cut=next(rows, None) is not None)
+            found = tuple(entries if max_bytes is None else _up_to(max_bytes, entries))
+            is_cut = next(rows, None) is not None
+            return ScanResult(found, state.last_applied, is_cut, state.revision)
 
     def len(self) -> int:
         """Count the user's keys."""

@@ -166,7 +166,7 @@ class Call(Stream):
         Raises:
             RpcError: the call has ended.
         """
-        self._begin()
+        self.begin()
         await self.send_data(pack(message, self.gzip))
 
     @property
@@ -176,7 +176,7 @@ class Call(Stream):
 
     def send_soon(self, message: bytes) -> None:
         """Send a message without waiting; for when `has_room`."""
-        self._begin()
+        self.begin()
         self.connection.send(self, pack(message, self.gzip))
 
     # What the server does.
@@ -254,7 +254,7 @@ class Call(Stream):
             answer = await work
             running.discard(self)
             if self._handler is None:
-                self._begin()
+                self.begin()
                 self._end(_TRAILERS)
             else:
                 self._answer(answer)  # type: ignore[arg-type]  # what a unary handler returns
@@ -304,7 +304,7 @@ class Call(Stream):
             text = f"{unread} bytes of other answers are not read yet, and this has {len(message)}"
             self.refuse(RpcError(Status.UNAVAILABLE, text))
         else:
-            self._begin()
+            self.begin()
             if self.gzip:
                 message = pack(message, gzip=True)
             else:  # to copy a large message would take long
@@ -312,7 +312,8 @@ class Call(Stream):
             self.connection.send(self, message)
             self._end(_TRAILERS)
 
-    def _begin(self) -> None:
+    def begin(self) -> None:
+        """Send the response's headers now, and not with the first message."""
         if not self._has_begun and not self.is_closed:
             self._has_begun = True
             block = _GZIP_HEADERS if self.gzip else _HEADERS

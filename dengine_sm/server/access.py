@@ -132,6 +132,10 @@ def _of_prefix(request: Any) -> Iterable[Right]:
     return [Right("read", request.prefix, end_of_prefix(request.prefix))]
 
 
+def _of_watch(request: Any) -> Iterable[Right]:
+    return [Right("read", request.key, end_of_prefix(request.key) if request.prefix else b"")]
+
+
 def _nothing(_: Any) -> Iterable[Right]:
     return []
 
@@ -141,6 +145,8 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/d_engine.client.RaftClientService/HandleClientWrite": _of_write,
     "/d_engine.client.RaftClientService/HandleClientRead": _of_keys,
     "/d_engine.client.RaftClientService/HandleClientScan": _of_prefix,
+    "/d_engine.client.RaftClientService/Watch": _of_watch,
+    "/d_engine.client.RaftClientService/WatchMembership": _nothing,
     "/d_engine.server.cluster.ClusterManagementService/GetClusterMetadata": _nothing,
     "/d_engine.server.cluster.ClusterManagementService/DiscoverLeader": _nothing,
     "/dengine_sm.v1.NodeService/ApplyCommands": _of_commands,

@@ -14,6 +14,7 @@ import json
 import sys
 import zlib
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from dengine_sm.api import client_pb2 as client_pb
@@ -38,12 +39,15 @@ from dengine_sm.errors import (
     DEngineError,
     NotRunningError,
     ProposalOutcomeUnknown,
+    RevisionError,
 )
-from dengine_sm.kv import CompareAndSwap, Delete, Put, encode_command
+from dengine_sm.etcd.feed import Feed, Watcher
+from dengine_sm.kv import CompareAndSwap, Delete, Event, Put, encode_command
 from dengine_sm.kv.commands import encode_put
+from dengine_sm.kv.state import end_of_prefix
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
-from dengine_sm.rpc import Later
+from dengine_sm.rpc import Later, RpcError, Status
 
 _FOLLOWER, _LEADER = 1, 3
 _ACTIVE = 3
@@ -54,6 +58,8 @@ _D_ENGINE_BYTES = 4 << 20
 """Largest answer that d-engine's clients accept."""
 _LARGEST_ENTRY_BYTES = _D_ENGINE_BYTES - 100
 _SHORT_SCAN_BYTES = 64 << 10
+_PROGRESS_S = 30.0
+_MEMBERS_S = 1.0
 _SUCCEEDED, _NOT_SWAPPED = (
     client_pb.ClientResponse(write_result=client_pb.WriteResult(succeeded=yes)).SerializeToString()
     for yes in (True, False)
@@ -64,13 +70,28 @@ class InvalidRequestError(DEngineError):
     """The request is malformed or asks for what is not allowed; nothing was done."""
 
 
+class _Watch(Watcher):
+    """A watch of one of d-engine's clients."""
+
+    def encode(self, event: Event) -> bytes:
+        response = client_pb.WatchResponse(key=event.key, revision=event.revision)
+        if event.entry is None:
+            response.event_type = client_pb.WATCH_EVENT_TYPE_DELETE
+        else:
+            response.value = event.entry.value
+        if self.with_previous and event.previous is not None:
+            response.prev_value = event.previous.value
+        return response.SerializeToString()
+
+
 class Calls:
     """Answers requests from a node."""
 
     address = ""
     """Where clients reach this node."""
 
-    def __init__(self, node: Node, max_answer_bytes: int) -> None:
+    def __init__(self, node: Node, feed: Feed, max_answer_bytes: int) -> None:
+        self._feed = feed
         self._node = node
         self._max_answer_bytes = max_answer_bytes
         self._d_engine_bytes = min(max_answer_bytes, _D_ENGINE_BYTES)
@@ -112,9 +133,68 @@ class Calls:
                 raise InvalidRequestError(
                     f"the range has more than {self._scan_bytes} bytes: ask for a longer prefix"
                 )
-            return client_pb.ScanResponse(revision=result.last_applied.index)
+            return client_pb.ScanResponse(revision=result.revision or result.last_applied.index)
 
         return _limited(await self._scan(head, request.prefix), self._d_engine_bytes)
+
+    async def Watch(self, call: Any) -> None:
+        """Send the changes of a key or a prefix, from now on."""
+        request = await anext(call)
+        end = end_of_prefix(request.key) if request.prefix else b""
+        woken = asyncio.Event()
+        async with self._feed.use(woken.set):
+            revision, _ = await self._node.revisions()
+            watch = _Watch(request.key, end, revision + 1, woken.set, with_previous=request.prev_kv)
+            self._feed.add(watch)
+            try:
+                call.begin()  # clients wait for this before they scan
+                while True:
+                    for response in await self._next_responses(watch, woken):
+                        await call.send(response)
+            except RevisionError:
+                ended = client_pb.WatchResponse(
+                    key=watch.key,
+                    event_type=client_pb.WATCH_EVENT_TYPE_CANCELED,
+                    error="WATCH_BUFFER_OVERFLOW",
+                    revision=self._feed.revision,
+                )
+                await call.send(ended)
+            except NotRunningError as exc:
+                raise RpcError(Status.UNAVAILABLE, str(exc)) from exc
+            finally:
+                self._feed.remove(watch)
+
+    async def _next_responses(self, watch: _Watch, woken: asyncio.Event) -> Sequence[Any]:
+        """Wait for changes; return a progress notice if none comes for a while."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PROGRESS_S):
+                await self._feed.wait(watch, woken)
+        if watch.unread or watch.is_behind:
+            return watch.read(_D_ENGINE_BYTES // 4)[1]
+        kind, revision = client_pb.WATCH_EVENT_TYPE_PROGRESS, self._feed.revision
+        return [client_pb.WatchResponse(key=watch.key, event_type=kind, revision=revision)]
+
+    async def WatchMembership(self, call: Any) -> None:
+        """Send the ids of all nodes, and again when they change."""
+        await anext(call)
+        sent, index = None, -1
+        while self._node.status().running:
+            addresses = await self._addresses()
+            members = sorted(map(_node_id, addresses))
+            if members and members != sent:
+                sent, index = members, max(index + 1, self._node.last_applied.index)
+                await call.send(
+                    client_pb.MembershipSnapshot(members=members, committed_index=index)
+                )
+            await asyncio.sleep(_MEMBERS_S)
+        raise RpcError(Status.UNAVAILABLE, "the node is not running")
+
+    async def _addresses(self) -> set[str]:
+        """Return where clients reach the nodes; nothing while a shared log cannot name them."""
+        log = await self._node.describe_log()
+        if log is None:
+            return {self.address}
+        return {one["address"] for one in log.get("nodes", ()) if one.get("address")}
 
     # d-engine's cluster service: its clients ask for the leader before anything else
 
@@ -122,8 +202,7 @@ class Calls:
         self, _: cluster_pb.MetadataRequest
     ) -> cluster_pb.ClusterMembership:
         """Name all nodes. Each takes writes, so the one that is asked is the leader."""
-        log = await self._node.describe_log() or {}
-        others = {one.get("address") for one in log.get("nodes", ())} - {None, "", self.address}
+        others = await self._addresses() - {self.address}
         nodes = [
             cluster_pb.NodeMeta(
                 id=_node_id(address),

@@ -80,8 +80,8 @@ class NodeServer:
         self._following: asyncio.Task[None] | None = None
         self._traffic = Traffic()
         self._monitoring = Monitoring(node, self._traffic)
-        self._calls = Calls(node, max_answer_bytes)
         self._etcd = Etcd(node, self._access, max_answer_bytes)
+        self._calls = Calls(node, self._etcd.feed, max_answer_bytes)
         self._server: rpc.Server | None = None
 
     async def __aenter__(self) -> Self:
@@ -150,7 +150,7 @@ class NodeServer:
         """Refuse new calls, let those under way finish, then cancel them; may be repeated."""
         server, self._server = self._server, None
         if server is not None:
-            self._etcd.close()
+            self._etcd.feed.close()
             await server.stop(grace_s)
         if self._following is not None:
             self._following.cancel()
@@ -286,6 +286,10 @@ class _Conversation:
 
     def _is_allowed(self) -> bool:
         return self._granted is None or self._granted == self._access.granted(self._call)
+
+    def begin(self) -> None:
+        """Tell the client that its call is accepted."""
+        self._call.begin()
 
     async def send(self, response: Any) -> None:
         """Send a message, encoded or not."""

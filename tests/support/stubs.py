@@ -9,11 +9,12 @@ from google.protobuf.message_factory import GetMessageClass
 
 
 class Stub:
-    """Has a method for each unary call of a service."""
+    """Has a method for each call of a service that takes one message."""
 
     def __init__(self, channel: grpc.aio.Channel, service: Any) -> None:
         for method in service.methods:
-            call: Any = channel.unary_unary(
+            kind = channel.unary_stream if method.server_streaming else channel.unary_unary
+            call: Any = kind(
                 f"/{service.full_name}/{method.name}",
                 request_serializer=lambda request: request.SerializeToString(),
                 response_deserializer=GetMessageClass(method.output_type).FromString,
