@@ -118,7 +118,6 @@ def fail_power(
                     yield f"power fails while {path.name} is synced", disk.leave(left, rng), steps
                     shutil.rmtree(left)
                 disk.sync(path)
-                os.kill(process.pid, signal.SIGCONT)
             steps += process.available()
             yield "power fails", disk.leave(trial.directory() / "state"), steps
         finally:
@@ -159,13 +158,18 @@ def _trace(pid: int) -> Iterator[IO[str]]:
 
 
 def _syncs(log: IO[str], pid: int) -> Iterator[Path]:
-    """Yield what is synced, while the process is stopped there."""
-    synced: dict[str, Path] = {}
+    """Yield what is synced, while all threads are stopped; several may sync at once."""
+    synced: list[Path] = []
+    stopped: set[str] = set()
     for line in log:
         thread, _, event = line.partition(" ")
         if found := _SYNC.match(event):
-            synced[thread] = Path(found[1])
-        elif "stopped by SIGSTOP" in event and thread in synced:
-            yield synced.pop(thread)
+            synced.append(Path(found[1]))
+        elif "stopped by SIGSTOP" in event:
+            stopped.add(thread)
         elif "+++" in event and thread == str(pid):
             return
+        if stopped and stopped.issuperset(os.listdir(f"/proc/{pid}/task")):
+            yield from synced
+            synced, stopped = [], set()
+            os.kill(pid, signal.SIGCONT)

@@ -1,9 +1,15 @@
 from __future__ import annotations
 
+import subprocess
+import sys
+import time
+from collections import defaultdict
+
 import pytest
 from conformance.machines import journal_machine
 
 from dengine_sm import Survives
+from dengine_sm.conformance.power import _syncs, _trace
 from dengine_sm.conformance.suite import StateMachineTests
 
 
@@ -13,3 +19,39 @@ class TestJournal(StateMachineTests):
     @pytest.fixture
     def open_state_machine(self):
         return journal_machine
+
+
+SYNCS_IN_THREADS = """
+import ctypes, os, signal, threading
+
+def sync(name):
+    with open(name, "wb", buffering=0) as file:
+        for _ in range(200):
+            file.write(b"x")
+            os.fsync(file.fileno())
+
+ctypes.CDLL(None).prctl(0x59616D61, ctypes.c_ulong(-1))  # allows strace
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+print(flush=True)
+signal.sigwait([signal.SIGUSR1])
+for name in "abcd":
+    threading.Thread(target=sync, args=[name]).start()
+"""
+
+
+def test_power_fails_at_each_sync_of_concurrent_threads(tmp_path):
+    """RocksDB syncs like this while it compacts."""
+    command = [sys.executable, "-c", SYNCS_IN_THREADS]
+    sizes = defaultdict(list)
+
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as process:
+        try:
+            process.stdout.readline()
+            with _trace(process.pid) as log:
+                for path in _syncs(log, process.pid):
+                    time.sleep(0.001)  # the kit copies files here; no thread may go on meanwhile
+                    sizes[path.name].append(path.stat().st_size)
+        finally:
+            process.kill()
+
+    assert sizes == {name: list(range(1, 201)) for name in "abcd"}
