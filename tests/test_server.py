@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -22,7 +23,7 @@ from dengine_sm.api import client_pb2 as pb
 from dengine_sm.api import cluster_pb2, node_pb2
 from dengine_sm.config import NodeSection
 from dengine_sm.kv import Compact, Delete, Put, Range, Transaction, encode_command
-from dengine_sm.rpc import frames
+from dengine_sm.rpc import Call, frames
 from dengine_sm.rpc.messages import PREFIX
 from dengine_sm.server import NodeServer
 
@@ -140,6 +141,22 @@ async def test_idle_watches_report_and_end_with_the_node(
     for watch in (keys, members):
         with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
             _ = [response async for response in watch]
+
+
+async def test_answered_calls_are_freed_without_garbage_collection(own: Any) -> None:
+    """Collections count objects, not bytes: large requests would pile up between them."""
+    request = node_pb2.ApplyCommandsRequest(commands=[encode_command(Put(b"k", b"v"))])
+    gc.collect()
+    gc.disable()
+    try:
+        before = sum(type(one) is Call for one in gc.get_objects())
+        for _ in range(20):
+            await own.ApplyCommands(request, timeout=20)
+        kept = sum(type(one) is Call for one in gc.get_objects()) - before
+    finally:
+        gc.enable()
+
+    assert kept <= 1
 
 
 async def test_d_engine_clients_find_their_leader(

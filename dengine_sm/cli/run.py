@@ -30,8 +30,6 @@ from dengine_sm.errors import ConfigError, DEngineError
 _FAREWELL_S = 0.1
 _SWITCH_S = 0.0001
 """After this time, a thread that scans lets the event loop go on."""
-_YOUNG_OBJECTS = 20_000
-"""Start a garbage collection; a thousand calls under way have fewer."""
 
 if TYPE_CHECKING:
     from dengine_sm.config import NodeConfig, ServerSection
@@ -138,7 +136,6 @@ async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None
         builder.state_machine(import_machine(machine))
     async with builder.build() as node, _server(node, config.server) as address:
         gc.freeze()  # modules and classes stay: collections need not look at them again
-        gc.set_threshold(_YOUNG_OBJECTS)
         serving = asyncio.create_task(_until_told(node))
         await asyncio.sleep(0)  # it handles signals from here on
         _announce(node, address, as_json)

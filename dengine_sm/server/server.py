@@ -222,6 +222,9 @@ class NodeServer:
                 raise
             except Exception as exc:
                 raise refuse(exc) from exc
+            finally:
+                # The call has the task, whose context would keep call and request in a cycle.
+                check_again.set(lambda: None)
 
         def finish(response: bytes) -> bytes:
             counted.handled["OK"] += 1
