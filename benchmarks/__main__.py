@@ -11,7 +11,7 @@ from pathlib import Path
 def main() -> None:
     """Run what the command line names, or everything."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("names", nargs="*", default=["node", "engines"], metavar="NAME")
+    parser.add_argument("names", nargs="*", default=["node", "engines", "peers"], metavar="NAME")
     parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
     options = parser.parse_args()
     for name in options.names:

@@ -122,7 +122,9 @@ def run(directory: Path) -> None:
     several = list(HOSTILE)
     with server(directory) as (target, pid):
         run_async(fill(target))
-        for names in ([], *([name] for name in HOSTILE), several[:-1], several):
+        # The last kind comes last, because its values stay in the state.
+        alone = [[name] for name in several]
+        for names in ([], *alone[:-1], several[:-1], alone[-1], several):
             # At the lowest priority, because elsewhere they would run on other machines.
             command = ["nice", "-n", "19", sys.executable, "-m", "benchmarks.fairness", target]
             hostile = [subprocess.Popen([*command, name]) for name in names]
