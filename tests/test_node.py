@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import sys
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -36,6 +38,16 @@ def put(key: bytes, value: bytes = b"1") -> bytes:
 def new(number: int) -> bytes:
     """Return a command that succeeds once."""
     return encode_command(CompareAndSwap(b"%d" % number, None, b"1"))
+
+
+async def test_refused_commands_are_not_kept(tmp_path: Path) -> None:
+    node, command = node_on(tmp_path), put(b"key")
+    references = []
+    for _ in range(3):
+        with suppress(NotRunningError):
+            await node.propose(command)
+        references.append(sys.getrefcount(command))
+    assert references[0] == references[-1]
 
 
 async def test_cancelled_proposals_hold_up_nobody(tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ class Proposer:
 
     def _begin_batch(self, lane: _Lane) -> Batch:
         if self._refusal is not None:
-            raise self._refusal
+            raise self._refusal.with_traceback(None)  # or it would keep every refused command
         batch = lane.newest = Batch()
         lane.waiting.append(batch)
         lane.wake.set()
