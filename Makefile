@@ -86,7 +86,9 @@ $(INSTALLED): requirements/build.txt requirements/dev.txt pyproject.toml $(PLUGI
 	$(PYTHON) -m venv --clear $(VENV)
 	$(PIP_INSTALL) --require-hashes -r requirements/build.txt
 	$(PIP_INSTALL) --require-hashes --no-build-isolation -r requirements/dev.txt
-	$(PIP_INSTALL) --no-deps --no-build-isolation -e . $(PLUGINS:%=-e %)
+	@# Type checkers cannot follow the import hook of the default editable mode.
+	$(PIP_INSTALL) --no-deps --no-build-isolation --config-settings editable_mode=compat \
+	  -e . $(PLUGINS:%=-e %)
 	$(BIN)/python -m pip check
 	@touch $@
 
