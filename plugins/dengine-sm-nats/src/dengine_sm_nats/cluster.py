@@ -57,14 +57,20 @@ def cluster() -> None:
 )
 @click.option("--backend", default="file", show_default=True, help="Of all nodes.")
 @click.option(
+    "--machine", metavar="MODULE:CLASS", help="Run this Machine class, in place of a backend."
+)
+@click.option(
     "--port",
     type=click.IntRange(1024, 65000),
     default=9081,
     show_default=True,
     help="Of the first node. The others follow, and are the same at every start.",
 )
-def up(nodes: int, directory: Path, backend: str, port: int) -> None:
+def up(nodes: int, directory: Path, backend: str, machine: str | None, port: int) -> None:
     """Run three NATS servers and some nodes on this machine, until SIGTERM or Ctrl-C."""
+    run = [sys.executable, "-m", "dengine_sm.cli", "run"]
+    if machine is not None:
+        run += ["--machine", machine]
     directory = directory.resolve()
     make_directory(directory)
     lock = DirectoryLock(directory)  # a running cluster keeps its configuration
@@ -80,7 +86,7 @@ def up(nodes: int, directory: Path, backend: str, port: int) -> None:
             name = f"node-{number + 1}"
             file = directory / f"{name}.toml"
             file.write_text(config_to_toml(_node_config(directory, name, backend, port + number)))
-            running[name] = spawn([sys.executable, "-m", "dengine_sm.cli", "run", "--config", file])
+            running[name] = spawn([*run, "--config", file])
         click.echo(f"{_SERVERS} servers, with logs in {directory}, and {nodes} nodes are starting")
         click.echo("Ctrl-C stops them")
         while running:
