@@ -165,7 +165,7 @@ class Odd(Machine):
 
     @command
     def fail(self, number: int) -> dict[str, int]:
-        """Fail in a way that a machine must not pass on to its node; succeed with 0."""
+        """Fail in an odd way; succeed with 0."""
         self.items["a"] = number
         match number:
             case 0:
@@ -189,10 +189,17 @@ class Odd(Machine):
         return self.names
 
 
-async def test_no_exception_of_a_command_stops_its_node(tmp_path: Path) -> None:
+async def test_a_recursion_error_stops_the_node(tmp_path: Path) -> None:
+    """Another Python, or another limit, might have finished the command."""
+    async with builder(Odd, tmp_path).build() as node:
+        with pytest.raises(DEngineError, match=r"stopped.*application.py:\d+: RecursionError"):
+            await node.execute(Odd.fail, 2)
+
+
+async def test_deterministic_exceptions_do_not_stop_the_node(tmp_path: Path) -> None:
     async with builder(Odd, tmp_path).build() as node:
         assert type(await node.execute(Odd.fail, 0)) is dict
-        for number in range(1, 8):
+        for number in (1, *range(3, 8)):
             with pytest.raises(CommandFailed, match=r"test_application.py:\d+: "):
                 await node.execute(Odd.fail, number)
         with pytest.raises(TypeError, match=r"expected a method of Odd, observed <command Inv"):
@@ -870,6 +877,117 @@ async def test_the_node_tells_when_an_old_class_may_go(tmp_path: Path) -> None:
     ]
 
 
+def bell(version: int) -> Any:
+    """Return a class without earlier versions."""
+
+    class Bell(Machine, version=version):
+        rings: int = 0
+
+        @command
+        def ring(self) -> int:
+            self.rings += 1
+            return self.rings
+
+        @command
+        def plan(self) -> None:
+            self.call_later(timedelta(hours=1), Bell.ring)
+
+    return Bell
+
+
+BELL, BELL_ALONE = bell(1), bell(2)
+BELL_WITH_BASE: Any = new_class("Bell", (BELL,), {"version": 2})
+
+
+async def test_deleting_a_base_changes_neither_calls_nor_state(tmp_path: Path) -> None:
+    observed = []
+    for number, machine in enumerate((BELL_WITH_BASE, BELL_ALONE)):
+        application = Application(machine, tmp_path)
+        application.start()
+        calls = [one.to_bytes((), {}) for one in machine.operations.values()]
+        results = await application.apply_chunk(entries([encode(["node", "", 2]), *calls]))
+        observed.append((calls, [*results], await state_of(application, tmp_path / str(number))))
+
+    assert observed[0] == observed[1]
+
+
+async def test_timers_and_old_clients_keep_an_old_class_needed(tmp_path: Path) -> None:
+    async def needed_after_a_snapshot(node: Node) -> int:
+        await node.execute(BELL.ring)
+        await node.take_snapshot()
+        return int((await node.describe_machine() or {})["oldest_needed"])
+
+    clock, old_call = ManualClock(), BELL.ring.to_bytes((), {})
+    async with builder(BELL, tmp_path).build() as node:
+        await node.execute(BELL.plan)
+    async with builder(BELL_WITH_BASE, tmp_path).build() as node:
+        assert [await needed_after_a_snapshot(node) for _ in range(2)] == [1, 1]
+    with pytest.raises(DEngineError, match="needs version 1"):
+        await builder(BELL_ALONE, tmp_path).build().start()
+
+    async with builder(BELL_WITH_BASE, tmp_path).clock(clock).build() as node:
+        clock.advance(3600)
+        assert [await needed_after_a_snapshot(node) for _ in range(2)] == [1, 2]
+        await node.propose(old_call)
+    with pytest.raises(DEngineError, match="lacks version 1"):
+        await builder(BELL_ALONE, tmp_path).build().start()
+
+    async with builder(BELL_WITH_BASE, tmp_path).build() as node:
+        assert [await needed_after_a_snapshot(node) for _ in range(2)] == [1, 2]
+    async with builder(BELL_ALONE, tmp_path).build() as node:
+        for call in (old_call, encode([2, "unknown", []]), encode([-1, "ring", []])):
+            with pytest.raises(TypeError, match="nothing was proposed"):
+                await node.propose(call)
+        assert await node.execute(BELL_ALONE.ring) == 9
+
+
+async def test_code_without_a_command_of_the_log_does_not_start(tmp_path: Path) -> None:
+    class Bell(Machine):
+        rings: int = 0
+
+    async with builder(BELL, tmp_path).build() as node:
+        await node.execute(BELL.ring)
+
+    with pytest.raises(DEngineError, match=r"application.py:\d+: Bell has no command 'ring'"):
+        await builder(Bell, tmp_path).build().start()
+
+
+async def test_a_wrong_result_and_a_writing_query_leave_no_trace(tmp_path: Path) -> None:
+    class Notes(Machine):
+        lines: list[str]
+        tags: set[int]
+        sizes: dict[str, int]
+
+        @command
+        def add(self, line: str) -> str:
+            self.lines.append(line)
+            self.tags.symmetric_difference_update([3, 1, 2])
+            self.sizes[line] = len(line)
+            return cast("str", line or None)
+
+        @query
+        def spoil(self) -> None:
+            self.lines.append("")
+
+        @query
+        def show(self) -> str:
+            return f"{self.lines} {self.tags} {self.sizes} {[*reversed(self.sizes)]}"
+
+    async with builder(Notes, tmp_path).build() as node:
+        await node.execute(Notes.add, "a")
+        with pytest.raises(CommandFailed, match="expected str"):
+            await node.execute(Notes.add, "")
+        with pytest.raises(TypeError, match="a query changed the state"):
+            await node.query(Notes.spoil)
+        assert await node.query(Notes.show) == "['a'] {3, 1, 2} {'a': 1} ['a']"
+
+
+def test_a_rejection_with_other_fields_arrives_as_a_plain_one() -> None:
+    error = Rejected.decoded("OutOfStock", {"message": "", "more": 0}, globals())
+
+    assert (type(error), str(error)) == (Rejected, "OutOfStock: more=0")
+
+
 async def test_old_and_new_code_agree_until_the_new_version_is_in_force(tmp_path: Path) -> None:
     calls = [
         encode(["node", "a", 1]),
@@ -930,7 +1048,7 @@ async def test_only_a_node_that_is_silent_while_others_speak_is_passed_over(
 
 def define(annotation: Any, base: type[Machine] = Machine, **body: Any) -> Callable[[], object]:
     names = {"__annotations__": {"field": annotation}, "__module__": __name__, **body}
-    return lambda: new_class("Sample", (base,), {"version": 2}, lambda body: body.update(names))
+    return lambda: new_class("Sample", (base,), {"version": 3}, lambda body: body.update(names))
 
 
 class Old(Machine):
@@ -953,6 +1071,10 @@ class Zone(tzinfo):
 
 
 NOON = datetime(2026, 3, 28, 12, tzinfo=Zone())
+
+
+def drop(machine: Machine, item: str, why: str) -> None:
+    """Has one more argument than `Stock.drop`."""
 
 
 async def wait(machine: Machine) -> None:
@@ -978,6 +1100,13 @@ class Mutable:
         (define(dict[str, str], Old), "expected a static method convert_field"),
         (define(dict[int, int], Old, convert_field=int), "Sample.field: only its values are conv"),
         (define(set[int], OldList, convert_field=int), "Sample.field: only its values are conv"),
+        (define(int, __annotations__={"timers": dict[str, int]}), "uses the name 'timers' itself"),
+        (define(int, Stock, field=0, drop=drop), "Sample.drop: expected @command"),
+        (define(int, Stock, field=0, drop=command(drop)), "earlier arguments: missing .* 'why'"),
+        (
+            define(int, NewStock, __annotations__={"stock": dict[str, str]}),
+            "expected a static method convert_stock",
+        ),
         (lambda: new_class("Sample", (Old,)), r"expected version=2 or more"),
         (lambda: new_class("Sample", (Old, OldList), {"version": 2}), "expected one Machine among"),
         (

@@ -122,6 +122,10 @@ class Careless(Machine):
         return locale.format_string("%.2f", amount, grouping=True)
 
     @command
+    def label(self, amount: float) -> str:
+        return f"{amount:n}" if Path("labels").exists() else ""
+
+    @command
     def tax(self) -> int:
         return len(Path(__file__).read_text())
 
@@ -224,6 +228,8 @@ def findings(tmp_path, conformance_server):
         (CarelessTests, LOG_ALONE, r"random.getrand.*\n.*\n.*:\d+ in Careless.draw"),
         (CarelessTests, LOG_ALONE, r"localeconv\(\) .*\n.*\n.*:\d+ in Careless.total"),
         (CarelessTests, LOG_ALONE, r"open\(.*\n.*\n.*:\d+ in Careless.tax"),
+        (CarelessTests, LOG_ALONE, r"format 'n'.*\n.*\n.*:\d+ in Careless.label"),
+        (CarelessTests, LOG_ALONE, r"os.stat.*\n.*\n.*:\d+ in Careless.label"),
         (SetOrderTests, ELSEWHERE, r":\d+ in SetOrder.tag\n.*self.tags = "),
         (ChangedGlobalTests, ELSEWHERE, r":\d+ in ChangedGlobal.order\n.*global orders = "),
         (SharedDefaultTests, ELSEWHERE, r":\d+ in count_again\n.*seen = "),
@@ -235,6 +241,8 @@ def findings(tmp_path, conformance_server):
         "random",
         "format",
         "file",
+        "f-string",
+        "exists",
         "set-order",
         "global",
         "default",
@@ -275,11 +283,34 @@ class NewShop(Shop, version=2):
         self.stock[item] = 0
 
 
+def test_finds_a_converter_that_fails(findings) -> None:
+    class Shares(Shop, version=2):
+        stock: dict[str, float]
+
+        @staticmethod
+        def convert_stock(quantity: int) -> float:
+            return quantity / 0
+
+    tests = type("Tests", (MachineTests,), {"machine": Shares})
+
+    message = findings(tests, MachineTests.test_an_upgrade_converts_the_state)
+
+    assert re.search(r"convert_stock.*ZeroDivisionError", message)
+
+
+class TestNewShop(MachineTests):
+    machine = NewShop
+
+
+class RenamedShop(Machine):
+    stock: dict[str, int]
+
+
 class ChangedShop(Machine):
     stock: dict[str, int]
 
     @command
-    def put(self, item: str, quantity: int) -> int:
+    def add(self, item: str, quantity: int) -> int:
         return 0
 
     @command
@@ -309,5 +340,8 @@ def test_a_history_shows_changed_results(findings, tmp_path: Path, snapshots: in
 
     assert re.match(r"recorded \d+ entries", recorded.output)
     assert [*changes(Shop, file), *changes(NewShop, file)] == []
-    assert re.search(r"add in .*\n.*returns 3\n.*no command 'add'", message)
+    assert re.search(r"add in .*\n.*returns 3\n.*returns 0", message)
     assert re.search(r"the last state in .*\n.*\n.*another stock", message)
+    changed.machine = RenamedShop
+    message = findings(changed, MachineTests.test_recorded_results_stay)
+    assert re.search(r"tests.py:\d+: RenamedShop has no command 'add'", message)

@@ -270,6 +270,7 @@ class _Converting(UserDict[K, Any]):
                 yield
 
 
+@_borrowing(dict, "copy", "__or__", "__ror__", "__reversed__", "__repr__")
 class DictView(Mapping[K, V]):
     """A dict as it was. The writer keeps an old value here before it changes it."""
 
@@ -364,10 +365,10 @@ class StateSet(AbstractMutableSet[K]):
 
     def symmetric_difference_update(self, other: Iterable[K]) -> None:
         """Remove what both have, and add what only the other one has."""
-        self ^= set(other)
+        self ^= StateSet(dict.fromkeys(other))
 
     def __repr__(self) -> str:
-        return repr(set(self._items))
+        return f"{{{repr(list(self))[1:-1]}}}" if self else "set()"
 
     # For the machine; the dict commits by itself
 
@@ -468,12 +469,21 @@ class StateList(MutableSequence[V]):
         """Add items that were checked before."""
         self._data.extend(items)
 
-    def pin(self) -> list[V]:
+    def pin(self) -> ListView[V]:
         """Return the committed items as they are now."""
-        return list(self._data)
+        view = ListView[V](self._check, [])
+        view._data = self._data
+        return view
 
     def unpin(self, view: Any) -> None:
-        """Do nothing: a view is a copy."""
+        """Do nothing: a commit replaces the items, and leaves those of views alone."""
+
+
+class ListView(StateList[V]):
+    """A list as it was."""
+
+    def _drafted(self) -> list[V]:
+        raise TypeError("a query changed the state: expected a command for that")
 
 
 def copied(value: Any) -> Any:
@@ -487,6 +497,7 @@ _COPIES: Mapping[type, Callable[[Any], Any]] = {
     DictView: dict,
     StateSet: set,
     StateList: list,
+    ListView: list,
     dict: lambda items: {key: copied(value) for key, value in items.items()},
     list: lambda items: [*map(copied, items)],
     tuple: lambda items: tuple(map(copied, items)),

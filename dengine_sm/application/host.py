@@ -94,6 +94,8 @@ class _State:
     """Id: time of last use, sequence, whether it succeeded, answer. By last use."""
     users: bytes = NO_USERS
     """The latest `SetUsers`."""
+    old_calls: dict[int, int] = attrs.field(factory=dict)
+    """Earlier version: index of the last entry with a call that it had encoded."""
 
 
 class Application(BaseStateMachine):
@@ -186,20 +188,28 @@ class Application(BaseStateMachine):
         return Results(block.first_index, len(block), rejected, values)
 
     def check(self, data: bytes) -> None:
-        """Refuse a call whose arguments do not fit, before it is proposed.
+        """Refuse a call that this code could not read, before it is proposed.
 
         So this cannot be the reason why a call in the log does not fit.
         """
         with suppress(ValueError):  # no call at all: it is rejected when it is applied
             match decode_any(data):
-                case [int(version), str(name), list(arguments), *_]:
-                    machine = self.versions.get(version, Machine)
-                    if (call := machine.operations.get(name)) is None:
-                        return
+                case [int(version), str(name), list(arguments), *_] if (
+                    version <= self._newest.version
+                ):
                     try:
-                        call.decode(arguments)
+                        self._caller(version, name).decode(arguments)
                     except Exception as exc:
                         raise TypeError(f"{name}: {exc}; nothing was proposed") from exc
+
+    def _caller(self, version: int, name: str) -> Operation[Any, Any, Any]:
+        """Return the method that encoded a call; raise TypeError if this code lacks it."""
+        machine = self.versions.get(version)
+        if machine is None:
+            raise TypeError(f"this program lacks version {version} of {self._newest.__name__}")
+        if name not in machine.operations:
+            raise TypeError(f"{machine.defined_at}: {machine.__name__} has no command {name!r}")
+        return machine.operations[name]
 
     def _execute(self, data: bytes, index: int) -> tuple[bool, bytes | None]:
         try:
@@ -248,29 +258,33 @@ class Application(BaseStateMachine):
 
         Args:
             call: version of the class that encoded it, name of the command, and arguments.
-            seed: of its random numbers.
+            seed: of its random numbers; begins with the index of the entry.
         """
         version, name, arguments = call
         machine = self.machine
         machine.seed(seed)
         operation = caller = machine.operations.get(name)
-        if operation is None or version != operation.version:
-            known = version <= machine.version  # some nodes may not know a newer one yet
-            caller = self.versions.get(version, Machine).operations.get(name) if known else None
-        if operation is None or caller is None or type(operation) is Query:
+        if version > machine.version or type(operation) is Query:
             error = f"no command {name!r} of version {version}: {machine.version} is in force"
             return False, encode(["Rejected", {"message": error}])
         try:
+            if caller is None or version != caller.version:
+                caller = self._caller(version, name)
+                self._state.old_calls[version] = seed[0]
             values = caller.decode(arguments)
-        except Exception as exc:  # `check` has let it in: a class in the arguments was changed
-            raise _unreadable(self._newest, f"arguments of {name}", exc) from exc
+        except Exception as exc:  # `check` has let it in, so other code has run it, or will
+            raise _unreadable(self._newest, f"call of {name}", exc) from exc
+        assert operation is not None  # a version inherits all commands
         try:
-            result = machine.run(operation.function, values, {}, read_only=False)
-            answer = operation.answer(result)
+            answer = machine.run(
+                operation.function, values, {}, read_only=False, finish=operation.answer
+            )
         except (KeyboardInterrupt, ConversionFailed):
             raise
         except BaseException as exc:  # whatever it is: the next start would meet it again
-            if isinstance(exc, MemoryError) or (isinstance(exc, OSError) and exc.errno):
+            if isinstance(exc, MemoryError | RecursionError) or (
+                isinstance(exc, OSError) and exc.errno
+            ):
                 error, file, line = _place_of(exc, operation.function)
                 text = f"{file}:{line}: {error}; the other nodes may not have met that"
                 raise DEngineError(f"{operation} used what is not in the log: {text}") from exc
@@ -342,9 +356,17 @@ class Application(BaseStateMachine):
 
     def settings_command(self, node: str) -> bytes | None:
         """Return what tells the newest version that this node has; a lone one tells it once."""
+        if (version := self._version_of_timers()) not in self.versions:
+            raise self._lacks(version)
         if not node and self._state.nodes.get(node, [0])[0] == self._newest.version:
             return None
         return encode(["node", node, self._newest.version])
+
+    def _version_of_timers(self) -> int:
+        """Return the version that scheduled the oldest timer; without one, that in force."""
+        for _, _, call in self.machine.timers.values():
+            return int(decode_prefix(call)[0])
+        return self.machine.version
 
     def _hear(self, node: str, version: int) -> None:
         """Note the version of a node, and forget those that are silent while others are not."""
@@ -391,11 +413,18 @@ class Application(BaseStateMachine):
         Args:
             snapshots: that the node keeps; the log goes on from each of them.
         """
-        versions = []
+        states = []
         for path in snapshots:
             with suppress(FileNotFoundError):  # a newer one has taken its place
-                versions.append(_State(*next(_read(path / _FILE))).version)
-        oldest = min(versions) if len(versions) > 1 else min(self.versions)
+                states.append(_State(*next(_read(path / _FILE))))
+        oldest = min(self.versions)
+        if len(states) > 1:
+            start = min(states, key=lambda state: state.index)
+            with self._lock:
+                called = [
+                    one for one, index in self._state.old_calls.items() if index > start.index
+                ]
+                oldest = min(start.version, self._version_of_timers(), *called)
         return {"version": self._state.version, "oldest_needed": oldest}
 
     def operation(
@@ -405,7 +434,9 @@ class Application(BaseStateMachine):
         require(kind, call)
         if call.data_name != self._newest.data_name:
             raise TypeError(f"expected a method of {self._newest.__name__}, observed {call!r}")
-        return self.machine.operations.get(call.name, call)
+        return self.machine.operations.get(call.name) or self._caller(
+            self._newest.version, call.name
+        )
 
     # Reading
 
@@ -474,8 +505,8 @@ class Application(BaseStateMachine):
 
 def _unreadable(machine: type[Machine], what: str, error: Exception) -> DEngineError:
     return DEngineError(
-        f"{machine.__name__} cannot read the {what}: {error}. Nothing was changed. A class in them "
-        "is not as it was: go back to the code that wrote them, or keep the old class for the old "
+        f"{machine.__name__} cannot read the {what}: {error}. Nothing was changed. The code "
+        "is not as it was: go back to the code that wrote this, or keep the old class for the old "
         "version"
     )
 

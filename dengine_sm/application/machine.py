@@ -9,7 +9,8 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from copy import copy
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pkgutil import resolve_name
@@ -105,11 +106,12 @@ class Rejected(DEngineError):  # noqa: N818 - says what happened
         found = names.get(kind)
         is_rejected = isinstance(found, type) and issubclass(found, Rejected)
         cls = found if is_rejected else Rejected.kinds.get(kind)
-        if cls is None:
-            details = ", ".join(f"{name}={value!r}" for name, value in fields.items() if value)
-            return Rejected(f"{kind}: {details}" if kind != "Rejected" else fields["message"])
-        codecs = cls._codecs()
-        return cls(**{name: codecs[name].decode(value) for name, value in fields.items()})
+        if cls is not None:
+            codecs = cls._codecs()
+            with suppress(KeyError, TypeError):  # the node's class has other fields
+                return cls(**{name: codecs[name].decode(value) for name, value in fields.items()})
+        details = ", ".join(f"{name}={value!r}" for name, value in fields.items() if value != "")
+        return Rejected(f"{kind}: {details}" if kind != "Rejected" else fields["message"])
 
     def __str__(self) -> str:
         fields = {name: getattr(self, name) for name in self._field_names()}
@@ -145,7 +147,7 @@ class Operation(Generic[M_contra, P, R_co]):
     def __init__(self, function: Callable[Concatenate[M_contra, P], R_co]) -> None:
         self.function: Any = function
         self.version = 0
-        """Version of the class that defines it."""
+        """Of the class that defines it, or that has it among its `operations`."""
         self.data_name = ""
         """Of the same class."""
         self.name: str = function.__name__
@@ -182,14 +184,19 @@ class Operation(Generic[M_contra, P, R_co]):
             raise TypeError(f"expected an annotation of {', '.join(missing)}")
         self.result = codec_of(hints["return"], names, in_call=True)
         self.arguments = tuple(self.signature.parameters)
-        count = len(self.arguments)
-        array = encode([0] * count)[: -count or None]
-        self._call_head = encode(self.version) + encode(self.name) + array
-        self._answer_head = encode([self.version, None])[:-1]
         self._may_be_none = NoneType in self.result.classes
         self.codecs = [codec_of(hints[name], names, in_call=True) for name in self.arguments]
         classes = [hints[name] for name in self.arguments]
         self._plain = classes if all(one in _PLAIN for one in classes) else None
+
+    def belong_to(self, machine: type[Machine]) -> Self:
+        """Give calls and answers the version of a class."""
+        self.version, self.data_name = machine.version, machine.data_name
+        count = len(self.arguments)
+        array = encode([0] * count)[: -count or None]
+        self._call_head = encode(self.version) + encode(self.name) + array
+        self._answer_head = encode([self.version, None])[:-1]
+        return self
 
     def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int) -> bytes:
         """Return a call for the log, defaults included; raise TypeError for wrong arguments."""
@@ -333,6 +340,8 @@ class Machine:
     """The class of each version that this code knows."""
     version: ClassVar[int] = 0
     data_name: ClassVar[str] = ""
+    defined_at: ClassVar[str] = ""
+    """File and line, for messages."""
     converters: ClassVar[Mapping[str, Callable[[Any], Any]]] = {}
     """For fields whose type differs from that in the version before: what converts a value."""
 
@@ -344,10 +353,12 @@ class Machine:
 
     def __init_subclass__(cls, *, version: int = 1, data_name: str = "") -> None:
         """Read the types of fields and methods; raise TypeError for what cannot work."""
-        names = sys._getframe(1).f_locals
+        frame = sys._getframe(1)
+        names = frame.f_locals
         annotations = inspect.get_annotations(cls)
         own = {*annotations, *vars(cls)}
-        taken = [name for name in sorted(own & {*dir(Machine)}) if not name.startswith("__")]
+        ours = {*dir(Machine), *inspect.get_annotations(Machine)}
+        taken = [name for name in sorted(own & ours) if not name.startswith("__")]
         if taken:
             raise TypeError(f"{cls.__name__}: Machine uses the name {taken[0]!r} itself")
         for name, value in vars(cls).items():
@@ -361,14 +372,14 @@ class Machine:
                 f"{cls.version} has to stay as it is: expected version={cls.version + 1} or more"
             )
         cls.version = version
+        cls.defined_at = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         cls.data_name = data_name or cls.data_name or cls.__name__
         cls.versions = {**cls.versions, version: cls}
         before = cls.fields
         cls.fields = {**before, **_fields_of(cls, names)}
         cls.converters = {}
         for name in before.keys() & inspect.get_annotations(cls).keys():
-            convert = getattr(cls, f"convert_{name}", None)
-            if convert is None:
+            if f"convert_{name}" not in vars(cls):  # an inherited one has run already
                 raise TypeError(
                     f"{cls.__name__}.{name}: an earlier version declares it, too: expected a "
                     f"static method convert_{name} that takes an old value and returns a new one"
@@ -379,14 +390,8 @@ class Machine:
                     f"{cls.__name__}.{name}: only its values are converted: expected the container "
                     "and the keys of the earlier version"
                 )
-            cls.converters[name] = convert
-        cls.operations = dict(cls.operations)
-        for name, member in vars(cls).items():
-            if isinstance(member, Operation):
-                member.version, member.data_name = version, cls.data_name
-                with _named(f"{cls.__name__}.{name}"):
-                    member.read_types(names)
-                cls.operations[name] = member
+            cls.converters[name] = getattr(cls, f"convert_{name}")
+        cls.operations = _operations_of(cls, names)
 
     def __init__(self) -> None:
         state = vars(self)
@@ -437,8 +442,19 @@ class Machine:
 
     # Undoing
 
-    def run(self, function: Callable[..., Any], args: Any, kwargs: Any, *, read_only: bool) -> Any:
-        """Call a method; undo what it changed if it raises, and commit after the outermost one."""
+    def run(
+        self,
+        function: Callable[..., Any],
+        args: Any,
+        kwargs: Any,
+        *,
+        read_only: bool,
+        finish: Callable[[Any], Any] = _accept,
+    ) -> Any:
+        """Call a method; undo what it changed if it raises, and commit after the outermost one.
+
+        `finish` converts the result of the outermost one, and may still fail it.
+        """
         state = self.__dict__
         depth = state["_depth"]
         if not depth and self._touched:
@@ -449,6 +465,8 @@ class Machine:
             result = function(self, *args, **kwargs) if kwargs else function(self, *args)
             if read_only and self._save() != saved:
                 raise TypeError("a query changed the state: expected a command for that")
+            if not depth:
+                result = finish(None if result is None else copied(result))
         except BaseException:
             self._restore(saved)
             raise
@@ -456,7 +474,6 @@ class Machine:
             state["_depth"] = depth
         if not depth:
             self.commit()
-            return None if result is None else copied(result)
         return result
 
     def _save(self) -> Any:
@@ -521,7 +538,9 @@ class Machine:
         self, by_wall_clock: int, due_ms: int, call: Command[Any, Any, Any], args: Any, kwargs: Any
     ) -> Timer:
         require(Command, call)
-        data = call.to_bytes(args, kwargs)
+        if call.name not in self.operations:
+            raise TypeError(f"expected a command of {type(self).__name__}, observed {call!r}")
+        data = self.operations[call.name].to_bytes(args, kwargs)
         self._set("timer_count", self.timer_count + 1)
         self.timers[self.timer_count] = by_wall_clock, due_ms, data
         return Timer(self.timer_count)
@@ -589,6 +608,30 @@ def _check_bases(cls: type[Machine]) -> None:
         for name, member in vars(base).items():
             if isinstance(member, Operation) and not issubclass(base, Machine):
                 raise TypeError(f"{base.__name__}.{name}: expected a class that is a Machine")
+
+
+def _operations_of(
+    cls: type[Machine], names: Mapping[str, Any]
+) -> dict[str, Operation[Any, Any, Any]]:
+    """Return all commands and queries of a class.
+
+    Inherited ones get its version, too: log and state stay the same when its base is deleted.
+    """
+    operations = {name: copy(one).belong_to(cls) for name, one in cls.operations.items()}
+    for name, member in vars(cls).items():
+        with _named(f"{cls.__name__}.{name}"):
+            old = operations.get(name)
+            if old is not None and type(member) is not type(old):
+                raise TypeError(
+                    f"expected @{type(old).__name__.lower()}, as in the earlier version"
+                )
+            if isinstance(member, Operation):
+                member.read_types(names)
+                operations[name] = member.belong_to(cls)
+            if type(old) is Command:
+                with _named("timers and clients may still call it with the earlier arguments"):
+                    member.signature.bind(*old.arguments)
+    return operations
 
 
 def _key_types(field: Field) -> list[frozenset[type]]:

@@ -87,7 +87,10 @@ def _start(
         if blocks and last.index + 1 >= blocks[0].first_index:
             files = {path.name: path.read_bytes() for path in snapshot.directory.iterdir()}
             return [last.term, last.index, metadata.checksum, metadata.format, files]
-    raise DataLossError(f"{data_dir}: has no log, or no snapshot that the log goes on from")
+    raise DataLossError(
+        f"{data_dir}: has no log, or no snapshot that the log goes on from; expected "
+        "the directory of a single node: a cluster keeps its log on its servers"
+    )
 
 
 def _begun(machine: type[Machine], start: Any) -> Driver:

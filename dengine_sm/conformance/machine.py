@@ -31,6 +31,7 @@ from dengine_sm.conformance.suite import Fixtures
 from dengine_sm.conformance.trial import Trial, check, not_bound
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine
+from dengine_sm.entries import EntryBlock
 
 # Few values, so that commands meet each other's items.
 _VALUES: Mapping[Any, st.SearchStrategy[Any]] = {
@@ -115,6 +116,24 @@ class MachineTests(Fixtures):
         SnapshotChecks.test_snap_2_a_snapshot_and_the_rest_give_the_whole
     )
 
+    @check("an upgrade converts what earlier versions have stored")
+    def test_an_upgrade_converts_the_state(self, trial: Trial) -> None:
+        """Run commands of each earlier version, go to the newest one, and read every field."""
+        *earlier, newest = self.machine.versions.values()
+        if not earlier:
+            not_bound("there is one version")
+
+        def run(version: int, case: Case) -> None:
+            # Another node keeps the earlier version in force until the end.
+            first, last = (encode(["node", "other", one]) for one in (version, newest.version))
+            calls = [first, *(entry.data for entry in case.log), last]
+            driver = case.open()
+            driver.apply(EntryBlock(1, 1, [(0, 0)] * len(calls), calls))
+            driver.state()
+
+        for old in earlier:
+            trial.explore(functools.partial(run, old.version), machine_workload(old).commands)
+
     @check("changed code gives old entries their old results")
     def test_recorded_results_stay(self, trial: Trial) -> None:
         """Apply recorded histories, and compare the results."""
@@ -148,7 +167,7 @@ def machine_workload(machine: type[Machine]) -> Workload:
         for call in machine.operations.values()
         if isinstance(call, Command)
     ]
-    others = st.sampled_from([b"", b"malformed", encode([machine.version, "unknown", []])])
+    others = st.sampled_from([b"", b"malformed", encode([machine.version + 1, "unknown", []])])
     reads = {name: functools.partial(_read, name.encode()) for name in machine.fields}
     commands = st.one_of(*calls * 4, others)
     return Workload(machine.__qualname__, commands, reads, describe=_describe)

@@ -8,6 +8,8 @@ libraries are not seen.
 from __future__ import annotations
 
 import datetime
+import dis
+import functools
 import locale
 import math
 import os
@@ -18,10 +20,12 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
+from dengine_sm.application import Machine
 from dengine_sm.conformance.findings import is_stdlib
 from dengine_sm.conformance.subject import Subject
 from dengine_sm.entries import EntryBlock
@@ -65,6 +69,9 @@ _METHODS = {
 _ENVIRON = {
     getattr(type(os.environ), name).__code__ for name in ("__getitem__", "__iter__", "__len__")
 }
+_APPLICATION = Machine.run.__code__.co_filename
+_STATS = (os.stat, os.lstat, os.access)
+"""Their paths cannot be seen, so they count only for a `Machine`, which has no files."""
 _FILE_EVENTS = ("open", "os.listdir", "os.scandir")
 _OTHER_EVENTS = ("socket.", "subprocess.")
 
@@ -100,6 +107,8 @@ class Tripwire:
             what = _looked_at(function, frame)
         elif event == "call":
             what = "os.environ" if frame.f_code in _ENVIRON else _unseeded(frame)
+            if line := _line_of_local_format(frame.f_code):
+                self._notice("the locale, by the format 'n'", frame, line)
         else:
             return
         if what:
@@ -113,14 +122,14 @@ class Tripwire:
         elif event.startswith(_OTHER_EVENTS):
             self._notice(event, sys._getframe(1))
 
-    def _notice(self, what: str, frame: FrameType | None) -> None:
+    def _notice(self, what: str, frame: FrameType | None, line: int = 0) -> None:
         """Write down the line that is to blame: the innermost that is not of Python itself."""
         while frame is not None:
             file = frame.f_code.co_filename
             if not is_stdlib(file):
                 if not file.startswith(_KIT) and not _is_below(_ENGINE, frame):
                     self.found.setdefault(
-                        what, f"{file}:{frame.f_lineno} in {frame.f_code.co_qualname}"
+                        what, f"{file}:{line or frame.f_lineno} in {frame.f_code.co_qualname}"
                     )
                 return
             if any(f"{os.sep}{part}" in file for part in _MACHINERY):
@@ -141,12 +150,25 @@ def _looked_at(function: Any, caller: FrameType) -> str | None:
             # `random.sample` and others need no exact digits.
             is_safe = function.__module__ == "math" and is_stdlib(caller.f_code.co_filename)
             return None if is_safe else what
+        if function in _STATS and _is_below(_APPLICATION, caller):
+            return f"os.{function.__name__}()"
         owner = function.__self__
         if owner is random._inst and function.__name__ in ("random", "getrandbits"):
             return f"random.{function.__name__}()"
         return _METHODS.get((owner, function.__name__))
     except (AttributeError, TypeError):  # no method, or not hashable
         return None
+
+
+@functools.cache
+def _line_of_local_format(code: CodeType) -> int | None:
+    """Return the line of an f-string like `f"{price:n}"`, which calls no function."""
+    if not is_stdlib(code.co_filename):
+        for spec, step in pairwise(dis.get_instructions(code)):
+            is_spec = spec.opname == "LOAD_CONST" and step.opname.startswith("FORMAT_")
+            if is_spec and str(spec.argval).endswith("n") and step.positions:
+                return step.positions.lineno
+    return None
 
 
 def _unseeded(frame: FrameType) -> str | None:
