@@ -154,7 +154,8 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     """Run a command or query of an application.
 
     Prints its result as JSON. Without NAME, it lists what there is. Give arguments in order, or as
-    `name=value`; durations as 10m, 2h or 1.5s; lists, dicts and records as JSON.
+    `name=value`; durations as 10m, 2h or 1.5s; lists, dicts and records as JSON. Negative
+    numbers need their name, or `--` before the arguments.
     """
     click.echo(ask(lambda client: client.call(name, *arguments)))
 
