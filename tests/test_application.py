@@ -877,11 +877,34 @@ async def test_the_node_tells_when_an_old_class_may_go(tmp_path: Path) -> None:
     ]
 
 
+@attrs.frozen
+class Card:
+    pin: str
+
+
+@attrs.frozen
+class Words:
+    words: tuple[str, ...] = attrs.field(converter=lambda text: tuple(text.split()))
+
+
+def test_another_name_for_a_command_leaves_the_old_version_alone() -> None:
+    class Renamed(Stock, version=2):
+        remove = Stock.drop
+
+    calls = [one.to_bytes(("a",), {}) for one in (Stock.drop, Renamed.remove)]
+
+    assert calls == [encode([1, "drop", ["a"]]), encode([2, "remove", ["a"]])]
+
+
 def bell(version: int) -> Any:
     """Return a class without earlier versions."""
 
     class Bell(Machine, version=version):
+        if version == 1:
+            card: Card = Card("1234")
         rings: int = 0
+        if version == 2:  # in another order
+            card: Card = Card("1234")  # type: ignore[no-redef]  # in one class only
 
         @command
         def ring(self) -> int:
@@ -900,12 +923,16 @@ BELL_WITH_BASE: Any = new_class("Bell", (BELL,), {"version": 2})
 
 
 async def test_deleting_a_base_changes_neither_calls_nor_state(tmp_path: Path) -> None:
+    alone = Application(BELL_ALONE, tmp_path)
+    alone.start()
+    announcement = alone.settings_command("a") or b""
     observed = []
     for number, machine in enumerate((BELL_WITH_BASE, BELL_ALONE)):
         application = Application(machine, tmp_path)
         application.start()
-        calls = [one.to_bytes((), {}) for one in machine.operations.values()]
-        results = await application.apply_chunk(entries([encode(["node", "", 2]), *calls]))
+        calls = [one.to_bytes((), {}) for one in (machine.ring, machine.plan, BELL.ring)]
+        results = await application.apply_chunk(entries([announcement, *calls]))
+        assert [result.succeeded for result in results] == [True, True, True, False]
         observed.append((calls, [*results], await state_of(application, tmp_path / str(number))))
 
     assert observed[0] == observed[1]
@@ -935,7 +962,7 @@ async def test_timers_and_old_clients_keep_an_old_class_needed(tmp_path: Path) -
     async with builder(BELL_WITH_BASE, tmp_path).build() as node:
         assert [await needed_after_a_snapshot(node) for _ in range(2)] == [1, 2]
     async with builder(BELL_ALONE, tmp_path).build() as node:
-        for call in (old_call, encode([2, "unknown", []]), encode([-1, "ring", []])):
+        for call in (old_call, encode([2, "unknown", []]), encode(["node", "", 99])):
             with pytest.raises(TypeError, match="nothing was proposed"):
                 await node.propose(call)
         assert await node.execute(BELL_ALONE.ring) == 9
@@ -1107,6 +1134,9 @@ class Mutable:
             define(int, NewStock, __annotations__={"stock": dict[str, str]}),
             "expected a static method convert_stock",
         ),
+        (define(tuple[int, int], field=[1, 2]), "Sample.field: expected tuple"),
+        (define(Words, field=Words("a b")), "Sample.field: .* could not be read again"),
+        (lambda: codec_of(list[str], {}, in_call=True).decode({"a"}), "expected list"),
         (lambda: new_class("Sample", (Old,)), r"expected version=2 or more"),
         (lambda: new_class("Sample", (Old, OldList), {"version": 2}), "expected one Machine among"),
         (

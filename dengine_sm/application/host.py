@@ -6,10 +6,11 @@ An entry is one CBOR array:
     [version, command, [argument, ...], session, sequence]   a call that is executed once
     [4]                                                      opens a session
     [14, revision, users]                                    replaces the users of the server
-    ["node", name, version]                                  a node tells which version it has
+    ["node", name, version, oldest]                          a node tells which versions it has
 
 Nodes repeat the last one every minute. When all that did lately have a newer version, it is in
-force from the next entry on. Old entries are always run by the class that ran them first.
+force from the next entry on. Old entries are always run by the class that ran them first. Calls of
+a version that one node has deleted are rejected by all. `oldest` may be left out.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ _CONVERTED_PER_CHUNK = 250
 _BLOCK_PARTS = 1000
 _FILE = "machine.cbor"
 _CALL_ONCE = [int, str, list, int, int]
-_VERSION_OF_NODE = [str, str, int]
+_VERSIONS_OF_NODE = ([str, str, int], [str, str, int, int])
 _OPEN_SESSION = encode_command(OpenSession())
 _SESSION_MS = 3_600_000
 _MAX_SESSIONS = 65_536
@@ -89,7 +90,7 @@ class _State:
     version: int = 0
     """In force; 0 before the first."""
     nodes: dict[str, list[int]] = attrs.field(factory=dict)
-    """Name of a node: newest version that it has, and when it said so."""
+    """Name of a node: newest version that it has, when it said so, and its oldest version."""
     sessions: dict[int, list[Any]] = attrs.field(factory=dict)
     """Id: time of last use, sequence, whether it succeeded, answer. By last use."""
     users: bytes = NO_USERS
@@ -194,6 +195,8 @@ class Application(BaseStateMachine):
         """
         with suppress(ValueError):  # no call at all: it is rejected when it is applied
             match decode_any(data):
+                case ["node", _, int(version), *_] if version not in self.versions:
+                    raise TypeError(f"this program lacks version {version}; nothing was proposed")
                 case [int(version), str(name), list(arguments), *_] if (
                     version <= self._newest.version
                 ):
@@ -225,7 +228,7 @@ class Application(BaseStateMachine):
         classes = [*map(type, call)]
         if classes == _CALL_ONCE:
             return self._call_once(call, index)
-        if classes == _VERSION_OF_NODE and call[0] == "node":
+        if classes in _VERSIONS_OF_NODE and call[0] == "node":
             self._hear(*call[1:])
             self._choose_version()
             return True, None
@@ -264,7 +267,9 @@ class Application(BaseStateMachine):
         machine = self.machine
         machine.seed(seed)
         operation = caller = machine.operations.get(name)
-        if version > machine.version or type(operation) is Query:
+        if (version != machine.version and not self._is_known_to_all(version)) or type(
+            operation
+        ) is Query:
             error = f"no command {name!r} of version {version}: {machine.version} is in force"
             return False, encode(["Rejected", {"message": error}])
         try:
@@ -292,6 +297,11 @@ class Application(BaseStateMachine):
         if machine.timer_count != self._known_timers:
             self._note_timers()
         return True, answer
+
+    def _is_known_to_all(self, version: int) -> bool:
+        """Tell by the log alone whether every node has a version."""
+        oldest = max((oldest for *_, oldest in self._state.nodes.values()), default=0)
+        return oldest <= version <= self.machine.version
 
     def _call_once(self, call: list[Any], index: int) -> tuple[bool, bytes | None]:
         session, sequence = call[3:]
@@ -360,7 +370,7 @@ class Application(BaseStateMachine):
             raise self._lacks(version)
         if not node and self._state.nodes.get(node, [0])[0] == self._newest.version:
             return None
-        return encode(["node", node, self._newest.version])
+        return encode(["node", node, self._newest.version, min(self.versions) if node else 0])
 
     def _version_of_timers(self) -> int:
         """Return the version that scheduled the oldest timer; without one, that in force."""
@@ -368,23 +378,23 @@ class Application(BaseStateMachine):
             return int(decode_prefix(call)[0])
         return self.machine.version
 
-    def _hear(self, node: str, version: int) -> None:
+    def _hear(self, node: str, version: int, oldest: int = 0) -> None:
         """Note the version of a node, and forget those that are silent while others are not."""
         state = self._state
-        last_ms = max((told_ms for _, told_ms in state.nodes.values()), default=0)
+        last_ms = max((told_ms for _, told_ms, _ in state.nodes.values()), default=0)
         # If no node told its version, the log's servers may have been down.
         pause_ms = max(0, state.elapsed_ms - last_ms - _ANNOUNCE_MS)
         state.nodes = {
-            name: [known, told_ms + pause_ms]
-            for name, (known, told_ms) in state.nodes.items()
+            name: [known, told_ms + pause_ms, first]
+            for name, (known, told_ms, first) in state.nodes.items()
             if told_ms + pause_ms + _NODE_MS >= state.elapsed_ms
         }
-        state.nodes[node] = [version, state.elapsed_ms]
+        state.nodes[node] = [version, state.elapsed_ms, oldest]
 
     def _choose_version(self) -> None:
         """Go to the newest version that all nodes have."""
         state = self._state
-        common = min(version for version, _ in state.nodes.values())
+        common = min(version for version, *_ in state.nodes.values())
         if common <= state.version:
             return
         if common not in self.versions:
@@ -515,7 +525,7 @@ def _blocks(head: bytes, view: Machine) -> Iterator[bytes]:
     """Yield the state, then timers and fields in parts."""
     yield head
     yield encode(view.timer_count)
-    for name in ("timers", *view.fields):
+    for name in ("timers", *sorted(view.fields)):  # not as declared: that may differ on nodes
         for block in _blocks_of(name, view):
             yield block
             time.sleep(PAUSE_S)

@@ -48,6 +48,7 @@ M_contra = TypeVar("M_contra", bound="Machine", contravariant=True)
 EPOCH = datetime.fromtimestamp(0, UTC)
 _ARRAYS = [encode([0] * length)[:1] for length in range(6)]
 """The first byte of a CBOR array, by length."""
+_CONTAINERS = (StateDict, StateList, StateSet)
 _PLAIN = (int, float, bool, str, bytes)
 """Their values are encoded as they are."""
 
@@ -147,7 +148,7 @@ class Operation(Generic[M_contra, P, R_co]):
     def __init__(self, function: Callable[Concatenate[M_contra, P], R_co]) -> None:
         self.function: Any = function
         self.version = 0
-        """Of the class that defines it, or that has it among its `operations`."""
+        """Of its class, which has a copy of each that it inherits."""
         self.data_name = ""
         """Of the same class."""
         self.name: str = function.__name__
@@ -392,6 +393,8 @@ class Machine:
                 )
             cls.converters[name] = getattr(cls, f"convert_{name}")
         cls.operations = _operations_of(cls, names)
+        for name, operation in cls.operations.items():
+            setattr(cls, name, operation)
 
     def __init__(self) -> None:
         state = vars(self)
@@ -550,14 +553,14 @@ class Machine:
         view = object.__new__(type(self))
         vars(view).update(vars(self), _touched=[], _replaced={})
         for name, value in vars(self).items():
-            if hasattr(value, "pin"):
+            if isinstance(value, _CONTAINERS):
                 vars(view)[name] = value.pin()
         return view
 
     def unpin(self, view: Machine) -> None:
         """Stop keeping old values for a pinned machine."""
         for name, value in vars(self).items():
-            if hasattr(value, "unpin"):
+            if isinstance(value, _CONTAINERS):
                 value.unpin(vars(view)[name])
 
     def upgraded(self, target: type[Machine]) -> Machine:
@@ -626,11 +629,13 @@ def _operations_of(
                     f"expected @{type(old).__name__.lower()}, as in the earlier version"
                 )
             if isinstance(member, Operation):
-                member.read_types(names)
-                operations[name] = member.belong_to(cls)
+                new = copy(member)  # it may be another name for that of an earlier version
+                new.name = name
+                new.read_types(names)
+                operations[name] = new.belong_to(cls)
             if type(old) is Command:
                 with _named("timers and clients may still call it with the earlier arguments"):
-                    member.signature.bind(*old.arguments)
+                    operations[name].signature.bind(*old.arguments)
     return operations
 
 

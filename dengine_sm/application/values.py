@@ -96,6 +96,10 @@ def _checked(*classes: type) -> Codec:
     return Codec(accepted, check, check)
 
 
+_array = _checked(list).decode
+"""Refuses a CBOR set, whose order differs between processes."""
+
+
 def _text() -> Codec:
     check = _checked(str)
 
@@ -213,14 +217,15 @@ def _tuple(parts: list[Codec], is_open: bool) -> Codec:
     check = _checked(tuple).encode
 
     def encode(value: Any) -> Any:
-        codecs = parts * len(check(value)) if is_open else parts
+        check(value)
+        codecs = parts * len(value) if is_open else parts
         if len(codecs) != len(value):
             raise TypeError(f"expected {len(codecs)} items, observed {value!r:.80}")
         return [codec.encode(item) for codec, item in zip(codecs, value, strict=True)]
 
     def decode(data: Any) -> Any:
         codecs = parts * len(data) if is_open else parts
-        return tuple(codec.decode(item) for codec, item in zip(codecs, data, strict=True))
+        return tuple(codec.decode(item) for codec, item in zip(codecs, _array(data), strict=True))
 
     return Codec(frozenset({tuple}), encode, decode)
 
@@ -232,7 +237,7 @@ def _collection(cls: type, item: Codec) -> Codec:
         encoded = [item.encode(one) for one in check(value)]
         return encoded if cls is list else sorted(encoded, key=repr)  # sets have no order
 
-    return Codec(frozenset({cls}), encode, lambda data: cls(map(item.decode, data)))
+    return Codec(frozenset({cls}), encode, lambda data: cls(map(item.decode, _array(data))))
 
 
 def _mapping(key: Codec, value: Codec) -> Codec:
@@ -240,7 +245,7 @@ def _mapping(key: Codec, value: Codec) -> Codec:
     return Codec(
         frozenset({dict}),
         lambda given: [[key.encode(k), value.encode(v)] for k, v in check(given).items()],
-        lambda data: {key.decode(k): value.decode(v) for k, v in data},
+        lambda data: {key.decode(k): value.decode(v) for k, v in map(_array, _array(data))},
     )
 
 
@@ -277,7 +282,14 @@ def _record(cls: Any, names: Mapping[str, Any]) -> Codec:
 
     def encode(value: Any) -> Any:
         untracked(check(value))
-        return {name: codec.encode(getattr(value, name)) for name, codec in codecs.items()}
+        data = {name: codec.encode(getattr(value, name)) for name, codec in codecs.items()}
+        if computes:
+            try:
+                decode(data)
+            except Exception as exc:
+                text = f"{value!r:.80} could not be read again: {exc}"
+                raise TypeError(f"{text}; expected a class that accepts its own fields") from exc
+        return data
 
     def decode(data: Any) -> Any:
         if unknown := data.keys() - codecs.keys():
