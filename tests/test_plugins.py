@@ -29,7 +29,8 @@ CUTTING = """
 from dengine_sm_sqlite import SQLiteEngine
 class Cutting(SQLiteEngine):
     def close(self):
-        self.write({b"large": self.get(b"large")[:65536]})
+        if large := self.get(b"large"):
+            self.write({b"large": large[:65536]})
         super().close()
 """
 
