@@ -168,9 +168,11 @@ class StateDict(MutableMapping[K, V]):
                 del self._data[key]
             changes = {key: value for key, value in changes.items() if value is not _DELETED}
             self._removed = set()
-        self._data.update(changes)
-        if is_tracked(self._data):
-            untracked(self._data)
+        data = self._data
+        for key in changes:  # most commands change few, for which `update` takes longer
+            data[key] = changes[key]
+        if is_tracked(data):
+            untracked(data)
         self._changes = {}
 
     def fill(self, entries: Any) -> None:

@@ -460,7 +460,7 @@ class Machine:
         """
         state = self.__dict__
         depth = state["_depth"]
-        if not depth and self._touched:
+        if not depth and state["_touched"]:
             self.commit()  # what a test has changed without a command
         saved = self._save() if depth or read_only else None
         state["_depth"] = depth + 1
@@ -498,12 +498,11 @@ class Machine:
 
     def commit(self) -> None:
         """Make all changes final."""
-        if touched := self._touched:
-            for container in touched:
-                container.commit()
-            touched.clear()
-        if self._replaced:
-            self._replaced.clear()
+        state = self.__dict__
+        touched = state["_touched"]
+        while touched:
+            touched.pop().commit()
+        state["_replaced"].clear()
 
     # What commands use
 
