@@ -10,6 +10,7 @@ import inspect
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
@@ -113,6 +114,8 @@ class _EngineRun:
         self._create = create
         self._survives = survives
         self._when = ""
+        self._unclosed: list[Any] = []
+        """The engine, and its view."""
 
     def run(self) -> None:
         try:
@@ -121,6 +124,9 @@ class _EngineRun:
             self.findings.append(f"{self.step}: {exc}")
         except Exception as exc:
             self.findings.append(f"{self.step}: {type(exc).__name__}: {exc}")
+        for one in reversed(self._unclosed):
+            with suppress(Exception):  # there is a finding already
+                one.close()
 
     def _run(self) -> None:
         engine = self._create()
@@ -175,7 +181,12 @@ class _EngineRun:
     def _call(self, owner: Any, method: str, *arguments: Any) -> Any:
         shown = ", ".join(map(_shown, arguments))
         self.step = f"{type(owner).__name__}.{method}({shown}){self._when}"
-        return getattr(owner, method)(*arguments)
+        if method == "close":
+            self._unclosed.pop()
+        returned = getattr(owner, method)(*arguments)
+        if method in ("open", "view"):
+            self._unclosed.append(owner if method == "open" else returned)
+        return returned
 
 
 class _DifferenceError(Exception):

@@ -29,8 +29,7 @@ CUTTING = """
 from dengine_sm_sqlite import SQLiteEngine
 class Cutting(SQLiteEngine):
     def close(self):
-        if large := self.get(b"large"):
-            self.write({b"large": large[:65536]})
+        self.write({b"large": self.get(b"large")[:65536]})
         super().close()
 """
 
