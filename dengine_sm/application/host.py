@@ -267,9 +267,8 @@ class Application(BaseStateMachine):
         machine = self.machine
         machine.seed(seed)
         operation = caller = machine.operations.get(name)
-        if (version != machine.version and not self._is_known_to_all(version)) or type(
-            operation
-        ) is Query:
+        is_known = version == machine.version or self._is_known_to_all(version)
+        if not is_known or type(operation) is Query:
             error = f"no command {name!r} of version {version}: {machine.version} is in force"
             return False, encode(["Rejected", {"message": error}])
         try:
@@ -444,9 +443,8 @@ class Application(BaseStateMachine):
         require(kind, call)
         if call.data_name != self._newest.data_name:
             raise TypeError(f"expected a method of {self._newest.__name__}, observed {call!r}")
-        return self.machine.operations.get(call.name) or self._caller(
-            self._newest.version, call.name
-        )
+        in_force = self.machine.operations.get(call.name)
+        return in_force or self._caller(self._newest.version, call.name)
 
     # Reading
 

@@ -87,17 +87,15 @@ class Stream:
 
     def data_received(self, data: bytes) -> None:
         """Cut what is received into messages."""
-        length = len(data) - _PREFIX_BYTES
+        length, limit = len(data) - _PREFIX_BYTES, self.connection.limits.message_bytes
         if self._parts:
             self._parts.append(data)
             self._have += len(data)
             if self._have < self._need:
                 return
             data, self._parts = b"".join(self._parts), None
-        elif 0 <= length <= self.connection.limits.message_bytes and _unpack_prefix(data) == (
-            False,
-            length,
-        ):  # the usual frame: one whole message, not compressed
+        elif 0 <= length <= limit and _unpack_prefix(data) == (False, length):
+            # The usual frame: one whole message, not compressed.
             if self._hold(length + _OVERHEAD):
                 self.message_received(data[_PREFIX_BYTES:])
             return
