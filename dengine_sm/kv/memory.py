@@ -113,6 +113,7 @@ class MemoryEngine(Engine):
             if self._unordered is not None:
                 self._unordered.update(rows)
             live.update(rows)  # one step for readers in other threads; None reads as absent
+            untracked(live)  # Python 3.14 tracks every dict
             for key in absent:
                 del live[key]
 
