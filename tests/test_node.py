@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import shutil
 import sys
 from contextlib import suppress
 from itertools import count
@@ -38,6 +39,13 @@ def put(key: bytes, value: bytes = b"1") -> bytes:
 def new(number: int) -> bytes:
     """Return a command that succeeds once."""
     return encode_command(CompareAndSwap(b"%d" % number, None, b"1"))
+
+
+async def test_a_deleted_log_acknowledges_nothing(tmp_path: Path) -> None:
+    async with node_on(tmp_path) as node:
+        shutil.rmtree(tmp_path / "log")
+        with pytest.raises(CommitLogError, match="nothing was committed"):
+            await node.propose(put(b"key"))
 
 
 async def test_refused_commands_are_not_kept(tmp_path: Path) -> None:

@@ -286,6 +286,8 @@ def _record(cls: Any, names: Mapping[str, Any]) -> Codec:
         if computes:
             try:
                 decode(data)
+            except (MemoryError, RecursionError, OSError):
+                raise  # these may differ between nodes
             except Exception as exc:
                 text = f"{value!r:.80} could not be read again: {exc}"
                 raise TypeError(f"{text}; expected a class that accepts its own fields") from exc

@@ -286,7 +286,7 @@ class FileLog:
         crc = _checksum(payload, segment.salt, offset, count)
         end = offset + _FRAME.size + len(payload)
         try:
-            require_room(self._fd)
+            require_room(self.directory)  # also notices that it was deleted
             if end > self._reserved and not self._has_pieces:
                 self._reserve(end)
             write_at(self._fd, _FRAME.pack(len(payload), count, crc) + payload, offset)

@@ -419,9 +419,8 @@ def _consistency(is_eventual: bool) -> ReadConsistency:
 def _pack_found(keys: list[bytes], values: Sequence[bytes | None]) -> bytes:
     """Encode a `ClientResponse`; protobuf's own objects would take most of the time of a read."""
     found = []
-    for at, value in enumerate(values):
+    for key, value in zip(keys, values, strict=True):
         if value is not None:
-            key = keys[at]
             found.append(_field(1, _head(1, len(key)) + key + _head(2, len(value)) + value))
     return _field(3, b"".join(found))
 
