@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import os
 import random
 import shutil
 import signal
@@ -62,7 +63,11 @@ class Servers:
         process.wait()
 
     def pause(self, number: int) -> None:
-        self._processes[number].send_signal(signal.SIGSTOP)
+        """Return when a server stands still: its threads go on for a while after the signal."""
+        process = self._processes[number]
+        process.send_signal(signal.SIGSTOP)
+        if process.returncode is None:
+            os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self, number: int) -> None:
         self._processes[number].send_signal(signal.SIGCONT)
