@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 from benchmarks.rpc import cpu_seconds
@@ -35,12 +36,15 @@ async def _watch(client: Client, key: bytes, begun: asyncio.Semaphore, delays: l
             return
 
 
-async def _measure(target: str, pid: int, keys: int) -> None:
+async def _measure(target: str, pid: int, keys: int, clients: int) -> None:
     """Put each key ten times a second, while each watcher has one of them."""
     delays: list[float] = []
     begun = asyncio.Semaphore(0)
-    names = [b"watched-%d-%d" % (keys, number) for number in range(keys)]
-    async with Client(target, timeout_s=60) as client:
+    names = [b"watched-%d-%d-%d" % (keys, clients, number) for number in range(keys)]
+    async with Client(target, timeout_s=60) as client, AsyncExitStack() as stack:
+        others = [
+            await stack.enter_async_context(Client(target, timeout_s=60)) for _ in range(clients)
+        ]
 
         async def put(names: list[bytes], number: int) -> None:
             value = b"%d %f" % (number, time.perf_counter())
@@ -49,7 +53,7 @@ async def _measure(target: str, pid: int, keys: int) -> None:
         await put(names, 0)
         watchers = []
         for number in range(WATCHERS):
-            watching = _watch(client, names[number % keys], begun, delays)
+            watching = _watch(others[number % clients], names[number % keys], begun, delays)
             watchers.append(asyncio.create_task(watching))
             await begun.acquire()
         before = cpu_seconds(pid), time.process_time()
@@ -63,7 +67,8 @@ async def _measure(target: str, pid: int, keys: int) -> None:
     server_us, client_us = (1e6 * one / len(delays) for one in used)
     delays.sort()
     print(
-        f"{WATCHERS} watchers of {keys} keys: median {1000 * delays[len(delays) // 2]:.1f} ms, "
+        f"{WATCHERS} watchers of {keys} keys in {clients} clients: "
+        f"median {1000 * delays[len(delays) // 2]:.1f} ms, "
         f"p99 {1000 * delays[-len(delays) // 100]:.1f} ms, longest {1000 * delays[-1]:.1f} ms; "
         f"CPU time of a delivery: server {server_us:.0f} us, client {client_us:.0f} us",
         flush=True,
@@ -73,5 +78,5 @@ async def _measure(target: str, pid: int, keys: int) -> None:
 def run(directory: Path) -> None:
     """Measure with one key that all watch, and with more keys."""
     with server(directory) as (target, pid):
-        for keys in (1, 100, WATCHERS):
-            run_async(_measure(target, pid, keys))
+        for keys, clients in itertools.product((1, 100, WATCHERS), (1, 100, WATCHERS)):
+            run_async(_measure(target, pid, keys, clients))

@@ -22,6 +22,7 @@ import pytest
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig, RevisionError
 from dengine_sm.cli import exit_codes
 from dengine_sm.client import Client
+from dengine_sm.client.servers import pause_after
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.etcd import watch as etcd_watch
 from dengine_sm.kv import Compact, Put, encode_command
@@ -266,6 +267,29 @@ async def test_a_watch_begins_at_once_though_its_first_server_hangs(
 
             async with asyncio.timeout(5):
                 assert await watching == [(2, b"k")]
+
+
+async def test_watches_share_connections_and_end_one_by_one(client: Client) -> None:
+    await client.put(b"k", b"1")
+    before = len(os.listdir("/dev/fd"))
+    *others, last = [client.watch(b"k", start_revision=1) for _ in range(150)]
+    for changes in (*others, last):
+        await anext(changes)
+    assert len(os.listdir("/dev/fd")) < before + 20
+
+    for changes in others:
+        await changes.aclose()
+    async with aclosing(last):
+        await client.put(b"k", b"2")
+        assert (await anext(last)).revision == 3
+
+
+async def test_a_client_still_waits_after_hours_of_failures(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dengine_sm.client.servers._LONGEST_PAUSE_S", 0)
+
+    await pause_after(ClientError("no server", code="UNAVAILABLE"), failures=2000)
 
 
 async def test_a_timeout_does_not_end_a_watch(client: Client) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TypeVar
@@ -21,6 +22,8 @@ T = TypeVar("T")
 _PAUSE_S = 0.5
 """At most, after a first failure; twice as long after each one more."""
 _LONGEST_PAUSE_S = 8.0
+_STREAMS = 100
+"""Most on one connection; RFC 9113 advises servers and proxies to allow at least so many."""
 
 _LIMITS = Limits(message_bytes=256 << 20, connection_bytes=1 << 30, total_bytes=1 << 30)
 """The server decides what is too large, so that a refusal always means "not done"."""
@@ -45,7 +48,7 @@ async def pause_after(error: ClientError, failures: int) -> None:
     """
     if error.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         raise error
-    longest_s = min(_LONGEST_PAUSE_S, _PAUSE_S * 2**failures)
+    longest_s = min(_LONGEST_PAUSE_S, _PAUSE_S * 2 ** min(failures, 16))
     await asyncio.sleep(random.uniform(0, longest_s))  # noqa: S311
 
 
@@ -84,7 +87,8 @@ class Servers:
         self._ssl_context = ssl_context
         self._metadata = metadata
         self._channels: list[Channel] = []
-        self._streaming: set[Channel] = set()
+        self._streaming: Counter[tuple[int, str, Channel]] = Counter()
+        """Open streams by server, method and connection."""
         self._current = 0
         """Index of the server to ask first."""
 
@@ -96,7 +100,8 @@ class Servers:
 
     async def close(self) -> None:
         """End all calls."""
-        channels, self._channels = [*self._channels, *self._streaming], []
+        channels = [*self._channels, *(channel for _, _, channel in self._streaming)]
+        self._channels = []
         for channel in channels:
             await channel.close()
 
@@ -182,7 +187,7 @@ class Servers:
     async def stream(self, path: str) -> AsyncIterator[ClientCall]:
         """Start a call of any length; it fails soon after its server has become silent.
 
-        It has a connection of its own: a connection takes a limited number of calls at a time.
+        Streams of one method share connections, apart from that of the short calls.
 
         Raises:
             ClientError: `code` is `UNAVAILABLE` if another try may do better.
@@ -190,16 +195,26 @@ class Servers:
         if not self._channels:
             raise self._closed()
         index = self._current
+        channel = self._channel_with_room(index, path)
+        shared = index, path, channel
+        self._streaming[shared] += 1
+        try:
+            async with channel.stream(path, metadata=self._metadata) as call:
+                yield call
+        except RpcError as exc:
+            raise self._failed(index, exc, writes=False) from exc
+        finally:
+            self._streaming[shared] -= 1
+            if not self._streaming[shared]:
+                del self._streaming[shared]
+                await channel.close()
+
+    def _channel_with_room(self, index: int, path: str) -> Channel:
+        for (server, method, channel), streams in self._streaming.items():
+            if (server, method) == (index, path) and streams < _STREAMS:
+                return channel
         limits = attrs.evolve(self._limits, idle_s=max(2.0, 2 * self.timeout_s))
-        async with Channel(self.targets[index], self._ssl_context, limits) as channel:
-            self._streaming.add(channel)
-            try:
-                async with channel.stream(path, metadata=self._metadata) as call:
-                    yield call
-            except RpcError as exc:
-                raise self._failed(index, exc, writes=False) from exc
-            finally:
-                self._streaming.discard(channel)
+        return Channel(self.targets[index], self._ssl_context, limits)
 
     def _closed(self) -> ClientError:
         return ClientError(
