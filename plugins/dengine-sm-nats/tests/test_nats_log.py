@@ -217,7 +217,8 @@ async def test_a_node_may_take_long_to_catch_up(server: Servers, tmp_path: Path)
     message = pack_commands(0, (0, 0), [put(b"k")])
     async with jetstream(server) as js:
         # More than the servers send at once.
-        await asyncio.gather(*(js.publish(f"{server.stream}.log.x", message) for _ in range(3000)))
+        subject = f"{server.stream}.log.x"
+        await asyncio.gather(*(js.publish(subject, message, timeout=60) for _ in range(3000)))
     config = server.config(tmp_path, "slow", timeout_s=1.5)
 
     async with NodeBuilder(config).state_machine(Slow).build() as slow:
