@@ -164,14 +164,23 @@ class BlockingLease(_Blocking[LeaseT]):
 
     @property
     def is_held(self) -> bool:
-        """Whether it certainly exists at this moment."""
+        """Whether it has certainly not expired; see `Lease.is_held`."""
         return self._inner.is_held
 
-    wait_lost = _blocking(Lease.wait_lost)
+    def wait_lost(self, timeout_s: float | None = None) -> bool:
+        """Wait until it is lost, or the time is over; return whether it is lost."""
+        with suppress(TimeoutError):
+            self._run(asyncio.wait_for(self._inner.wait_lost(), timeout_s))
+        return not self.is_held
 
 
 class BlockingLock(BlockingLease[LockT]):
     """A `Lock` for `with`."""
+
+    @property
+    def key(self) -> bytes:
+        """Exists as long as the lock is held."""
+        return self._inner.key
 
     @property
     def token(self) -> int:

@@ -6,6 +6,7 @@ import json
 import ssl
 from base64 import b64encode
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
@@ -237,7 +238,8 @@ class Client:
         Args:
             key: one key.
             prefix: instead of a key.
-            start_revision: of the first changes; 0 for those after the first `anext`.
+            start_revision: of the first changes; 0 for those after the first `anext` has reached
+                a server.
 
         Raises:
             RevisionError: the history does not reach back so far.
@@ -245,6 +247,8 @@ class Client:
         """
         if (key is None) == (prefix is None):
             raise TypeError("expected a key or a prefix")
+        if not isinstance(given := prefix if key is None else key, bytes):
+            raise TypeError(f"expected a key or a prefix as bytes, observed {given!r:.80}")
         return watch(self.servers, key, prefix, start_revision)
 
     def lease(self, *, ttl: int = 10) -> Lease:
@@ -385,7 +389,8 @@ class Client:
         That takes the time that it needs, whatever `timeout_s` is.
         """
         await self.status()  # goes on to a server that answers
-        async with self.servers.stream(_SERVICE + "Backup") as call:
+        async with AsyncExitStack() as stack:
+            call = await self.servers.stream(_SERVICE + "Backup", stack)
             await call.send(node_pb.BackupRequest().SerializeToString())
             call.end()
             async for piece in call:

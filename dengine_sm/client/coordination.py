@@ -78,7 +78,7 @@ class Lease:
 
     @property
     def is_held(self) -> bool:
-        """Whether it certainly exists at this moment; False also when no server can be reached."""
+        """Whether it has certainly not expired; news that it was revoked arrives later."""
         return self._left_s() > 0
 
     async def wait_lost(self) -> None:
@@ -96,9 +96,6 @@ class Lease:
         # `TTL` is 0 if the server does not know it any more.
         self._ends_ms = began_ms + answer.TTL * 1000 - _CLOCKS_DIFFER_MS
 
-    async def _keep_alive(self) -> None:
-        await self._extend("LeaseKeepAlive", timeout_s=self._left_s())
-
     async def _renew(self) -> None:
         """Renew it until it has ended, or may have."""
         pause_s = self._ttl_s / 3
@@ -107,7 +104,7 @@ class Lease:
             if not self.is_held:  # the process was paused
                 break
             try:
-                await self._keep_alive()
+                await self._extend("LeaseKeepAlive", timeout_s=self._left_s())
                 pause_s = self._ttl_s / 3
             except ClientError:
                 pause_s = _PAUSE_S
@@ -206,12 +203,25 @@ class Lock(Lease):
                 return bytes(older)
         raise self._lost()
 
-    async def _keep_alive(self) -> None:
-        await super()._keep_alive()
-        if self._turn.done() and self.is_held:
-            found = await _range(self._servers, key=self.key, keys_only=True)
-            if not found.kvs:  # somebody has deleted it to free the lock
-                self._ends_ms = 0
+    async def _renew(self) -> None:
+        watching = asyncio.create_task(self._end_with_key())
+        try:
+            await super()._renew()
+        finally:
+            watching.cancel()
+
+    async def _end_with_key(self) -> None:
+        """Give up the lock when another client deletes its key, or revokes its lease."""
+        await asyncio.wait([self._turn])
+        while True:
+            await asyncio.sleep(_PAUSE_S)  # also saves short jobs the watch
+            with suppress(ClientError):
+                found = await _range(self._servers, key=self.key, keys_only=True)
+                if not found.kvs:
+                    break
+                await _wait_changed(self._servers, self.key, None, found.header.revision + 1)
+        self._ends_ms = 0
+        self._renewing.cancel()
 
     async def _transact(
         self, create: int, success: list[Any], failure: Sequence[Any] = (), *, writes: bool = True

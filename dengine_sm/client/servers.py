@@ -6,8 +6,8 @@ import asyncio
 import random
 import ssl
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from typing import TypeVar
 
 import attrs
@@ -31,6 +31,7 @@ _NOTHING_DONE = {
     Status.FAILED_PRECONDITION,
     Status.INVALID_ARGUMENT,
     Status.NOT_FOUND,
+    Status.OUT_OF_RANGE,
     Status.PERMISSION_DENIED,
     Status.RESOURCE_EXHAUSTED,
     Status.UNAUTHENTICATED,
@@ -41,25 +42,29 @@ _OF_ONE_SERVER = {Status.FAILED_PRECONDITION, Status.UNAVAILABLE, Status.DEADLIN
 """Statuses after which another server may do better."""
 
 
-async def pause_after(error: ClientError, failures: int) -> None:
+async def pause_after(
+    error: ClientError, failures: int, longest_s: float = _LONGEST_PAUSE_S
+) -> None:
     """Give servers time to come back; raise the error if another try would not help.
 
     By chance, so that many clients do not come back at once.
     """
     if error.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         raise error
-    longest_s = min(_LONGEST_PAUSE_S, _PAUSE_S * 2 ** min(failures, 16))
+    longest_s = min(longest_s, _PAUSE_S * 2 ** min(failures, 16))
     await asyncio.sleep(random.uniform(0, longest_s))  # noqa: S311
 
 
-async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
+async def until_answered(
+    call: Callable[[], Awaitable[T]], longest_pause_s: float = _LONGEST_PAUSE_S
+) -> T:
     """Make a call that can be repeated, until a server answers."""
     failures = 0
     while True:
         try:
             return await call()
         except ClientError as exc:
-            await pause_after(exc, failures)
+            await pause_after(exc, failures, longest_pause_s)
             failures += 1
 
 
@@ -183,11 +188,15 @@ class Servers:
                     break
         raise error
 
-    @asynccontextmanager
-    async def stream(self, path: str) -> AsyncIterator[ClientCall]:
+    async def stream(self, path: str, stack: AsyncExitStack) -> ClientCall:
         """Start a call of any length; it fails soon after its server has become silent.
 
         Streams of one method share connections, apart from that of the short calls.
+
+        Args:
+            path: of the method.
+            stack: ends the call, and translates its errors. The callers are async generators, and
+                an event loop that ends would close an `asynccontextmanager` beneath them.
 
         Raises:
             ClientError: `code` is `UNAVAILABLE` if another try may do better.
@@ -197,17 +206,20 @@ class Servers:
         index = self._current
         channel = self._channel_with_room(index, path)
         shared = index, path, channel
-        self._streaming[shared] += 1
-        try:
-            async with channel.stream(path, metadata=self._metadata) as call:
-                yield call
-        except RpcError as exc:
-            raise self._failed(index, exc, writes=False) from exc
-        finally:
+
+        async def leave(kind: object, error: BaseException | None, traceback: object) -> None:
             self._streaming[shared] -= 1
             if not self._streaming[shared]:
                 del self._streaming[shared]
                 await channel.close()
+            if isinstance(error, RpcError):
+                raise self._failed(index, error, writes=False) from error
+
+        self._streaming[shared] += 1
+        stack.push_async_exit(leave)
+        call = await channel.open(path, None, self._metadata)
+        stack.callback(call.cancel)
+        return call
 
     def _channel_with_room(self, index: int, path: str) -> Channel:
         for (server, method, channel), streams in self._streaming.items():

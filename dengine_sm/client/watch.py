@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AsyncExitStack
 from typing import Any, Generic, Self, TypeVar
 
 from dengine_sm.client.servers import Servers, pause_after
@@ -19,10 +20,11 @@ class Changes(Generic[T]):
     """An async iterator that goes on when an `anext` was cancelled, such as by a timeout.
 
     Args:
-        follow: returns a generator, which begins where the one before was cancelled.
+        follow: returns a generator, which begins where the one before was cancelled. It may
+            also yield the cancellation, and so keep its connection.
     """
 
-    def __init__(self, follow: Callable[[], AsyncGenerator[T]]) -> None:
+    def __init__(self, follow: Callable[[], AsyncGenerator[T | asyncio.CancelledError]]) -> None:
         self._follow = follow
         self._items = follow()
 
@@ -31,10 +33,13 @@ class Changes(Generic[T]):
 
     async def __anext__(self) -> T:
         try:
-            return await anext(self._items)
+            item = await anext(self._items)
         except asyncio.CancelledError:  # which ends a generator
             self._items = self._follow()
             raise
+        if isinstance(item, asyncio.CancelledError):
+            raise item
+        return item
 
     async def aclose(self) -> None:
         """End it."""
@@ -51,9 +56,10 @@ def watch(
 ) -> Changes[Event]:
     """Yield changes; see `Client.watch`. One that `has_begun` waits for a server from the start."""
     start, end = (key or b"", b"") if prefix is None else range_of(prefix)
+    newest = 0  # of the store's revisions that a server has told
 
-    async def follow() -> AsyncGenerator[Event]:
-        nonlocal revision, has_begun
+    async def follow() -> AsyncGenerator[Event | asyncio.CancelledError]:
+        nonlocal revision, newest, has_begun
         if not has_begun:
             # Of all servers: one may hang, and no change from now on is to be missed.
             now = pb.RangeRequest(key=start or b"\0", keys_only=True, serializable=revision > 0)
@@ -63,23 +69,19 @@ def watch(
         failures = 0
         while True:
             try:
-                async with servers.stream("/etcdserverpb.Watch/Watch") as call:
-                    create = pb.WatchCreateRequest(
-                        key=start,
-                        range_end=end,
-                        start_revision=revision,
-                        prev_kv=True,
-                        progress_notify=True,  # so that compaction does not overtake an idle watch
-                    )
-                    await call.send(pb.WatchRequest(create_request=create).SerializeToString())
-                    async for message in call:
-                        response = pb.WatchResponse.FromString(message)
-                        _check(response, revision)
-                        failures = 0
-                        for event in _events(response):
-                            yield event
+                async with AsyncExitStack() as stack:
+                    call = await servers.stream("/etcdserverpb.Watch/Watch", stack)
+                    await call.send(_request(start, end, revision))
+                    while True:
+                        try:
+                            response = _response(await anext(call, None), revision, newest)
+                        except asyncio.CancelledError as exc:
+                            yield exc
+                            continue
+                        failures, newest = 0, response.header.revision
+                        for event in response.events:
+                            yield _event(event)
                         revision = _next_revision(response, revision)
-                raise ClientError("the server has ended the watch", code="UNAVAILABLE")
             except ClientError as exc:
                 await pause_after(exc, failures)
                 failures += 1
@@ -99,8 +101,22 @@ def key_value(one: Any) -> KeyValue:
     )
 
 
-def _check(response: Any, revision: int) -> None:
-    """Raise if the watch has ended."""
+def _request(start: bytes, end: bytes, revision: int) -> bytes:
+    create = pb.WatchCreateRequest(
+        key=start,
+        range_end=end,
+        start_revision=revision,
+        prev_kv=True,
+        progress_notify=True,  # so that compaction does not overtake an idle watch
+    )
+    return bytes(pb.WatchRequest(create_request=create).SerializeToString())
+
+
+def _response(message: bytes | None, revision: int, newest: int) -> Any:
+    """Decode a message; raise if the watch has ended."""
+    if message is None:
+        raise ClientError("the server has ended the watch", code="UNAVAILABLE")
+    response = pb.WatchResponse.FromString(message)
     if response.compact_revision:
         raise RevisionError(
             f"compacted: revision {revision} is gone, the history begins with revision "
@@ -110,13 +126,20 @@ def _check(response: Any, revision: int) -> None:
         )
     if response.canceled:
         raise ClientError(f"the watch was refused: {response.cancel_reason}", code="REFUSED")
+    if response.created and response.header.revision < newest:
+        raise RevisionError(
+            f"the store went back from revision {newest} to {response.header.revision}, as after "
+            "a restore; read the keys, and watch from the revision of that",
+            revision=response.header.revision,
+            compacted=0,
+        )
+    return response
 
 
-def _events(response: Any) -> Iterator[Event]:
-    for event in response.events:
-        entry = None if event.type else key_value(event.kv)
-        previous = key_value(event.prev_kv) if event.HasField("prev_kv") else None
-        yield Event(event.kv.mod_revision, event.kv.key, entry, previous)
+def _event(event: Any) -> Event:
+    entry = key_value(event.kv)
+    previous = key_value(event.prev_kv) if event.HasField("prev_kv") else None
+    return Event(entry.mod_revision, entry.key, None if event.type else entry, previous)
 
 
 def _next_revision(response: Any, revision: int) -> int:

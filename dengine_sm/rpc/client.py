@@ -293,9 +293,14 @@ class Channel:
             RpcError: it refused, or the connection broke.
         """
         async with self._limited(timeout) as started:
-            headers = self._headers(path, timeout, metadata)
-            started.append(await (await self._connect()).open(headers, None))
+            started.append(await self.open(path, timeout, metadata))
             yield started[0]
+
+    async def open(
+        self, path: str, seconds: float | None, metadata: Mapping[str, str] | None
+    ) -> ClientCall:
+        """Start a call as `stream` does; the caller cancels it."""
+        return await (await self._connect()).open(self._headers(path, seconds, metadata), None)
 
     @contextlib.asynccontextmanager
     async def _limited(self, seconds: float | None) -> AsyncIterator[list[ClientCall]]:
