@@ -12,7 +12,7 @@ import sys
 import time
 from asyncio import StreamReader, StreamWriter
 from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from unittest.mock import ANY
@@ -21,7 +21,7 @@ import pytest
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig, RevisionError
 from dengine_sm.cli import exit_codes
-from dengine_sm.client import Client
+from dengine_sm.client import BlockingClient, Client
 from dengine_sm.client.servers import pause_after
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.etcd import watch as etcd_watch
@@ -131,9 +131,10 @@ async def test_a_holder_without_a_server_knows_first_that_its_lock_is_lost(
 
 
 async def test_a_lock_is_lost_with_its_key(client: Client) -> None:
-    async with client.lock("l", ttl=2) as lock:
+    async with client.lock("l", ttl=600) as lock:
+        await asyncio.sleep(0.3)  # so that it watches its key, most of the time
         await client.delete(lock.key)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             await lock.wait_lost()
         assert not lock.is_held
 
@@ -284,12 +285,36 @@ async def test_watches_share_connections_and_end_one_by_one(client: Client) -> N
         assert (await anext(last)).revision == 3
 
 
-async def test_a_client_still_waits_after_hours_of_failures(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("dengine_sm.client.servers._LONGEST_PAUSE_S", 0)
+async def test_a_client_still_waits_after_hours_of_failures() -> None:
+    await pause_after(ClientError("no server", code="UNAVAILABLE"), failures=2000, longest_s=0)
 
-    await pause_after(ClientError("no server", code="UNAVAILABLE"), failures=2000)
+
+async def test_a_watch_tells_when_the_store_went_back(
+    server: NodeServer, client: Client, tmp_path: Path
+) -> None:
+    await client.put(b"k", b"")
+    events, address = client.watch(b"k", start_revision=1), server.address
+    await anext(events)
+    await server.stop()
+
+    config = NodeConfig(node=NodeSection(data_dir=tmp_path / "restored"))
+    async with NodeBuilder(config).build() as restored, NodeServer(restored, listen=address):
+        with pytest.raises(RevisionError, match="went back from revision 2 to 1"):
+            await asyncio.wait_for(anext(events), 30)
+
+
+async def test_a_blocking_client_closes_its_watches(
+    server: NodeServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    def work() -> None:
+        with BlockingClient(server.address) as client, client.lock("l", ttl=60) as lock:
+            watches = [client.watch(lock.key, start_revision=1) for _ in range(10)]
+            assert all(map(next, watches))
+            assert not lock.wait_lost(0.01)
+
+    await asyncio.to_thread(work)
+
+    assert not caplog.records
 
 
 async def test_a_timeout_does_not_end_a_watch(client: Client) -> None:
@@ -329,13 +354,14 @@ async def test_compaction_does_not_overtake_an_idle_watch(
         await anext(events)
         for _ in range(5):
             await client.put(b"other", b"")
-        coming = asyncio.create_task(anext(events))
-        await asyncio.sleep(0.5)  # for notices
+        for _ in range(200):  # notices arrive, though each wait is too short for one
+            with suppress(TimeoutError):
+                await asyncio.wait_for(anext(events), 0.003)
         await client.apply([encode_command(Compact(7))])
         await first.stop()
         await client.put(b"k", b"2")
 
-        assert (await coming).revision == 8
+        assert (await anext(events)).revision == 8
 
 
 async def test_writes_that_overtake_the_server_end_only_watches_that_miss_something(
@@ -445,6 +471,38 @@ async def test_keep_alive_goes_on_when_the_server_is_back(node: Node) -> None:
                 await keeping.communicate()
 
 
+@pytest.mark.parametrize(
+    ("send", "number", "job", "last_words"),
+    [
+        (os.kill, signal.SIGHUP, "sleep 99 & echo; wait", b""),
+        (os.kill, signal.SIGKILL, "echo; exec sleep 99", b""),
+        (
+            os.killpg,
+            signal.SIGINT,
+            "trap 'sleep 0.3; echo 1; exit' INT; echo; while :; do :; done",
+            b"1\n",
+        ),
+    ],
+)
+async def test_a_job_ends_with_the_holder_of_its_lock(
+    server: NodeServer, send: Callable[[int, int], None], number: int, job: str, last_words: bytes
+) -> None:
+    def restore_signals() -> None:
+        for ignored in (signal.SIGINT, signal.SIGHUP):  # in the background, and by `nohup`
+            signal.signal(ignored, signal.SIG_DFL)
+
+    command = [*DENGINE_SM, "lock", "l", "--target", server.address, "--", "sh", "-c", job]
+    holder = await asyncio.create_subprocess_exec(
+        *command, stdout=PIPE, start_new_session=True, preexec_fn=restore_signals
+    )
+    assert holder.stdout is not None
+    assert await holder.stdout.readline()
+
+    send(holder.pid, number)
+
+    assert await asyncio.wait_for(holder.communicate(), 30) == (last_words, None)
+
+
 async def test_commands_lock_elect_watch_and_lease(server: NodeServer) -> None:
     async def start(*words: str) -> asyncio.subprocess.Process:
         environment = {**os.environ, "DENGINE_SM_TARGET": f"127.0.0.1:1,{server.address}"}
@@ -474,13 +532,17 @@ async def test_commands_lock_elect_watch_and_lease(server: NodeServer) -> None:
 
     job = "echo $DENGINE_SM_LOCK_TOKEN; exit 7"
     assert await run("lock", "nightly", "--", "sh", "-c", job) == (7, b"4")
-    endless = await start("lock", "nightly", "--", "sh", "-c", "echo begun; sleep 1000; true")
+    endless = await start(
+        "lock", "nightly", "--", "sh", "-c", "(sleep 1000 &); echo begun; sleep 1000; true"
+    )
     assert await line(endless) == b"begun"
     assert await run("lock", "nightly", "--wait", "0", "--", "echo") == (exit_codes.NEGATIVE, b"")
     _, lease = await run("lease", "list")
     assert await run("lease", "revoke", lease.decode()) == (0, b"")
-    assert await endless.communicate() == (b"", ANY)  # `sleep` has ended, too
+    assert await endless.communicate() == (b"", ANY)  # each `sleep` has ended, too
     assert endless.returncode == exit_codes.UNKNOWN
+    assert await run("lock", "nightly", "--", "/missing") == (exit_codes.NOT_RUN, b"")
+    assert await run("lease", "revoke", "f" * 16) == (exit_codes.USAGE, b"")
 
     _, lease = await run("lease", "grant", "60")
     assert await run("put", "a", "1", "--lease", lease.decode()) == (0, b"")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
@@ -17,19 +18,26 @@ from dengine_sm.cli.target import Ask, json_option, node_options
 # os.fsencode gives the bytes that the shell passed, valid UTF-8 or not.
 
 
+def parse_lease(text: str) -> int:
+    """Return the number of a lease, which is written as `etcdctl` does."""
+    if re.fullmatch("[0-7]?[0-9a-fA-F]{1,15}", text):
+        return int(text, 16)
+    raise ValueError(f"expected an ID as 'dengine-sm lease grant' prints it, observed {text!r}")
+
+
 @click.command(epilog=example("dengine-sm put greeting hello --ttl 60"))
 @click.argument("key", type=os.fsencode)
 @click.argument("value", type=os.fsencode)
 @click.option(
     "--ttl",
     "ttl_s",
-    type=click.FloatRange(min=0.001),
+    type=click.FloatRange(0.001, 9_000_000_000),
     metavar="SECONDS",
     help="Time until the key is gone; without it the key stays.",
 )
 @click.option(
     "--lease",
-    type=lambda text: int(text, 16),
+    type=parse_lease,
     default="0",
     metavar="ID",
     help="The key goes with this lease.",

@@ -6,6 +6,7 @@ import asyncio
 import ctypes
 import os
 import signal
+import subprocess
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -14,8 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dengine_sm.cli import exit_codes
 from dengine_sm.cli.app import example
-from dengine_sm.cli.client import answer_no
+from dengine_sm.cli.client import answer_no, parse_lease
 from dengine_sm.cli.output import json_fields, print_json, print_table
 from dengine_sm.cli.target import Ask, json_option, node_options
 from dengine_sm.errors import ClientError
@@ -29,14 +31,18 @@ _TERMINATE_S = 5.0
 """For a command to end by itself."""
 _PAUSE_S = 0.05
 """Between looks at whether it has ended."""
-_PR_SET_CHILD_SUBREAPER = 36
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_TTL = click.IntRange(2, 9_000_000_000)
 
 
 @click.command(epilog=example("dengine-sm watch greeting", "dengine-sm watch config/ --prefix"))
 @click.argument("key", type=os.fsencode)
 @click.option("--prefix", "is_prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option(
-    "--revision", type=click.IntRange(min=0), default=0, help="Begin with the changes of this one."
+    "--revision",
+    type=click.IntRange(0, 2**63 - 1),
+    default=0,
+    help="Begin with the changes of this one.",
 )
 @node_options
 @json_option
@@ -63,7 +69,7 @@ def watch(key: bytes, is_prefix: bool, revision: int, ask: Ask, as_json: bool) -
 def _ttl_option(command: Callable[..., None]) -> Callable[..., None]:
     return click.option(
         "--ttl",
-        type=click.IntRange(min=2),
+        type=_TTL,
         default=10,
         show_default=True,
         metavar="SECONDS",
@@ -148,12 +154,14 @@ def _print_key(one: KeyValue, as_json: bool) -> None:
 
 
 def _until_signal(ask: Ask, work: Callable[[Client], Any]) -> int:
-    """Let SIGTERM release locks, as Ctrl-C does, which shells ignore for what runs behind them."""
+    """Release locks at every signal that asks the process to end, as at Ctrl-C."""
 
     async def cancellable(client: Client) -> Any:
         task = asyncio.current_task()
         assert task is not None
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+            if signal.getsignal(number) != signal.SIG_IGN:  # as by `nohup`
+                asyncio.get_running_loop().add_signal_handler(number, task.cancel, number.name)
         return await work(client)
 
     try:
@@ -180,19 +188,20 @@ def _lost() -> ClientError:
 
 async def _run(command: tuple[str, ...], held: Lock) -> int:
     """Run a command as long as a lock is held; return its exit code."""
-    try:
-        process = await asyncio.create_subprocess_exec(
-            *command, env={**os.environ, "DENGINE_SM_LOCK_TOKEN": str(held.token)}
-        )
-    except OSError as exc:
-        raise click.ClickException(f"cannot run {command[0]!r}: {exc.strerror}") from exc
-    ending = asyncio.create_task(process.wait())
+    ending = asyncio.create_task(asyncio.to_thread(_reap_until, _start(command, held.token)))
     losing = asyncio.create_task(held.wait_lost())
+    wait = partial(asyncio.wait, [ending, losing], return_when=asyncio.FIRST_COMPLETED)
+    has_finished = False
     try:
-        await asyncio.wait([ending, losing], return_when=asyncio.FIRST_COMPLETED)
+        await wait()
+        has_finished = ending.done()
+    except asyncio.CancelledError as exc:
+        if not exc.args:  # Ctrl-C, which reaches the command, too: let it clean up
+            await wait(timeout=_TERMINATE_S)
+        raise
     finally:
         losing.cancel()
-        if not ending.done():
+        if not has_finished:
             await _end_children()
     if not held.is_held:
         raise _lost()
@@ -200,13 +209,35 @@ async def _run(command: tuple[str, ...], held: Lock) -> int:
     return code if code >= 0 else 128 - code
 
 
+def _start(command: tuple[str, ...], token: int) -> subprocess.Popen[bytes]:
+    """Start a command, which is terminated if this process is killed."""
+    prctl = getattr(ctypes.CDLL(None), "prctl", lambda *_: None)  # only Linux has it
+    prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans become our children, so that they can be found
+    try:
+        return subprocess.Popen(  # noqa: S603  # the user's own command
+            command,
+            env={**os.environ, "DENGINE_SM_LOCK_TOKEN": str(token)},
+            preexec_fn=partial(prctl, _PR_SET_PDEATHSIG, signal.SIGTERM),  # no locks
+        )
+    except OSError as exc:
+        click.echo(f"Error: cannot run {command[0]!r}: {exc.strerror}", err=True)
+        raise click.exceptions.Exit(exit_codes.NOT_RUN) from exc
+
+
+def _reap_until(process: subprocess.Popen[bytes]) -> int:
+    """Wait for a command, and meanwhile for its orphans; return its exit code."""
+    while True:
+        process_id, status = os.wait()
+        if process_id == process.pid:
+            process.returncode = os.waitstatus_to_exitcode(status)
+            return process.returncode
+
+
 async def _end_children() -> None:
     """Terminate the command with all that it has started, and kill what goes on.
 
     A process group of its own would be simpler to end, but would lose the terminal.
     """
-    # What loses its parent from now on becomes a child of this process, where it is found.
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
     _signal_children(signal.SIGTERM)
     try:
         for _ in range(round(_TERMINATE_S / _PAUSE_S)):
@@ -243,7 +274,7 @@ def lease() -> None:
     """Let keys expire together, unless they are kept alive."""
 
 
-_lease_id = click.argument("lease_id", metavar="ID", type=lambda text: int(text, 16))
+_lease_id = click.argument("lease_id", metavar="ID", type=parse_lease)
 
 
 async def _call(client: Client, method: str, **fields: Any) -> Any:
@@ -260,7 +291,7 @@ def _print_lease(lease_id: int, ttl: int, as_json: bool, **more: Any) -> None:
 
 
 @lease.command(epilog=example("dengine-sm lease grant 60", "dengine-sm put a 1 --lease 1f0c..."))
-@click.argument("ttl", type=click.IntRange(min=2))
+@click.argument("ttl", type=_TTL)
 @node_options
 @json_option
 def grant(ttl: int, ask: Ask, as_json: bool) -> None:
@@ -293,7 +324,7 @@ def keep_alive(lease_id: int, once: bool, ask: Ask, as_json: bool) -> None:
             if once:
                 return
             await asyncio.sleep(answer.TTL / 3)
-            answer = await until_answered(once_more)
+            answer = await until_answered(once_more, longest_pause_s=min(1, answer.TTL / 10))
         answer_no(f"lease {lease_id:x} has ended")
 
     ask(renew)

@@ -8,6 +8,7 @@ from dengine_sm.errors import (
     DEngineError,
     PluginError,
     ProposalOutcomeUnknown,
+    RevisionError,
     ServerError,
 )
 
@@ -18,6 +19,7 @@ CONFIG = 3
 STORAGE = 4
 REQUEST = 5
 UNKNOWN = 6
+NOT_RUN = 127
 INTERRUPTED = 130
 
 MEANINGS = {
@@ -28,7 +30,9 @@ MEANINGS = {
     CONFIG: "configuration, a plugin or an extra is wrong or missing",
     STORAGE: "storage refused or is damaged, or a node stopped itself",
     REQUEST: "server unreachable, or request refused; nothing was written",
-    UNKNOWN: "the request failed after it was sent; a write may or may not have happened",
+    UNKNOWN: "the request failed after it was sent; a write may or may not have happened. "
+    "Also a lock that was lost",
+    NOT_RUN: "the command of `lock` could not be started",
     INTERRUPTED: "interrupted by Ctrl-C",
 }
 
@@ -40,6 +44,8 @@ def for_error(error: DEngineError) -> int:
             return UNKNOWN
         case ClientError():
             return REQUEST if error.outcome_known else UNKNOWN
+        case RevisionError():
+            return REQUEST
         case ConfigError() | PluginError() | ServerError():
             return CONFIG
     return STORAGE
