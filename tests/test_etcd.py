@@ -171,12 +171,13 @@ async def test_progress_is_told_after_the_changes_before_it(
 
 
 async def test_an_idle_watch_gets_notices(client: Client, watching: Watching) -> None:
+    await watching.create(key=b"a", progress_notify=True, start_revision=99)  # not before then
     await watching.create(key=b"a", progress_notify=True)
     revision = await client.put(b"b")
 
     notice = await watching.next()
 
-    assert (notice.watch_id, notice.header.revision, len(notice.events)) == (0, revision, 0)
+    assert (notice.watch_id, notice.header.revision, len(notice.events)) == (1, revision, 0)
 
 
 async def test_large_revisions_come_in_fragments_if_the_client_asks(
@@ -337,6 +338,8 @@ async def test_the_gateway_refuses_with_the_statuses_of_etcd(server: NodeServer)
         return line.split()[1]
 
     assert await status("/v3/kv/put", '{"key": ""}') == b"400"
+    assert await status("/v3/kv/put", r'{"key": "YWJj\nYQ==\n"}') == b"200"
+    assert await status("/v3/lock/unlock", "{}") == b"400"
     assert await status("/v3/kv/put", "{") == b"400"
     assert await status("/v3/kv/range", '{"key": "YQ==", "sort_order": 7}') == b"400"
     for key, expected in {"app:name": b"400", "_-8": b"200", "+/8=": b"200"}.items():

@@ -60,6 +60,7 @@ _HTTP_STATUSES = {
 _MOST_COMMAS = 10_000
 """In a body, which bounds its values: converting them keeps the event loop busy."""
 _SPACE = re.compile(r"\s*")
+_LINE_BREAK = re.compile(r"[\r\n]")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 _JSON = {"content-type": "application/json", "cache-control": "no-store"}
 
@@ -202,7 +203,7 @@ def _requests(called: Any, body: bytes) -> Iterator[bytes]:
 
 
 def _check_bytes(kind: Any, value: Any) -> None:
-    """Check that bytes are base64: protobuf would drop all other characters."""
+    """Check that bytes are base64, and join their lines: protobuf would drop any character."""
     if not isinstance(value, dict):
         raise ValueError(f"expected an object for {kind.name}")
     for name, found in value.items():
@@ -212,8 +213,14 @@ def _check_bytes(kind: Any, value: Any) -> None:
         for one in found if isinstance(found, list) else [found]:
             if field.message_type is not None:
                 _check_bytes(field.message_type, one)
-            elif field.type == field.TYPE_BYTES and not _BASE64.fullmatch(one):
-                raise ValueError(f"invalid value for bytes field {name}: {one!r:.80} is not base64")
+            elif field.type == field.TYPE_BYTES:
+                text = _LINE_BREAK.sub("", one)
+                if not _BASE64.fullmatch(text):
+                    raise ValueError(
+                        f"invalid value for bytes field {name}: {one!r:.80} is not base64"
+                    )
+                if one is found:
+                    value[name] = text
 
 
 def _decode(called: Any, data: bytes) -> dict[str, Any]:

@@ -102,6 +102,8 @@ class Recipes:
 
     async def Unlock(self, request: Any) -> Any:
         """Release a lock."""
+        if not request.key:
+            raise error("etcdserver: key is not provided")
         answer = await self._store.transact(Delete(request.key))
         return pb.UnlockResponse(header=self._store.header(answer.revision))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,8 @@ class _Watch(Watcher):
 
     takes_fragments = False
     wants_notices = False
+    first_revision = 0
+    """As the client asked; progress before it is not told, or the client would resume there."""
     is_idle = False
     """Nothing was sent since the last time for notices."""
 
@@ -129,6 +131,7 @@ class WatchStream:
             puts=pb.WatchCreateRequest.NOPUT not in request.filters,
             deletes=pb.WatchCreateRequest.NODELETE not in request.filters,
         )
+        watch.first_revision = request.start_revision
         watch.takes_fragments = request.fragment
         watch.wants_notices = request.progress_notify
         self._watches[watch_id] = watch
@@ -175,7 +178,7 @@ class WatchStream:
                 continue
             if self._asks_for_progress:
                 self._asks_for_progress = False
-                await self._send_progress(-1)
+                await self._send_progress(-1, self._watches.values())
             if loop.time() >= notices_at:
                 notices_at = loop.time() + _NOTICE_S
                 await self._notify()
@@ -218,7 +221,9 @@ class WatchStream:
             response = pb.WatchResponse(watch_id=watch_id, fragment=part is not parts[-1])
             yield b"".join((header, response.SerializeToString(), *part))
 
-    async def _send_progress(self, watch_id: int) -> None:
+    async def _send_progress(self, watch_id: int, watches: Iterable[_Watch]) -> None:
+        if any(one.first_revision > self._feed.revision + 1 for one in watches):
+            return
         header = self._new_header(self._feed.revision)
         await self._call.send(pb.WatchResponse(header=header, watch_id=watch_id))
 
@@ -226,7 +231,7 @@ class WatchStream:
         for watch_id, watch in list(self._watches.items()):
             if watch.wants_notices and not watch.unread and not watch.is_behind:
                 if watch.is_idle:
-                    await self._send_progress(watch_id)
+                    await self._send_progress(watch_id, [watch])
                 watch.is_idle = True
 
 

@@ -407,7 +407,10 @@ def refuse_foreign(pages: WebHandler, listen: str, advertise: str) -> WebHandler
         is_own = headers.get("origin", host).rpartition("://")[2] == host
         if path in _OPEN_PAGES or (is_known and is_own):
             return await pages(method, path, headers, body)
-        text = f"refused: host is {host!r}, and origin {headers.get('origin')!r}\n"
+        text = (
+            f"refused: host is {host!r}, and origin {headers.get('origin')!r}; expected an IP "
+            "address, localhost or the name in [server] advertise, and no other origin\n"
+        )
         return 403, {"content-type": "text/plain; charset=utf-8"}, text.encode()
 
     return answer
