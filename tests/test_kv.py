@@ -7,6 +7,7 @@ import gc
 import os
 import tempfile
 from collections.abc import Mapping
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -229,6 +230,23 @@ def test_puts_know_what_their_keys_were_wherever_the_rows_are(
     log = [(encode_command(command), 0) for command in commands]
 
     asyncio.run(check(log, {*range(0, 200, 5)}, 150, [], tmp_path))
+
+
+def test_long_runs_of_puts_give_what_the_model_says(tmp_path: Path) -> None:
+    def puts(start: int, stop: int) -> list[Put]:
+        return [Put(b"%c" % n, b"%d" % (start + n)) for n in range(start, stop)]
+
+    chunks = [
+        puts(0, 40),  # new keys
+        puts(0, 30),  # existing keys
+        puts(20, 60),  # both
+        puts(10, 40) * 2,
+        [Delete(b"\5"), Put(b"0", b"", HOUR_MS), *puts(0, 30)],  # one was changed in the chunk
+        puts(30, 60),  # one has a lease
+    ]
+    log = [(encode_command(command), 0) for chunk in chunks for command in chunk]
+
+    asyncio.run(check(log, {*accumulate(map(len, chunks))}, 0, [], tmp_path))
 
 
 def test_no_read_beside_a_write_is_older_than_another(tmp_path: Path) -> None:

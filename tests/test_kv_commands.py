@@ -42,7 +42,7 @@ def test_plain_puts_reads_what_decode_command_reads(puts):
     expected = [expected_put(command) or (None, b"") for command in commands]
     assert puts_of(commands) == expected
     for command, put in zip(commands, expected, strict=True):
-        assert puts_of([command, commands[-1]]) == [put, expected[-1]]
+        assert puts_of([command, commands[-1]] * 8) == [put, expected[-1]] * 8
 
 
 KEYS = st.sampled_from([b"", b"\0", b"a", b"a\0", b"b", b"b\0", b"c", b"d"])

@@ -6,6 +6,7 @@ end that have their defaults are left out. `docs/reference/commands.md` has the 
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from types import NoneType
@@ -443,7 +444,7 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
     size = len(commands[0])
     if (
         len(commands) >= _COLUMNS_PAY
-        and {*map(len, commands)} == {size}
+        and [*map(len, commands)] == [size] * len(commands)
         and (first := _plain_put(commands[0])) is not None
     ):
         # Commands of one size whose other bytes are equal, too, are split at the same places.
@@ -455,10 +456,11 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
             joined[at::size] == joined[at : at + 1] * len(commands)
             for at in (*range(key_at), *range(key_end, value_at))
         ):
-            keys: list[bytes | None] = [command[key_at:key_end] for command in commands]
-            values = [command[value_at:] for command in commands]
-            return PlainPuts(keys, values, key_size, value_size)
-    keys, values = [], []
+            layout = f"{key_at}x{key_size}s{value_at - key_end}x{value_size}s"
+            fields = [*struct.unpack(layout * len(commands), joined)]
+            return PlainPuts(fields[::2], fields[1::2], key_size, value_size)
+    keys: list[bytes | None] = []
+    values = []
     for command in commands:
         key, value = _plain_put(command) or (None, b"")
         keys.append(key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import operator
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice, repeat
 from struct import Struct
 from typing import Any
@@ -78,6 +78,7 @@ from dengine_sm.kv.state import (
     history_key,
     key_value,
     lease_bytes,
+    next_headers,
     read_range,
     rows_in,
     stored_key,
@@ -98,6 +99,7 @@ _MOST_ROWS = 1 << 20
 _LARGE_BYTES, _LARGE_ANSWERS_BYTES = 64 << 10, 64 << 20
 """Answers of more than the one share the other, in a chunk."""
 _MOST_PUTS = 1024
+_COLUMNS_PAY = 16
 _REVISION = Struct(">Q")
 _NEW_HEADER = Struct(">Q24s")
 _NEW = HEADER.pack(0, 0, 1, 0)[8:]
@@ -257,16 +259,15 @@ class Execution:
             keys = [*map(stored_key, keys)]
         before = self._start.get_many(keys)
         revisions = range(state.revision + 1, state.revision + 1 + len(keys))
-        is_new = before.count(None) == len(keys) == len({*keys})
-        if is_new and self.rows.keys().isdisjoint(keys):
-            headers = map(_NEW_HEADER.pack, revisions, repeat(_NEW))
-            self.rows.update(zip(keys, map(operator.add, headers, values), strict=True))
+        if rows := self._put_distinct(revisions, keys, values, before):
+            self.rows.update(rows)
         else:
             self._put_each(revisions, keys, values, before)
+        existing = [*filter(None, before)]
         state.revision = revisions[-1]
-        state.keys += before.count(None)
+        state.keys += len(keys) - len(existing)
         self.values.revisions.append((position, revisions))
-        size = _RECORD_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, filter(None, before)))
+        size = _RECORD_BYTES * len(keys) + len(b"".join(keys)) + sum(map(len, existing))
         if size < HISTORY_ROW_BYTES and state.recent_bytes + size <= _half(state.limits):
             state.recent_bytes += size
             if self._history.add_many(revisions, keys, before):
@@ -275,6 +276,24 @@ class Execution:
         for revision, stored, row in zip(revisions, keys, before, strict=True):
             self._record(revision, 0, stored, row)
             self._limit_history(revision)
+
+    def _put_distinct(
+        self, revisions: range, keys: list[bytes], values: list[bytes], before: list[Any]
+    ) -> dict[bytes, bytes] | None:
+        """Return the new rows of many keys, unless one has a lease or is changed twice."""
+        distinct = {*keys}
+        if len(distinct) < max(len(keys), _COLUMNS_PAY) or not self.rows.keys().isdisjoint(
+            distinct
+        ):
+            return None
+        headers: Iterable[bytes] | None = map(_NEW_HEADER.pack, revisions, repeat(_NEW))
+        if any(before):
+            headers = next_headers(
+                before if all(before) else [row or b"" for row in before], revisions
+            )
+        if headers is None:
+            return None
+        return dict(zip(keys, map(operator.add, headers, values), strict=True))
 
     def _put_each(
         self, revisions: range, keys: list[bytes], values: list[bytes], before: list[bytes | None]
