@@ -63,7 +63,10 @@ class Engine(Reader, Protocol):
     max_key_bytes: int | None = None
     """Longest key that the engine can store; None if there is no limit."""
     has_checksums: bool = False
-    """Whether the engine notices flipped bits by itself; otherwise each row gets a checksum."""
+    """Whether the engine notices flipped bits by itself.
+
+    Otherwise each row gets a checksum, and a start reads all rows to see that none is lost.
+    """
 
     def __init__(self, directory: Path) -> None:
         """Remember the directory; touch nothing."""
@@ -234,6 +237,10 @@ class StoredEngine:
             if stored is not None:
                 rows[at] = _checked(keys[at], stored) if self._adds_checksums else stored
         return rows
+
+    def has_all(self, keys: Sequence[bytes]) -> bool:
+        """Tell whether the engine itself finds keys; called by the thread that writes."""
+        return all(self._engine.get_many(keys))
 
     def view(self) -> View:
         """Pin the present state."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import islice
@@ -37,7 +38,6 @@ from dengine_sm.kv.execution import Execution
 from dengine_sm.kv.memory import MemoryEngine
 from dengine_sm.kv.results import Event, KeyValue, Lease, RangeAnswer
 from dengine_sm.kv.state import (
-    AFTER_HISTORY,
     ATTACHED,
     FIRST_PRIVATE_LEASE,
     HEADER_BYTES,
@@ -54,8 +54,8 @@ from dengine_sm.kv.state import (
     State,
     Unexpired,
     after,
+    complete_rows,
     first_due,
-    history_rows,
     key_value,
     lease_bytes,
     read_events,
@@ -107,6 +107,7 @@ class KeyValueStateMachine(BaseStateMachine):
         super().__init__(directory)
         is_stored = not isinstance(engine, MemoryEngine)
         self._engine: Any = StoredEngine(engine) if is_stored else engine
+        self._has_checksums = engine.has_checksums
         self._options = options or KeyValueOptions()
         self._get: Callable[[bytes], bytes | None] = refuse
         self._value: Callable[[bytes], bytes | None] = refuse
@@ -130,12 +131,24 @@ class KeyValueStateMachine(BaseStateMachine):
             self.directory.mkdir(exist_ok=True)
             self._engine.open()
             try:
+                if not self._has_checksums:
+                    self._verify()
                 self._read_state()
             except BaseException:
                 self._engine.close()
                 raise
         self._failure = None
         self._get, self._value = self._engine.get, self._engine.value
+
+    def _verify(self) -> None:
+        """Read every row, and look up its key: a read could not tell a lost row from none."""
+        with closing(self._engine.view()) as view:
+            for keys, _ in _blocks(complete_rows(view)):
+                first = bisect_left(keys, USER)
+                if keys[first:] and not self._engine.has_all(keys[first:]):
+                    raise CorruptionError(
+                        f"{self.directory}: a key near {keys[first]!r:.80} is not found"
+                    )
 
     def _read_state(self) -> None:
         with closing(self._engine.view()) as view:
@@ -417,7 +430,7 @@ class KeyValueStateMachine(BaseStateMachine):
 
     def _snapshot_blocks(self, view: View) -> Iterator[bytes]:
         with self._engine_errors("write a snapshot"):
-            for block in _blocks(_rows_of_snapshot(view)):
+            for block in _blocks(complete_rows(view)):
                 if self._get is refuse:
                     raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
                 yield encode(block)
@@ -473,13 +486,6 @@ def _up_to(size: int, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[
         size -= len(key) + len(value)
         if size <= 0:
             return
-
-
-def _rows_of_snapshot(view: View) -> Iterator[tuple[bytes, bytes]]:
-    """Yield all rows, but those of the history as equal states have them."""
-    yield from view.scan(b"", HISTORY)
-    yield from history_rows(view, State.unpack(view.get(STATE)).compacted)
-    yield from view.scan(AFTER_HISTORY, None)
 
 
 def _blocks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[list[bytes]]]:

@@ -24,6 +24,7 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import islice
@@ -35,6 +36,7 @@ from sortedcontainers import SortedList
 
 from dengine_sm.codec import decode, decode_prefix, encode
 from dengine_sm.contract import LogId
+from dengine_sm.errors import CorruptionError
 from dengine_sm.kv.commands import Limits, Range
 from dengine_sm.kv.results import (
     COMPACTED,
@@ -69,6 +71,7 @@ HEADER = struct.Struct(">QQQq")
 So a key that was just created has the same header as others, but for the revision.
 """
 HEADER_BYTES = HEADER.size
+_LEASE_FIELD, _NO_LEASE = slice(24, 32), bytes(8)
 
 HISTORY_ROW_BYTES = 1 << 20
 _HISTORY_ROW_RECORDS = 1024
@@ -413,17 +416,56 @@ def records_since(rows: Rows, revision: int) -> Iterator[Record]:
         yield from zip(revisions[first:], keys[first:], before[first:], strict=True)
 
 
-def history_rows(rows: Rows, revision: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the history from a revision on, in rows that depend on the records alone."""
+def _history_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the history that is kept, in rows that depend on the records alone."""
     history = HistoryRow()
-    latest, number = 0, 0
-    for changed_at, stored, before in records_since(rows, revision):
+    latest, number, revisions = 0, 0, 0
+    for changed_at, stored, before in records_since(rows, state.compacted):
         number = number + 1 if changed_at == latest else 0
+        revisions += not number
         latest = changed_at
         if history.add(changed_at, number, stored, before):
             yield history.take_row()
     if history.revisions:
         yield history.take_row()
+    # The first change makes revision 2.
+    _expect_count("revisions", state.revision + 1 - max(state.compacted, 2), revisions)
+
+
+def _all_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
+    yield from rows.scan(b"", HISTORY)
+    yield from _history_rows(rows, state)
+    yield from rows.scan(AFTER_HISTORY, None)
+
+
+def complete_rows(rows: Rows) -> Iterator[tuple[bytes, bytes]]:
+    """Yield all rows in key order, those of the history as equal states have them.
+
+    Raises:
+        CorruptionError: rows are missing or repeated; known only at the end.
+    """
+    state = State.unpack(rows.get(STATE))
+    kinds: Counter[bytes] = Counter()
+    latest, keys, leased = b"", 0, 0
+    for key, row in _all_rows(rows, state):
+        if key <= latest:
+            raise CorruptionError(f"the row {key!r:.80} is out of order")
+        latest = key
+        if key < USER:
+            kinds[key[:2]] += 1
+        else:
+            keys += 1
+            leased += row[_LEASE_FIELD] != _NO_LEASE
+        yield key, row
+    _expect_count("keys", state.keys, keys)
+    _expect_count("leases", state.leases, kinds[LEASE])
+    _expect_count("deadlines", state.leases, kinds[DUE])
+    _expect_count("keys attached to leases", leased, kinds[ATTACHED])
+
+
+def _expect_count(what: str, expected: int, observed: int) -> None:
+    if expected != observed:
+        raise CorruptionError(f"the state should have {expected} {what}, a scan finds {observed}")
 
 
 def _at_revision(rows: Rows, revision: int) -> tuple[Rows, int]:
