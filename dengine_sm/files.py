@@ -11,7 +11,7 @@ import os
 import shutil
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from dengine_sm.errors import CorruptionError, StorageError
@@ -146,7 +146,7 @@ class DirectoryLock:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "LOCK"
-        self._fd: int | None = None
+        self._held = ExitStack()
 
     def acquire(self, *, is_reader: bool = False) -> None:
         """Take the lock; readers share it, and write nothing.
@@ -156,29 +156,33 @@ class DirectoryLock:
         """
         if is_reader and not self._path.exists():
             return
-        with storage_errors(self._path, "lock"):
-            fd = os.open(self._path, os.O_RDONLY if is_reader else os.O_RDWR | os.O_CREAT, 0o600)
+        with storage_errors(self._path, "lock"), ExitStack() as stack:
+            # The directory too, because people delete lock files. NFS locks only the file.
+            with suppress(OSError):
+                self._lock(stack, self._path.parent, os.O_RDONLY, is_reader)
+            flags = os.O_RDONLY if is_reader else os.O_RDWR | os.O_CREAT
+            fd = self._lock(stack, self._path, flags, is_reader)
+            self._held = stack.pop_all()
+        if not is_reader:
+            with suppress(OSError):  # it only tells others who has the lock
+                os.ftruncate(fd, 0)
+                os.pwrite(fd, str(os.getpid()).encode(), 0)
+
+    def _lock(self, stack: ExitStack, path: Path, flags: int, is_reader: bool) -> int:
+        fd = os.open(path, flags, 0o600)
+        stack.callback(os.close, fd)
         try:
             fcntl.flock(fd, (fcntl.LOCK_SH if is_reader else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except BlockingIOError:
-            holder = os.pread(fd, 20, 0).decode(errors="replace") or "unknown"
-            os.close(fd)
+            holder = "unknown"
+            with suppress(OSError):
+                holder = self._path.read_text(errors="replace")[:20] or holder
             raise StorageError(
                 f"{self._path.parent}: in use by another node (process {holder}); nothing changed",
                 path=self._path.parent,
             ) from None
-        except OSError as exc:
-            os.close(fd)
-            raise StorageError(f"{self._path}: cannot lock: {exc.strerror}") from exc
-        self._fd = fd
-        if is_reader:
-            return
-        with suppress(OSError):  # it only tells others who has the lock
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, str(os.getpid()).encode(), 0)
+        return fd
 
     def release(self) -> None:
         """Give the lock back; does nothing without it."""
-        fd, self._fd = self._fd, None
-        if fd is not None:
-            os.close(fd)
+        self._held.close()

@@ -159,7 +159,7 @@ class SnapshotStore:
         """Create the directory, and delete what a crash left unfinished."""
         with storage_errors(self.directory, "open"):
             make_directory(self.directory)
-            for path in self.directory.glob("*.new"):
+            for path in filter(Path.is_dir, self.directory.glob("*.new")):
                 shutil.rmtree(path)
 
     def new_directory(self, name: str) -> Path:
@@ -190,11 +190,15 @@ class SnapshotStore:
             sync_path(self.directory)
         return describe(target)
 
+    def paths(self) -> list[Path]:
+        """Return the directories of finished snapshots, sound or not; stray files are left out."""
+        return [one for one in self.directory.iterdir() if one.suffix != ".new" and one.is_dir()]
+
     def list(self) -> list[PublishedSnapshot]:
         """Return the snapshots whose metadata is readable, newest first."""
         found = []
         with storage_errors(self.directory, "read"):
-            paths = [path for path in self.directory.iterdir() if path.suffix != ".new"]
+            paths = self.paths()
         for path in paths:
             try:
                 found.append(describe(path))
@@ -219,8 +223,8 @@ class SnapshotStore:
         else:
             return 0
         with storage_errors(self.directory, "delete old snapshots"):
-            for path in self.directory.iterdir():
-                if path < snapshot.directory and path.suffix != ".new":
+            for path in self.paths():
+                if path < snapshot.directory:
                     self._remove(path)
         return snapshot.metadata.last_included.index
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import shutil
 import sys
 from contextlib import suppress
 from itertools import count
@@ -43,9 +42,16 @@ def new(number: int) -> bytes:
 
 async def test_a_deleted_log_acknowledges_nothing(tmp_path: Path) -> None:
     async with node_on(tmp_path) as node:
-        shutil.rmtree(tmp_path / "log")
+        next(tmp_path.glob("log/*.log")).unlink()
         with pytest.raises(CommitLogError, match="nothing was committed"):
             await node.propose(put(b"key"))
+
+
+async def test_a_deleted_lock_file_lets_no_second_node_in(tmp_path: Path) -> None:
+    async with node_on(tmp_path):
+        (tmp_path / "LOCK").unlink()
+        with pytest.raises(StorageError, match="in use by another node"):
+            await node_on(tmp_path).start()
 
 
 async def test_refused_commands_are_not_kept(tmp_path: Path) -> None:

@@ -7,7 +7,8 @@ import errno
 import io
 import random
 import shutil
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -21,6 +22,7 @@ from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.errors import (
     CommitLogError,
     ConfigError,
+    CorruptionError,
     DataLossError,
     DEngineError,
     NotRunningError,
@@ -28,7 +30,9 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.kv.state import ATTACHED, DUE, HISTORY, LEASE
 from dengine_sm.node import Node
+from dengine_sm.node.backup import verify_directory
 from dengine_sm.node.recover import go_on
 from dengine_sm.snapshots import verify_archive
 
@@ -234,6 +238,77 @@ async def test_an_interrupted_recovery_can_be_repeated(tmp_path: Path) -> None:
             async with node_on(directory) as node:
                 assert (await node.scan()).entries == expected, step
                 await put(node, 99)
+
+
+async def fill(directory: Path, backend: str) -> None:
+    """Write 200 keys, with snapshots between them."""
+    async with node_on(directory, backend) as node:
+        for number in range(200):
+            await put(node, number)
+            if number in (50, 150):
+                await node.take_snapshot()
+
+
+@pytest.mark.parametrize("kind", [b"key", ATTACHED, HISTORY, LEASE, DUE])
+async def test_a_vanished_row_does_not_vanish_from_snapshots(tmp_path: Path, kind: bytes) -> None:
+    async with node_on(tmp_path, "sqlite") as node:
+        await put(node, 0)
+        await node.propose(encode_command(Put(b"leased", b"", 3_600_000)))
+        with closing(sqlite3.connect(tmp_path / "state-1" / "state.sqlite")) as database, database:
+            first = "DELETE FROM rows WHERE key = (SELECT min(key) FROM rows WHERE key >= ?)"
+            database.execute(first, [kind])
+
+        with pytest.raises(CorruptionError, match="a scan finds"):
+            await node.take_snapshot()
+
+
+@pytest.mark.parametrize("backend", ["sqlite", "lmdb"])
+async def test_a_damaged_key_is_not_absent_after_a_start(tmp_path: Path, backend: str) -> None:
+    await fill(tmp_path, backend)
+    for path in tmp_path.glob("state-*/*"):
+        path.write_bytes(path.read_bytes().replace(b"key 123", b"key 12s"))
+
+    async with node_on(tmp_path, backend) as node:
+        assert await node.read(b"key 123") == b"123" * 50
+
+
+async def test_an_older_log_is_refused_though_the_state_is_not_used(tmp_path: Path) -> None:
+    directory = tmp_path / "node"
+    async with node_on(directory, "journal") as node:
+        shutil.copytree(directory / "log", tmp_path / "older")
+        await put(node, 0)
+    shutil.copytree(tmp_path / "older", directory / "log", dirs_exist_ok=True)
+
+    assert any(finding.problem for finding in verify_directory(directory))
+    with pytest.raises(DataLossError, match="is an older copy"):
+        await node_on(directory, "file").start()
+
+
+async def test_damaged_snapshots_are_replaced_after_a_start(tmp_path: Path) -> None:
+    await fill(tmp_path, "journal")
+    for path in [*tmp_path.glob("snapshots/*/rows.cbor"), tmp_path / "snapshots" / ".stray"]:
+        path.write_bytes(b"")
+
+    async with node_on(tmp_path, "journal") as node, asyncio.timeout(30):
+        while not any(tmp_path.glob("snapshots/*0400")):
+            await asyncio.sleep(0.05)
+        await put(node, 200)
+        await node.take_snapshot()  # deletes older ones
+    async with node_on(tmp_path, "file") as node:
+        await check(node, 201, "from the new snapshot")
+
+
+@pytest.mark.parametrize("from_state", [False, True])
+async def test_a_recovery_keeps_all_that_is_left(tmp_path: Path, from_state: bool) -> None:
+    await fill(tmp_path, "sqlite")
+    min(tmp_path.glob("log/*.log")).write_bytes(b"")  # the newest snapshot has its entries
+    if from_state:
+        shutil.rmtree(tmp_path / "snapshots")
+
+    await go_on(NodeConfig(node=NodeSection(data_dir=tmp_path)), "sqlite", from_state=from_state)
+
+    async with node_on(tmp_path, "sqlite") as node:
+        await check(node, 200, "after the recovery")
 
 
 async def test_a_shared_log_is_not_recovered_by_one_node(tmp_path: Path) -> None:

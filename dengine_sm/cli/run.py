@@ -232,13 +232,17 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
     problem = found.log.partition(";")[0]  # the rest of the message names this command
     ends = {"log": found.from_log, "state": found.from_state}
     if as_json:
-        reached = {name: getattr(end, "index", None) for name, end in ends.items()}
+        reached = {name: None if isinstance(end, str) else end.index for name, end in ends.items()}
         print_json({"problem": problem} | reached)
         return
     click.echo(f"log: {problem or 'sound'}")
     for name, end in ends.items():
         reach = end if isinstance(end, str) else f"reaches entry {end.index}"
         click.echo(f"--from {name}: {reach}")
+    if all(isinstance(end, str) for end in ends.values()):
+        click.echo(
+            "nothing to go on from: put a backup into a new directory by 'dengine-sm restore'"
+        )
 
 
 @click.command(

@@ -286,7 +286,7 @@ class FileLog:
         crc = _checksum(payload, segment.salt, offset, count)
         end = offset + _FRAME.size + len(payload)
         try:
-            require_room(self.directory)  # also notices that it was deleted
+            require_room(segment.path)  # also notices that it was deleted
             if end > self._reserved and not self._has_pieces:
                 self._reserve(end)
             write_at(self._fd, _FRAME.pack(len(payload), count, crc) + payload, offset)
@@ -512,10 +512,16 @@ def _unfinished_bytes(segment: _Segment) -> int:
     return rest
 
 
-def read_sound(directory: Path) -> Iterator[EntryBlock]:
-    """Yield the entries of a log up to the first that is damaged or missing; for `recover`."""
+def read_sound(directory: Path, needed: int = 1) -> Iterator[EntryBlock]:
+    """Yield the entries of a log up to the first that is damaged or missing; for `recover`.
+
+    Args:
+        directory: of the log.
+        needed: files that end before this index are skipped, with their damage.
+    """
     expected: LogId | None = None
-    for path in sorted(directory.glob("*.log")):
+    paths = sorted(directory.glob("*.log"))
+    for path in paths[max(0, bisect_right(paths, directory / f"{needed:020}.log") - 1) :]:
         try:
             segment = _read_header(path)
             if expected not in (None, segment.before):

@@ -11,7 +11,7 @@ from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
 from dengine_sm.log.files import check_log, create_log
-from dengine_sm.node.directory import DataDirectory
+from dengine_sm.node.directory import DataDirectory, reached_in
 from dengine_sm.snapshots import ByteStream, SnapshotStore, describe, receive_files
 
 
@@ -66,10 +66,8 @@ def verify_directory(data_dir: Path) -> Iterator[Finding]:
     try:
         newest = LogId.ZERO
         with storage_errors(data_dir / "snapshots", "read"):
-            paths = sorted((data_dir / "snapshots").iterdir())
+            paths = sorted(SnapshotStore(data_dir / "snapshots").paths())
         for path in paths:
-            if path.suffix == ".new":
-                continue  # a crash left it; the next start deletes it
             try:
                 snapshot = describe(path)
                 snapshot.verify()
@@ -98,4 +96,6 @@ def _verify_log(path: Path, snapshot: LogId) -> Finding:
             f"{path}: follows {before} and ends at {last}, but the newest sound "
             f"snapshot ends at {snapshot}",
         )
+    if last < (reached := reached_in(path.parent)):
+        return Finding(path, None, f"{path}: ends at {last}, but the node had applied {reached}")
     return Finding(path, last)

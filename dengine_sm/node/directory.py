@@ -15,7 +15,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm.codec import decode, encode
-from dengine_sm.contract import Survives
+from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import DataLossError, StorageError
 from dengine_sm.files import (
     DirectoryLock,
@@ -28,7 +28,7 @@ from dengine_sm.files import (
     write_file,
 )
 
-_NOT_DATA = {"LOCK", "lost+found", ".lost+found"}
+_NOT_DATA = {"LOCK", "lost+found", ".lost+found", ".gitkeep", ".DS_Store"}
 
 
 @attrs.frozen
@@ -43,6 +43,9 @@ class _Record:
     inode: int
     format: str = ""
     """Of the machine's snapshots."""
+    term: int = 0
+    index: int = 0
+    """Of an entry that was applied here."""
 
 
 class DataDirectory:
@@ -65,7 +68,7 @@ class DataDirectory:
             StorageError: another node uses it, or the disk refused.
         """
         with storage_errors(self.path, "open"):
-            if require_data and self._is_empty():
+            if require_data and self.is_empty():
                 raise DataLossError(
                     f"{self.path}: holds no data, but [node] require_data is set: is a volume not "
                     "mounted? Nothing was changed",
@@ -75,14 +78,15 @@ class DataDirectory:
             with suppress(PermissionError):  # then it was not created by a node that was killed
                 sync_path(self.path.parent)
             self._lock.acquire()
-            self.is_new = self._is_empty()
+            self.is_new = self.is_empty()
         # Without a record, the oldest state is the one that was in use: it is kept until another
         # has taken its place.
         states = self._states()
         self._record = _Record(states[0].name, "", 0, "", 0, 0) if states else None
         self._record = _read_record(self.path) or self._record
 
-    def _is_empty(self) -> bool:
+    def is_empty(self) -> bool:
+        """Tell whether it holds no data, or does not exist."""
         if not self.path.is_dir():
             return True
         names = {path.name for path in self.path.iterdir() if path.suffix not in (".new", ".tmp")}
@@ -107,6 +111,11 @@ class DataDirectory:
     def format(self) -> str:
         """The format of the snapshots of the machine that was used last; empty if unknown."""
         return self._record.format if self._record else ""
+
+    @property
+    def reached(self) -> LogId:
+        """An entry that was applied here; a log that ends before it has lost something."""
+        return _reached(self._record)
 
     def why_not_reusable(self, backend: str, survives: Survives) -> str | None:
         """Return why the stored state must be rebuilt; None if it can be used."""
@@ -150,9 +159,14 @@ class DataDirectory:
         """Make a state the one in use, durably."""
         status = path.stat()
         place = _boot_id(), status.st_dev, status.st_ino
-        self._write(_Record(path.name, backend, 0, *place, format))
+        self._write(_Record(path.name, backend, 0, *place, format, *attrs.astuple(self.reached)))
 
-    def mark_closed(self) -> None:
+    def note_reached(self, applied: LogId) -> None:
+        """Record that the state in use has applied an entry."""
+        if self._record is not None:
+            self._write(attrs.evolve(self._record, **attrs.asdict(applied)))
+
+    def mark_closed(self, applied: LogId) -> None:
         """Sync the state in use, and record that it was closed."""
         if self._record is not None:
             try:
@@ -162,7 +176,7 @@ class DataDirectory:
                 # Another sync would report no error, and leave what this one did not write.
                 self._write(attrs.evolve(self._record, backend=""))
                 raise
-            self._write(attrs.evolve(self._record, was_closed=1))
+            self._write(attrs.evolve(self._record, was_closed=1, **attrs.asdict(applied)))
 
     def _write(self, record: _Record) -> None:
         write_file(self.path / "STATE", encode(list(attrs.astuple(record))))
@@ -173,6 +187,15 @@ def stored_by(data_dir: Path) -> str:
     """Return the name of the backend that a node's state was stored by; empty if unknown."""
     record = _read_record(data_dir)
     return record.backend if record else ""
+
+
+def reached_in(data_dir: Path) -> LogId:
+    """Return `DataDirectory.reached` without a lock."""
+    return _reached(_read_record(data_dir))
+
+
+def _reached(record: _Record | None) -> LogId:
+    return LogId(record.term, record.index) if record else LogId.ZERO
 
 
 def _read_record(data_dir: Path) -> _Record | None:

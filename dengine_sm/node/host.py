@@ -110,6 +110,8 @@ class MachineHost:
         """
         source, directory = self._source, self._directory
         await self._check_snapshots()
+        if not self._log.is_shared:
+            self._refuse_ahead("the stored state", directory.reached)
         path = directory.state
         reason = directory.why_not_reusable(source.name, source.survives)
         until = self._log.last_log_id.index
@@ -144,7 +146,9 @@ class MachineHost:
         if self._log.is_shared:
             if applied != LogId.ZERO:
                 await cast("SharedCommitLog", self._log).check_state(applied)
-        else:
+        elif applied > self._log.last_log_id:
+            # Also a later start that would rebuild the state has to refuse.
+            await in_thread(self._directory.note_reached, applied)
             self._refuse_ahead("the stored state", applied)
 
     def _refuse_ahead(self, what: str, last: LogId) -> None:
@@ -272,10 +276,11 @@ class MachineHost:
 
     # Closing
 
-    async def close(self, *, is_sound: bool) -> None:
+    async def close(self, applied: LogId, *, is_sound: bool) -> None:
         """Close the machine, and record that it was closed.
 
         Args:
+            applied: its last entry.
             is_sound: False after a failure: the state is checked at the next start then.
         """
         rebuild, self._rebuild = self._rebuild, None
@@ -286,7 +291,7 @@ class MachineHost:
         if machine is not None:
             await in_thread(machine.stop)
             if is_sound and rebuild is None:
-                await in_thread(self._directory.mark_closed)
+                await in_thread(self._directory.mark_closed, applied)
 
     def supports(self, method: str) -> Any:
         """Return an optional method of the machine that answers reads, or None."""

@@ -298,7 +298,7 @@ class Node:
             await self._log.close()
             if applying is not None:
                 await asyncio.wait([applying])
-            await self._host.close(is_sound=self._failure is None)
+            await self._host.close(self._applied, is_sound=self._failure is None)
         except Exception as exc:  # what was acknowledged is in the log
             logger.warning("the state was not closed, the next start checks it: %s", exc)
         finally:

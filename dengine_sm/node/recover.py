@@ -114,8 +114,12 @@ async def _opened(
         )
     source = NodeBuilder(config).state_machine(machine or config.state_machine.backend).source()
     directory = DataDirectory(config.node.data_dir)
+    with storage_errors(directory.path, "open"):
+        if directory.is_empty():
+            raise DataLossError(f"{directory.path}: holds no data, expected a node's directory")
     directory.open(require_data=True)
     try:
+        SnapshotStore(directory.snapshots).open()
         yield directory, source
     finally:
         directory.discard_others()
@@ -134,7 +138,7 @@ async def _from_state(directory: DataDirectory, source: MachineSource) -> StateM
 async def _from_log(directory: DataDirectory, source: MachineSource) -> StateMachine:
     snapshots = SnapshotStore(directory.snapshots)
     machine, _ = await begin_state(source, directory, snapshots)
-    for block in read_sound(directory.log):
+    for block in read_sound(directory.log, machine.last_applied().index + 1):
         skipped = machine.last_applied().index + 1 - block.first_index
         if skipped < 0:
             break
@@ -142,5 +146,6 @@ async def _from_log(directory: DataDirectory, source: MachineSource) -> StateMac
             await machine.apply_chunk(block[skipped:])
     if machine.last_applied() == LogId.ZERO:
         await in_thread(machine.stop)
-        raise DataLossError(f"{directory.path}: neither the log nor a snapshot is readable")
+        text = "neither a snapshot nor the log from entry 1 on is readable"
+        raise DataLossError(f"{directory.path}: {text}")
     return machine

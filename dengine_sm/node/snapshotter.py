@@ -60,6 +60,7 @@ class Snapshotter:
 
     async def run(self) -> None:
         """Take a snapshot whenever one is due; after a failure the log is kept."""
+        await self._forget_damaged()
         while True:
             await asyncio.sleep(_POLL_S)
             if self._host.is_rebuilding or self._writing.locked() or not self._is_due():
@@ -71,6 +72,17 @@ class Snapshotter:
             except DEngineError as exc:
                 logger.warning("no snapshot was taken, the log is kept: %s", exc)
                 await asyncio.sleep(_RETRY_S)
+
+    async def _forget_damaged(self) -> None:
+        """Read the newest snapshot; without it, another one is due if the log was purged."""
+        if (newest := self.newest) is None:
+            return
+        try:
+            await in_thread(newest.verify)
+        except SnapshotError as exc:
+            if self.newest is newest:
+                logger.warning("this snapshot is not used: %s", exc)
+                self.newest = None
 
     def _is_due(self) -> bool:
         index = self.newest.metadata.last_included.index if self.newest else 0
