@@ -77,7 +77,7 @@ import enum
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
-from typing import ClassVar, Protocol
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
 import attrs
 
@@ -400,23 +400,19 @@ class BaseStateMachine:
         self.directory = directory
         self._newest_snapshot: SnapshotMetadata | None = None
 
-    # Written by the subclass; here so that the methods below are typed.
+    if TYPE_CHECKING:  # written by the subclass; the loader names those that are missing
 
-    def start(self) -> None:
-        """Open the state; see `StateMachine.start`."""
-        raise NotImplementedError(f"{type(self).__name__}.start")
+        def start(self) -> None:
+            """Open the state; see `StateMachine.start`."""
 
-    def stop(self) -> None:
-        """Close everything; see `StateMachine.stop`."""
-        raise NotImplementedError(f"{type(self).__name__}.stop")
+        def stop(self) -> None:
+            """Close everything; see `StateMachine.stop`."""
 
-    def last_applied(self) -> LogId:
-        """Return the id of the last entry applied; see `StateMachine.last_applied`."""
-        raise NotImplementedError(f"{type(self).__name__}.last_applied")
+        def last_applied(self) -> LogId:
+            """Return the id of the last entry applied; see `StateMachine.last_applied`."""
 
-    def len(self) -> int:
-        """Return the number of live entries; see `StateMachine.len`."""
-        raise NotImplementedError(f"{type(self).__name__}.len")
+        def len(self) -> int:
+            """Return the number of live entries; see `StateMachine.len`."""
 
     # The twelve
 

@@ -114,14 +114,13 @@ class _EngineRun:
         self._create = create
         self._survives = survives
         self._when = ""
+        self._wrong: set[tuple[type, str]] = set()
         self._unclosed: list[Any] = []
         """The engine, and its view."""
 
     def run(self) -> None:
         try:
             self._run()
-        except _DifferenceError as exc:
-            self.findings.append(f"{self.step}: {exc}")
         except Exception as exc:
             self.findings.append(f"{self.step}: {type(exc).__name__}: {exc}")
         for one in reversed(self._unclosed):
@@ -146,6 +145,7 @@ class _EngineRun:
         self._when = " after a second write"
         rows |= changes
         self._compare(engine, rows)
+        self._call(engine, "flush")
         rows[b"c"] = b"written before close()"
         self._call(engine, "write", {b"c": rows[b"c"]})
         self._call(engine, "close")
@@ -173,24 +173,33 @@ class _EngineRun:
         self._call(view, "close")
 
     def _expect(self, expected: Iterable[Any], owner: Any, method: str, *arguments: Any) -> None:
-        returned = self._call(owner, method, *arguments)
-        for one, observed in zip_longest(expected, [returned] if method == "get" else returned):
-            if one != observed:
-                raise _DifferenceError(f"expected {_shown(one)}, observed {_shown(observed)}")
+        """Compare what a read returns; each method is reported once."""
+        if (type(owner), method) in self._wrong:
+            return
+        try:
+            returned = self._call(owner, method, *arguments)
+            for one, observed in zip_longest(expected, [returned] if method == "get" else returned):
+                if one != observed:
+                    problem = f"expected {_shown(one)}, observed {_shown(observed)}"
+                    break
+            else:
+                return
+        except Exception as exc:
+            problem = f"{type(exc).__name__}: {exc}"
+        self._wrong.add((type(owner), method))
+        self.findings.append(f"{self.step}: {problem}")
 
     def _call(self, owner: Any, method: str, *arguments: Any) -> Any:
         shown = ", ".join(map(_shown, arguments))
         self.step = f"{type(owner).__name__}.{method}({shown}){self._when}"
         if method == "close":
             self._unclosed.pop()
+        if inspect.iscoroutinefunction(getattr(owner, method)):
+            raise TypeError("expected def, observed async def")
         returned = getattr(owner, method)(*arguments)
         if method in ("open", "view"):
             self._unclosed.append(owner if method == "open" else returned)
         return returned
-
-
-class _DifferenceError(Exception):
-    """An engine returned something else than a dict."""
 
 
 def _shown(value: object) -> str:

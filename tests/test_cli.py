@@ -198,6 +198,7 @@ def test_check_prints_all_findings() -> None:
     assert (sound.exit_code, sound.output) == (0, "backend 'file': no problems found\n")
     assert broken.exit_code == exit_codes.CONFIG
     missing = ["apply_chunk", "get", "generate_snapshot_data", "apply_snapshot_from_file"]
+    missing += ["start", "stop", "last_applied", "len"]
     assert all(f"\n  - {name}: missing" in broken.stderr for name in missing)
     assert len(as_json["findings"]) == len(missing)
 

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.nodes import JournalEngine
 
 from dengine_sm.contract import BaseStateMachine, Survives
 from dengine_sm.errors import ConfigError, PluginError
+from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.node.builder import backend_source
 from dengine_sm.plugins import Backend, LogBackend, find, installed, structure_options
 from dengine_sm.preflight import check_machine, check_structure
@@ -121,6 +123,21 @@ def test_a_broken_plugin_is_refused_by_name(site: Path, plugin: Any, message: st
     assert "bad" in str(caught.value)
 
 
+def test_all_mistakes_of_an_engine_are_named_at_once() -> None:
+    class Faulty(JournalEngine):
+        def get(self, key):
+            return super().get(key) or None
+
+        def get_many(self, keys):
+            raise KeyError(keys[0])
+
+        async def flush(self):
+            pass
+
+    with pytest.raises(PluginError, match=r"(?s)3 places.*get\(.*get_many\(.*flush\("):
+        check_machine("bad", lambda path: KeyValueStateMachine(path, Faulty(path)), Survives.KILL)
+
+
 def test_two_plugins_of_one_name_are_named(site: Path) -> None:
     install(site, "twice", module="toy_one")
     install(site, "twice", module="toy_two")
@@ -163,6 +180,7 @@ def test_wrong_options_are_refused_at_once() -> None:
 class Halting(BaseStateMachine):
     """Runs, but forgets what a snapshot must have."""
 
+    start = stop = len = BaseStateMachine.flush
     get = max  # type: ignore[assignment]  # has no signature that Python knows
 
     def last_applied(self, extra: int) -> Any: ...
