@@ -337,7 +337,8 @@ class StateSet(AbstractMutableSet[K]):
         return item in self._items
 
     def __iter__(self) -> Iterator[K]:
-        return iter(self._items)
+        items: Iterable[K] = self._items
+        return iter(items)
 
     def __len__(self) -> int:
         return len(self._items)
