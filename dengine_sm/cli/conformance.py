@@ -72,6 +72,9 @@ def conformance(
     from dengine_sm.config import parse_options
     from dengine_sm.node.builder import backend_source
 
+    for earlier in (report, json_path):
+        if earlier and earlier.is_file() and not earlier.is_symlink():
+            earlier.unlink()  # a run that ends early must not leave an old certificate
     backend_source(name, parse_options(options))
     arguments = ["--pyargs", "dengine_sm.conformance", "-v"]
     # The present directory may belong to a project with a configuration of its own.

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import attrs
 from conformance.machines import JournalEngine
+from dengine_sm_rocksdb import RocksDBEngine
 from dengine_sm_sqlite import SQLiteEngine
 
 from dengine_sm import (
@@ -210,8 +211,8 @@ class WritesLargeChunksInParts(Machine):
     class Engine(SQLiteEngine):
         def write(self, rows):
             items = list(rows.items())
-            for at in range(0, len(items), 100):
-                super().write(dict(items[at : at + 100]))
+            for at in range(0, len(items), 1000):
+                super().write(dict(items[at : at + 1000]))
 
 
 class RaisesAnotherErrorOnAFullDisk(Machine):
@@ -265,6 +266,17 @@ class CollectsItsSnapshotInMemory(Machine):
         checksum = await super().generate_snapshot_data(new_snapshot_dir, last_included)
         assert everything
         return checksum
+
+
+class FetchesAllRowsOfAScan(Machine):
+    clause = "SNAP-4"
+    survives = Survives.KILL
+
+    class Engine(SQLiteEngine):
+        def view(self):
+            view = super().view()
+            view.scan = lambda start, stop, scan=view.scan: iter(list(scan(start, stop)))
+            return view
 
 
 class KeepsACancelledFileOpen(Machine):
@@ -345,6 +357,20 @@ class ServesDamagedRows(Machine):
     class Engine(JournalEngine):
         def is_sound(self, frame, crc):
             return True
+
+
+class TakesDamagedForAbsent(Machine):
+    clause = "READ-4"
+    survives = Survives.KILL
+
+    class Engine(RocksDBEngine):
+        def open(self):
+            super().open()
+            del self.get
+
+        def get(self, key):
+            with suppress(Exception):
+                return super().get(key)
 
 
 class SkipsADamagedBlock(Machine):

@@ -45,8 +45,9 @@ class CrashChecks:
     @check("CRASH-4", needs=Survives.KILL)
     def test_crash_4_a_full_disk_is_reported(self, trial: Trial) -> None:
         """Let writes fail, then give room again and start."""
-        # A node applies a thousand entries at once; here the second half of them has no room.
-        large = [list(chain.from_iterable(trial.large_sample(1000)))] * 2
+        # A node writes thousands of rows at once; here the second half of them has no room.
+        entries = [*chain.from_iterable(trial.large_sample(trial.effort(5000, 5000, 50_000)))]
+        large = [entries[: len(entries) // 2], entries[len(entries) // 2 :]]
         for chunks, size in [*((trial.sample(100), size) for size in SIZES), (large, 1.5)]:
             with trial.case(chunks) as case:
                 process = trial.spawn(fill_disk, trial.directory(), case.chunks, size)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import accumulate, compress, product
 from pathlib import Path
 from typing import Any
@@ -103,10 +104,13 @@ class ReadChecks:
 
     @check("READ-4", needs=Survives.KILL)
     def test_read_4_damage_is_never_read_as_data(self, trial: Trial) -> None:
-        """Cut files short, and flip bits in values; each read is right or raises."""
+        """Cut files short, and flip bits in keys and values; each read is right or raises."""
         # Engines may pass over a damaged block as a whole: there must be sound ones behind it.
-        rows = [Put(b"key %d" % number, b"%d" % number * 250) for number in range(100, 200)]
-        puts = [[(encode_command(row), 0) for row in rows[at : at + 5]] for at in range(0, 100, 5)]
+        # Random values cannot be compressed, and so are found in the files.
+        rows = [(b"key %d" % number, trial.rng.randbytes(750)) for number in range(100, 200)]
+        commands = [(encode_command(Put(*row)), 0) for row in rows]
+        puts = [commands[at : at + 5] for at in range(0, 100, 5)]
+        keys = [key for key, _ in rows] if trial.is_key_value else []
         history = puts if trial.is_key_value else trial.sample(50)
         sound = trial.directory()
         with trial.case(history) as case:
@@ -114,13 +118,18 @@ class ReadChecks:
             for chunk in case.chunks:
                 driver.apply(chunk)
             driver.stop()
-        for event, name, content in _damages(sound, [row.value or b"" for row in rows[2::30]]):
+        targets = [rows[50][0], *(value[300:340] for _, value in rows[2::30])]
+        for event, name, content in _damages(sound, targets):
             copy = shutil.copytree(sound, trial.directory() / "state")
             (copy / name).write_bytes(content)
             with trial.case(history) as case:
                 case.history = [event]
-                for last, state in trial.spawn(_read_everything, copy):
+                for last, state, values in trial.spawn(_read_everything, copy, keys):
                     case.expect_state_at("the state of damaged files", last, state)
+                    if values and last and last == case.id_at(last.index):
+                        due = dict(case.due.state(last.index)[_SCAN])
+                        wrong = [key for key in values if values[key] != due.get(key)]
+                        case.expect("keys that get() reads wrongly from damaged files", [], wrong)
 
 
 _SCAN = "scan_prefix(b'')"
@@ -133,17 +142,21 @@ def _damages(directory: Path, values: Iterable[bytes]) -> Iterator[tuple[str, Pa
         for part in (0.3, 0.9) if content else ():
             yield f"{name} is cut to {part:.0%}", name, content[: int(len(content) * part)]
         for value in values:
-            flipped = value[:50] + bytes([value[50] ^ 1]) + value[51:]
+            flipped = value[:-1] + bytes([value[-1] ^ 64])
             if value in content:
                 yield f"a bit in {name} is flipped", name, content.replace(value, flipped)
 
 
 def _read_everything(
-    subject: Subject, directory: Path
-) -> Iterator[tuple[LogId | None, Mapping[str, Any]]]:
+    subject: Subject, directory: Path, keys: Iterable[bytes]
+) -> Iterator[tuple[LogId | None, Mapping[str, Any], Mapping[bytes, bytes | None]]]:
     """Yield what each read shows; those that raise `StorageError` are left out."""
     try:
         driver = subject.open(directory)
     except StorageError:
         return
-    yield driver.look()
+    values = {}
+    for key in keys:
+        with suppress(StorageError):
+            values[key] = driver.machine.get(key)
+    yield *driver.look(), values

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import tempfile
+import tracemalloc
 from collections.abc import Coroutine, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -109,18 +110,21 @@ class SnapshotChecks:
             # Engines have buffers, which applying fills, too.
             most = _growth(process) + size * 2 // 3
             process = trial.spawn(_copy, directory)
-            if _growth(process) > size // 2:
+            if next(process) > size // 2:
                 not_bound("the state is in memory")
             for call in ("generate_snapshot_data", "apply_snapshot_from_file"):
                 growth = _growth(process)
                 if growth > most:
                     expected = f"at most {most >> 20} MiB for a state of {size >> 20} MiB"
                     case.expect(f"memory for {call}()", expected, f"{growth >> 20} MiB")
+            if (peak := next(process)) > size * 2 // 3:  # the buffers could hide a `fetchall`
+                expected = f"well below the state's {size >> 20} MiB"
+                case.expect("Python objects to read all rows", expected, f"{peak >> 20} MiB")
 
     @check("SNAP-5")
     def test_snap_5_a_failed_snapshot_changes_nothing(self, trial: Trial) -> None:
         """Cancel snapshots, write one into no directory, and install a damaged one."""
-        with trial.case(trial.large_sample(3000)) as case:
+        with trial.case(trial.large_sample(trial.effort(3000, 12_000, 120_000))) as case:
             driver = case.open()
             for chunk in case.chunks:
                 driver.apply(chunk)
@@ -187,16 +191,23 @@ def _fill(subject: Subject, directory: Path, size: int) -> Iterator[int]:
 
 
 def _copy(subject: Subject, directory: Path) -> Iterator[int]:
-    """Start on a large state, write its snapshot, and install it; yield the memory before each."""
+    """Start on a large state, write its snapshot, and install it.
+
+    Yields:
+        The bytes of Python objects after the start; the memory of the process before the snapshot,
+        and before it is installed; the peak of Python objects up to then.
+    """
     other = subject.open(Path(tempfile.mkdtemp(dir=directory.parent)))
     snapshot = Path(tempfile.mkdtemp(dir=directory.parent)) / "snapshot"
-    yield _memory(os.getpid())
+    tracemalloc.start()
     driver = subject.open(directory)
+    yield tracemalloc.get_traced_memory()[0]
     yield _memory(os.getpid())
     metadata = driver.snapshot(snapshot)
+    _, peak = tracemalloc.get_traced_memory()
     yield _memory(os.getpid())
     other.install(metadata, snapshot)
-    yield 0
+    yield peak
 
 
 def _memory(pid: int) -> int:
