@@ -21,12 +21,13 @@ _LOG_BYTES = 4 << 20
 """Size of the write-ahead log that starts a checkpoint."""
 _WRITES = b""
 """Key of the number of writes so far. The engine's other keys are never empty."""
+# WITHOUT ROWID would put the values into the tree of keys, and halve the rate of writes.
 _CREATE = """
     PRAGMA journal_mode = wal;
     PRAGMA synchronous = off;
     PRAGMA wal_autocheckpoint = 0;
     PRAGMA journal_size_limit = 0;
-    CREATE TABLE IF NOT EXISTS rows (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS rows (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     INSERT OR IGNORE INTO rows VALUES (x'', x'');
 """
 
