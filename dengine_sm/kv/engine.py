@@ -132,13 +132,17 @@ class _RecentRows:
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of keys; None where a key is absent, or not among these rows."""
+        if not self._older:
+            return [*map(self._rows.get, keys)]
         return [*map(self._rows.get, keys, map(self._older.get, keys))]
 
     def add(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Add rows; the older half goes when there are too many."""
-        added = {key: row for key, row in rows.items() if key >= USER or key == STATE}
+        added = {**rows}  # a copy without a few is faster than a new dict
+        for key in [key for key in rows if key < USER and key != STATE]:
+            del added[key]
         self._rows.update(added)
-        self._bytes += _OVERHEAD_BYTES * len(added) + sum(map(len, added))
+        self._bytes += _OVERHEAD_BYTES * len(added) + len(b"".join(added))
         self._bytes += sum(map(len, filter(None, added.values())))
         if self._bytes > _RECENT_BYTES // 2:
             self.is_complete = self.is_complete and not self._older
@@ -225,7 +229,7 @@ class StoredEngine:
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of several keys of users; called by the thread that writes."""
         rows = self._recent.get_many(keys)
-        if self._recent.is_complete or None not in rows:
+        if self._recent.is_complete or all(rows):
             return rows
         missing = [at for at, row in enumerate(rows) if row is None]
         self._enter()

@@ -240,7 +240,7 @@ class Execution:
         if keys[start] is None or self.next_due[0] <= self.state.elapsed_ms:
             return start
         stop = min(len(keys), start + _MOST_PUTS)
-        if None in keys[start:stop]:
+        if not all(run := keys[start:stop]) and None in run:  # `all` is the faster test
             stop = keys.index(None, start)
         time = times[start]
         if times[start:stop].count(time) < stop - start:

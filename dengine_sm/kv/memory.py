@@ -96,7 +96,7 @@ class MemoryEngine(Engine):
         """Set rows, for every reader at once."""
         live = self._rows
         with self._lock:
-            absent = [key for key in rows if rows[key] is None] if None in rows.values() else ()
+            absent = () if all(rows.values()) else [key for key in rows if rows[key] is None]
             for view in self._views:
                 overwritten = view.overwritten
                 for key in rows:

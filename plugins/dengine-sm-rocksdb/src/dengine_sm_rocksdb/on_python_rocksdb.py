@@ -54,7 +54,8 @@ class Database:
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
         # The second argument is `verify_checksums`, which takes longer as a keyword.
-        return cast("bytes | None", self._database.get(key, True))
+        value: bytes | None = self._database.get(key, True)
+        return value
 
     def cursor(self) -> Cursor:
         """Pin the present state."""
