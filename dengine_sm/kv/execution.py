@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import operator
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, repeat
 from struct import Struct
 from typing import Any
@@ -12,6 +12,7 @@ from typing import Any
 import attrs
 
 from dengine_sm.codec import decode_prefix, encode
+from dengine_sm.contract import ApplyResult
 from dengine_sm.entries import EntryBlock, Results
 from dengine_sm.kv.commands import (
     NO_USERS,
@@ -198,7 +199,9 @@ class Execution:
         """Execute entries in order."""
         length = len(block.payloads)
         self.values = Values(length)
-        self.results = Results(block.first_index, length, self.rejected, self.values)
+        self.results: Sequence[ApplyResult] = Results(
+            block.first_index, length, self.rejected, self.values
+        )
         try:
             self._run(block)
             self._store_history()

@@ -67,6 +67,8 @@ from dengine_sm.plugins import Backend
 from dengine_sm.snapshots import read_blocks, write_blocks
 
 _FILE = "rows.cbor"
+_FEW = 16
+"""Results that are made while the log syncs; more would take longer than that."""
 _BLOCK_ROWS = 1024
 _BLOCK_BYTES = 1 << 20
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
@@ -202,7 +204,10 @@ class KeyValueStateMachine(BaseStateMachine):
         """Execute entries that may be applied next; nothing is written."""
         self._prepared = None
         with suppress(Exception):  # applying them will tell
-            self._prepared = chunk, self._execute(EntryBlock.of(chunk))
+            execution = self._execute(EntryBlock.of(chunk))
+            if len(chunk) <= _FEW:
+                execution.results = [*execution.results]
+            self._prepared = chunk, execution
 
     def _execute(self, block: EntryBlock) -> Execution:
         execution = Execution(self._engine, self._state, self._next_due, self._trimmed)
