@@ -42,18 +42,19 @@ def is_full_disk(error: BaseException | None) -> bool:
     return False
 
 
-def has_room(directory: Path) -> bool:
+def has_room(path: Path) -> bool:
     """Tell whether 16 MiB are free."""
-    return shutil.disk_usage(directory).free >= _KEPT_FREE_BYTES
+    disk = os.statvfs(path)
+    return disk.f_bavail * disk.f_frsize >= _KEPT_FREE_BYTES
 
 
-def require_room(directory: Path) -> None:
+def require_room(path: Path) -> None:
     """Keep log and snapshots from filling the disk: the state needs room for what is committed.
 
     Raises:
         OSError: less than 16 MiB are free.
     """
-    if not has_room(directory):
+    if not has_room(path):
         text = f"{os.strerror(errno.ENOSPC)}: the last {_KEPT_FREE_BYTES >> 20} MiB are kept free"
         raise OSError(errno.ENOSPC, text)
 

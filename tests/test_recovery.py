@@ -152,7 +152,7 @@ async def test_the_log_leaves_room_for_the_state(
     async with node_on(tmp_path, "journal") as node:
         await put(node, 0)
         with monkeypatch.context() as patched:
-            patched.setattr(shutil, "disk_usage", lambda _: Mock(free=15 << 20))
+            patched.setattr("os.statvfs", lambda _: Mock(f_bavail=15, f_frsize=1 << 20))
             for size in (1, 2 << 20):  # the small one would fit into what the file has reserved
                 with pytest.raises(CommitLogError, match="No space left"):
                     await node.propose(encode_command(Put(b"key", bytes(size))))

@@ -198,6 +198,7 @@ class Execution:
     def run(self, block: EntryBlock) -> None:
         """Execute entries in order."""
         length = len(block.payloads)
+        self.last_id = block.last_id
         self.values = Values(length)
         self.results: Sequence[ApplyResult] = Results(
             block.first_index, length, self.rejected, self.values

@@ -116,6 +116,7 @@ class KeyValueStateMachine(BaseStateMachine):
         self._failure: BaseException | None = None
         self._state = State()
         self._state_row: tuple[bytes | None, State] = (None, State())
+        self._last_applied = (self._state, LogId.ZERO)
         self._next_due = (0, b"")
         self._has_expired_keys = False
         self._trimmed = HISTORY
@@ -237,6 +238,7 @@ class KeyValueStateMachine(BaseStateMachine):
                 raise
         self._state = state
         self._state_row = (execution.rows[STATE], state)
+        self._last_applied = (state, execution.last_id)
         self._next_due = execution.next_due
         self._has_expired_keys = has_expired_keys
         self._trimmed = execution.trimmed
@@ -389,7 +391,9 @@ class KeyValueStateMachine(BaseStateMachine):
 
     def last_applied(self) -> LogId:
         """Return the applied id: a row of the engine, so that it changes with the data."""
-        return self._present().last_applied
+        state = self._present()
+        known, last = self._last_applied
+        return last if state is known else state.last_applied
 
     def _present(self) -> State:
         row = self._get(STATE)

@@ -149,6 +149,7 @@ class FileLog:
         """Open and recover; see `CommitLog.open`."""
         self._clock = clock
         self._loop = asyncio.get_running_loop()
+        self._tell = self._loop.call_soon_threadsafe
         self._worker = Worker("dengine-sm-log")
         try:
             await self._worker.run(lambda: self._open(is_new))
@@ -279,8 +280,7 @@ class FileLog:
         segment = self._segments[-1]
         if segment.end >= self._options.segment_bytes and not self._has_pieces:
             segment = self._begin_segment(segment)
-        commands = batch.commands if batch else []
-        count = len(commands)
+        count = len(batch.commands) if batch else 0
         self._has_pieces |= not count
         offset = segment.end
         crc = _checksum(payload, segment.salt, offset, count)
@@ -293,13 +293,12 @@ class FileLog:
         except OSError:
             with storage_errors(segment.path, "append"):
                 raise
-        entries = EntryBlock(segment.next_index, segment.term, [times] * count, commands)
         if batch:
-            self._tell(Coming(entries))
+            self._tell(self._announce, batch, segment.next_index, segment.term, times)
         try:
             began_s = time.perf_counter()
             os.fdatasync(self._fd)
-            self.syncs.add(time.perf_counter() - began_s)
+            duration_s = time.perf_counter() - began_s
             segment.note_frame(offset, end, count)
             self._write_synced()
         except OSError as exc:
@@ -308,16 +307,22 @@ class FileLog:
             raise self._broken from exc
         if batch:
             segment.times = times
-            self._tell(Committed(entries, batch))
+            self._tell(self._commit)
+        self.syncs.add(duration_s)
         return offset
 
-    def _tell(self, item: Coming | Committed) -> None:
-        self._loop.call_soon_threadsafe(self._hand_on, item)
+    def _announce(self, batch: Batch, index: int, term: int, times: tuple[int, int]) -> None:
+        """Hand on a batch that is being synced; the event loop has time for it meanwhile."""
+        entries = EntryBlock(index, term, [times] * len(batch.commands), batch.commands)
+        self._announced = Committed(entries, batch)
+        self._queue.append(Coming(entries))
+        self._wake_follower()
 
-    def _hand_on(self, item: Coming | Committed) -> None:
-        if isinstance(item, Committed):
-            self._last_id = item.entries.last_id
-        self._queue.append(item)
+    def _commit(self) -> None:
+        """Hand on the batch that was announced last."""
+        self._last_id = self._announced.entries.last_id
+        self._queue.append(self._announced)
+        del self._announced
         self._wake_follower()
 
     def _reserve(self, end: int) -> None:

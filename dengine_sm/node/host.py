@@ -257,7 +257,7 @@ class MachineHost:
                 raise StateDamagedError(str(exc)) from exc
         if len(results) != len(entries):
             raise self._violation("APPLY-1", f"{len(entries)} results", f"{len(results)} results")
-        if applied != entries.last_id:
+        if applied is not entries.last_id and applied != entries.last_id:
             raise self._violation("APPLY-2", f"last_applied {entries.last_id}", str(applied))
         return results
 
