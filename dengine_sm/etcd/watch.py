@@ -17,6 +17,7 @@ from dengine_sm.rpc import RpcError, Status
 
 _RESPONSE_BYTES = 1 << 20
 """A larger response has one revision only, or a fragment of it if the client takes fragments."""
+_FRAGMENT = pb.WatchResponse(fragment=True).SerializeToString()
 _NOTICE_S = 1.0
 """Time between progress notices to a watch that has nothing to tell."""
 
@@ -24,6 +25,8 @@ _NOTICE_S = 1.0
 class _Watch(Watcher):
     """A watch with its options."""
 
+    encoded_id = b""
+    """As a field of its responses."""
     takes_fragments = False
     wants_notices = False
     first_revision = 0
@@ -131,6 +134,7 @@ class WatchStream:
             puts=pb.WatchCreateRequest.NOPUT not in request.filters,
             deletes=pb.WatchCreateRequest.NODELETE not in request.filters,
         )
+        watch.encoded_id = pb.WatchResponse(watch_id=watch_id).SerializeToString()
         watch.first_revision = request.start_revision
         watch.takes_fragments = request.fragment
         watch.wants_notices = request.progress_notify
@@ -145,7 +149,7 @@ class WatchStream:
         watch = self._watches[watch_id]
         is_idle = self._is_waiting and not self._woken.is_set()
         if is_idle and self._call.has_room and not watch.is_behind:
-            for response in self._responses(watch_id, watch):
+            for response in self._responses(watch):
                 self._call.send_soon(response)
         if watch.unread or watch.is_behind:
             self._ready[watch_id] = watch
@@ -206,20 +210,22 @@ class WatchStream:
                     fields = {"canceled": True, "compact_revision": exc.compacted}
                     self._answer(exc.revision, watch_id=watch_id, **fields)
                 return
-        for response in self._responses(watch_id, watch):
+        for response in self._responses(watch):
             await self._call.send(response)
         if (watch.unread or watch.is_behind) and self._watches.get(watch_id) is watch:
             self._ready[watch_id] = watch
 
-    def _responses(self, watch_id: int, watch: _Watch) -> Iterator[bytes]:
+    def _responses(self, watch: _Watch) -> Iterator[bytes]:
         """Yield some of what a watch has to tell: one response, or its fragments."""
         watch.is_idle = False
         revision, changes = watch.read(_RESPONSE_BYTES)
         header = self._encoded_header(max(revision, self._feed.revision))
-        parts = [*_parts(changes)] if watch.takes_fragments else [changes]
-        for part in parts if changes else ():
-            response = pb.WatchResponse(watch_id=watch_id, fragment=part is not parts[-1])
-            yield b"".join((header, response.SerializeToString(), *part))
+        if watch.takes_fragments:
+            *fragments, changes = _parts(changes)
+            for part in fragments:
+                yield b"".join((header, watch.encoded_id, _FRAGMENT, *part))
+        if changes:
+            yield b"".join((header, watch.encoded_id, *changes))
 
     async def _send_progress(self, watch_id: int, watches: Iterable[_Watch]) -> None:
         if any(one.first_revision > self._feed.revision + 1 for one in watches):

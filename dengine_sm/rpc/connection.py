@@ -15,6 +15,8 @@ from dengine_sm.rpc.stream import Stream
 
 _WRITE = 256 << 10
 """Bytes to send at once."""
+_GATHERED = 50
+"""Writes that wait for the end of a turn of the event loop, at most."""
 _RENEW_BYTES = MAX_WINDOW // 4
 """Bytes after which the peer's window is renewed."""
 _PONG_S = 0.02
@@ -324,6 +326,8 @@ class Connection(asyncio.Protocol, Generic[H]):
                 self.loop.call_soon(self.flush)
             else:
                 self.flush()
+        elif len(self._output) >= _GATHERED and not self._is_corked:
+            self.flush()  # the peer can work on these meanwhile
 
     def flush(self) -> None:
         """Hand what was written to the transport."""
