@@ -12,6 +12,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
+from struct import Struct
 from typing import NoReturn, Protocol, TypeAlias
 
 from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as that of `zlib`
@@ -23,7 +24,7 @@ from dengine_sm.kv.state import HEADER_BYTES, STATE, USER
 _RECENT_BYTES = 64 << 20
 _OVERHEAD_BYTES = 128
 """What Python needs for each row in a dict, roughly."""
-_CRC_BYTES = 4
+_CRC_BYTES, _pack_crc = 4, Struct("<I").pack
 _CRC_RESIDUE = 0x2144DF1C
 """CRC-32 of everything that ends with its own CRC-32, little-endian."""
 
@@ -260,9 +261,7 @@ class StoredEngine:
         stored = rows
         if self._adds_checksums:
             stored = {
-                key: None
-                if value is None
-                else value + crc32(value, crc32(key)).to_bytes(_CRC_BYTES, "little")
+                key: None if value is None else value + _pack_crc(crc32(value, crc32(key)))
                 for key, value in rows.items()
             }
         self._readable = None

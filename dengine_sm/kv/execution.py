@@ -121,7 +121,7 @@ class Values:
 
     def __init__(self, length: int) -> None:
         self.given: dict[int, bytes] = {}
-        self.revisions: list[tuple[int, range]] = []
+        self.revisions: list[tuple[int, list[int]]] = []
         """Of plain puts, with the position of the first one."""
         self._length = length
         self._column: list[bytes | None] = []
@@ -262,7 +262,7 @@ class Execution:
         if min(keys) < PLAIN:
             keys = [*map(stored_key, keys)]
         before = self._start.get_many(keys)
-        revisions = range(state.revision + 1, state.revision + 1 + len(keys))
+        revisions = [*range(state.revision + 1, state.revision + 1 + len(keys))]
         if rows := self._put_distinct(revisions, keys, values, before):
             self.rows.update(rows)
         else:
@@ -282,25 +282,27 @@ class Execution:
             self._limit_history(revision)
 
     def _put_distinct(
-        self, revisions: range, keys: list[bytes], values: list[bytes], before: list[Any]
+        self, revisions: list[int], keys: list[bytes], values: list[bytes], before: list[Any]
     ) -> dict[bytes, bytes] | None:
         """Return the new rows of many keys, unless one has a lease or is changed twice."""
-        distinct = {*keys}
-        if len(distinct) < max(len(keys), _COLUMNS_PAY) or not self.rows.keys().isdisjoint(
-            distinct
-        ):
+        if len(keys) < _COLUMNS_PAY or len(distinct := {*keys}) < len(keys):
+            return None
+        if not self.rows.keys().isdisjoint(distinct):
             return None
         headers: Iterable[bytes] | None = map(_NEW_HEADER.pack, revisions, repeat(_NEW))
         if any(before):
-            headers = next_headers(
-                before if all(before) else [row or b"" for row in before], revisions
-            )
+            rows = before if all(before) else [row or b"" for row in before]
+            headers = next_headers(rows, revisions)
         if headers is None:
             return None
         return dict(zip(keys, map(operator.add, headers, values), strict=True))
 
     def _put_each(
-        self, revisions: range, keys: list[bytes], values: list[bytes], before: list[bytes | None]
+        self,
+        revisions: list[int],
+        keys: list[bytes],
+        values: list[bytes],
+        before: list[bytes | None],
     ) -> None:
         """Put keys that may exist; `before` gets what the chunk has made of them."""
         rows, pack, unpack = self.rows, HEADER.pack, HEADER.unpack_from

@@ -21,7 +21,6 @@ a session; their numbers are negative.
 from __future__ import annotations
 
 import struct
-import sys
 from array import array
 from bisect import bisect_left
 from collections import Counter
@@ -133,28 +132,27 @@ def key_value(stored: bytes, row: bytes) -> KeyValue:
     return KeyValue(user_key(stored), value, revision - age, revision, version, lease)
 
 
-def next_headers(rows: list[bytes], revisions: range) -> tuple[bytes, ...] | None:
+def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] | None:
     """Return the headers that rows have after a put each; None if a key has a lease.
 
     Works on columns, in half the time of a loop over the rows. An absent key has an empty row.
     """
     layout = f"{HEADER_BYTES}s" * len(rows)
-    numbers = _swapped(array("Q", struct.pack(layout, *rows)))
-    changed, ages, versions, leases = (numbers[column::4] for column in range(4))
-    if any(leases):
+    fields = array("Q", struct.pack(layout, *rows))  # only to cut and join the columns
+    # A column is one long number: adding two of them adds each pair, since none overflows.
+    changed, ages, versions, leases = (int.from_bytes(fields[at::4], "big") for at in range(4))
+    if leases:
         return None
-    columns = zip(revisions, changed, ages, strict=True)
-    numbers[0::4] = array("Q", [*revisions])
-    numbers[1::4] = array("Q", [now - last + age if last else 0 for now, last, age in columns])
-    numbers[2::4] = array("Q", [version + 1 for version in versions])
-    return struct.unpack(layout, _swapped(numbers))
+    if not all(rows):  # a new key has the age 0
+        changed += _column([0 if row else now for row, now in zip(rows, revisions, strict=True)])
+    now, ones = _column(revisions), int.from_bytes((1).to_bytes(8, "big") * len(rows), "big")
+    for at, column in enumerate((now, now - changed + ages, versions + ones)):
+        fields[at::4] = array("Q", column.to_bytes(8 * len(rows), "big"))
+    return struct.unpack(layout, fields)
 
 
-def _swapped(numbers: array[int]) -> array[int]:
-    """Convert between big-endian and this machine's byte order, in place."""
-    if sys.byteorder == "little":
-        numbers.byteswap()
-    return numbers
+def _column(numbers: list[int]) -> int:
+    return int.from_bytes(struct.pack(f">{len(numbers)}Q", *numbers), "big")
 
 
 @attrs.define
@@ -391,7 +389,7 @@ class HistoryRow:
         self._bytes += len(stored) + len(row or b"")
         return self._bytes >= HISTORY_ROW_BYTES or len(self._keys) >= _HISTORY_ROW_RECORDS
 
-    def add_many(self, revisions: range, keys: list[bytes], rows: list[bytes | None]) -> bool:
+    def add_many(self, revisions: list[int], keys: list[bytes], rows: list[bytes | None]) -> bool:
         """Add small records of a revision each, and tell whether the row is full."""
         self.revisions += revisions
         self._keys += keys
