@@ -21,9 +21,9 @@ import logging
 import threading
 import time
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -110,6 +110,8 @@ class Application(BaseStateMachine):
     def __init__(self, machine: type[Machine], directory: Path) -> None:
         super().__init__(directory)
         self.snapshot_format = f"machine {machine.data_name}/1"
+        self.versions = machine.versions
+        """The class of each version that this program knows."""
         self._newest = machine
         self._machine: Machine | None = None
         self._state = _State()
@@ -118,6 +120,7 @@ class Application(BaseStateMachine):
         self._due: tuple[list[Any], list[Any]] = ([], [])
         """Heaps of `(due in ms, timer)`, by elapsed time and by the wall clock."""
         self._known_timers = 0
+        self._prepared: tuple[Sequence[Entry], list[Any]] = ((), [])
         self._lock = threading.RLock()
         """Held for a whole chunk, so that readers in other threads see whole ones (READ-1)."""
 
@@ -141,11 +144,6 @@ class Application(BaseStateMachine):
             raise NotRunningError("the state machine is stopped; nothing was read or changed")
         return self._machine
 
-    @property
-    def versions(self) -> Mapping[int, type[Machine]]:
-        """The class of each version that this program knows."""
-        return self._newest.versions
-
     def last_applied(self) -> LogId:
         """Return the id of the last entry applied."""
         with self._lock:
@@ -158,18 +156,23 @@ class Application(BaseStateMachine):
 
     # Applying
 
+    def prepare(self, chunk: Sequence[Entry]) -> None:
+        """Decode entries that may be applied next."""
+        self._prepared = chunk, [*map(_decoded, EntryBlock.of(chunk).payloads)]
+
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
         """Run the commands of entries."""
+        block = EntryBlock.of(chunk)
+        (prepared, calls), self._prepared = self._prepared, ((), [])
         with self._lock:
-            return self._apply(EntryBlock.of(chunk))
+            return self._apply(block, calls if prepared is chunk else map(_decoded, block.payloads))
 
-    def _apply(self, block: EntryBlock) -> Results:
+    def _apply(self, block: EntryBlock, calls: Iterable[Any]) -> Results:
         state, due, latest = self._state, self._due, (0, 0)
         rejected: set[int] = set()
         values: dict[int, bytes] = {}
-        for position, data in enumerate(block.payloads):
-            index = block.first_index + position
-            times = block.times[position]
+        first = block.first_index
+        for index, times, data, call in zip(count(first), block.times, block.payloads, calls):
             if times is not latest:
                 latest = times
                 state.time_ms = max(state.time_ms, times[0])
@@ -178,11 +181,11 @@ class Application(BaseStateMachine):
             if due[0] or due[1] or state.sessions:
                 self._run_due(index)
             if data:
-                succeeded, answer = self._execute(data, index)
+                succeeded, answer = self._execute(call, data, index)
                 if not succeeded:
-                    rejected.add(position)
+                    rejected.add(index - first)
                 if answer is not None:
-                    values[position] = answer
+                    values[index - first] = answer
         for _ in islice(self._settling, _CONVERTED_PER_CHUNK):
             pass
         state.term, state.index = block.term, block.first_index + len(block) - 1
@@ -214,11 +217,7 @@ class Application(BaseStateMachine):
             raise TypeError(f"{machine.defined_at}: {machine.__name__} has no command {name!r}")
         return machine.operations[name]
 
-    def _execute(self, data: bytes, index: int) -> tuple[bool, bytes | None]:
-        try:
-            call = decode_any(data)
-        except ValueError:
-            return False, None
+    def _execute(self, call: Any, data: bytes, index: int) -> tuple[bool, bytes | None]:
         if type(call) is not list:
             return False, None
         if len(call) == 3:  # the class patterns of a `match` would take longer than the command
@@ -509,6 +508,13 @@ class Application(BaseStateMachine):
             heapq.heapify(heap)
         machine.set_times(state.time_ms, state.elapsed_ms)
         self._machine, self._state = machine, state
+
+
+def _decoded(data: bytes) -> Any:
+    try:
+        return decode_any(data) if data else None
+    except ValueError:
+        return None
 
 
 def _unreadable(machine: type[Machine], what: str, error: Exception) -> DEngineError:
