@@ -217,7 +217,8 @@ def _start(command: tuple[str, ...], token: int) -> subprocess.Popen[bytes]:
         return subprocess.Popen(  # noqa: S603  # the user's own command
             command,
             env={**os.environ, "DENGINE_SM_LOCK_TOKEN": str(token)},
-            preexec_fn=partial(prctl, _PR_SET_PDEATHSIG, signal.SIGTERM),  # no locks
+            # Safe beside threads: it takes no lock.
+            preexec_fn=partial(prctl, _PR_SET_PDEATHSIG, signal.SIGTERM),
         )
     except OSError as exc:
         click.echo(f"Error: cannot run {command[0]!r}: {exc.strerror}", err=True)

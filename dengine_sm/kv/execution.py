@@ -101,6 +101,7 @@ _LARGE_BYTES, _LARGE_ANSWERS_BYTES = 64 << 10, 64 << 20
 """Answers of more than the one share the other, in a chunk."""
 _MOST_PUTS = 1024
 _COLUMNS_PAY = 16
+"""Fewer puts are faster one by one."""
 _REVISION = Struct(">Q")
 _NEW_HEADER = Struct(">Q24s")
 _NEW = HEADER.pack(0, 0, 1, 0)[8:]
