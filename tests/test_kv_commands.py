@@ -12,7 +12,7 @@ from dengine_sm.kv.commands import changes_a_key_twice, plain_puts
 def expected_put(command):
     try:
         match decode_command(command):
-            case Put(key, value, None):
+            case Put(key, bytes(value), None):
                 return key, value
     except ValueError:
         pass
