@@ -34,7 +34,8 @@ _OPERANDS = ("version", "create_revision", "mod_revision", "value", "lease")
 # Requests
 
 
-def _check_key(request: Any) -> None:
+def check_key(request: Any) -> None:
+    """Refuse a request without a key."""
     if not request.key:
         raise error("etcdserver: key is not provided")
 
@@ -48,7 +49,7 @@ def _chosen(choices: tuple[str, ...], number: int, what: str) -> Any:
 
 def range_of(request: Any) -> Range:
     """Return a RangeRequest as the machine's."""
-    _check_key(request)
+    check_key(request)
     return Range(
         request.key,
         request.range_end,
@@ -67,7 +68,7 @@ def range_of(request: Any) -> Range:
 
 def put_of(request: Any) -> Put:
     """Return a PutRequest as the machine's."""
-    _check_key(request)
+    check_key(request)
     if request.ignore_value and request.value:
         raise error("etcdserver: value is provided")
     if request.ignore_lease and request.lease:
@@ -84,7 +85,7 @@ def put_of(request: Any) -> Put:
 
 def delete_of(request: Any) -> Delete:
     """Return a DeleteRangeRequest as the machine's."""
-    _check_key(request)
+    check_key(request)
     return Delete(request.key, request.range_end, request.prev_kv)
 
 
@@ -100,7 +101,7 @@ def transaction_of(request: Any) -> Transaction:
 
 
 def _compare_of(compare: Any) -> Compare:
-    _check_key(compare)
+    check_key(compare)
     return Compare(
         compare.key,
         _chosen(_TARGETS, compare.target, "comparison"),

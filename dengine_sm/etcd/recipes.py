@@ -16,7 +16,7 @@ from dengine_sm.errors import RevisionError
 from dengine_sm.etcd.access import check_again
 from dengine_sm.etcd.errors import error
 from dengine_sm.etcd.feed import Watcher
-from dengine_sm.etcd.kv import key_value
+from dengine_sm.etcd.kv import check_key, key_value
 from dengine_sm.etcd.messages import pb
 from dengine_sm.etcd.store import Store
 from dengine_sm.kv import (
@@ -102,8 +102,7 @@ class Recipes:
 
     async def Unlock(self, request: Any) -> Any:
         """Release a lock."""
-        if not request.key:
-            raise error("etcdserver: key is not provided")
+        check_key(request)
         answer = await self._store.transact(Delete(request.key))
         return pb.UnlockResponse(header=self._store.header(answer.revision))
 
