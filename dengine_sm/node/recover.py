@@ -119,7 +119,8 @@ async def _opened(
             raise DataLossError(f"{directory.path}: holds no data, expected a node's directory")
     directory.open(require_data=True)
     try:
-        SnapshotStore(directory.snapshots).open()
+        with storage_errors(directory.snapshots, "create"):
+            make_directory(directory.snapshots)
         yield directory, source
     finally:
         directory.discard_others()
