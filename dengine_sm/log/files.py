@@ -69,6 +69,8 @@ _SYNCED = struct.Struct(">QQI")
 _MAYBE_FRAME = re.compile(rb"(?=\0(?!\0{3}).{3}\0\0[\0-\4])", re.DOTALL)
 """Where a frame may begin: with a size of less than 16 MiB, and `MAX_BATCH_COMMANDS` at most."""
 _RESERVE_BYTES = 1 << 20
+_ZEROS = bytes(1 << 16)
+"""Linux caches a file in pieces as large as its writes, and each sync looks at a whole piece."""
 _PLACE_EVERY_BYTES = 1 << 16
 _READ_BLOCKS = 16
 _PIECE_BYTES = 1 << 19
@@ -327,10 +329,10 @@ class FileLog:
 
     def _reserve(self, end: int) -> None:
         """Fill the file with zeros beyond `end`; without room for that, it grows by itself."""
-        size = min(_RESERVE_BYTES, max(1 << 16, end))
         with suppress(OSError):
-            write_at(self._fd, bytes(size), end)
-            self._reserved = end + size
+            for offset in range(end, end + min(_RESERVE_BYTES, end), len(_ZEROS)):
+                write_at(self._fd, _ZEROS, offset)
+                self._reserved = offset + len(_ZEROS)
 
     def _write_synced(self) -> None:
         newest = self._segments[-1]
