@@ -153,6 +153,7 @@ async def test_the_log_leaves_room_for_the_state(
         await put(node, 0)
         with monkeypatch.context() as patched:
             patched.setattr("os.statvfs", lambda _: Mock(f_bavail=15, f_frsize=1 << 20))
+            await asyncio.sleep(0.01)  # the log looks every 2 ms at most
             for size in (1, 2 << 20):  # the small one would fit into what the file has reserved
                 with pytest.raises(CommitLogError, match="No space left"):
                     await node.propose(encode_command(Put(b"key", bytes(size))))

@@ -181,7 +181,7 @@ class State:
     def pack(self) -> bytes:
         """Return the row."""
         *numbers, limits = _fields_of(self)
-        return encode([*numbers, *_limits_of(limits)])
+        return encode((*numbers, *_limits_of(limits)))
 
     @classmethod
     def unpack(cls, row: bytes | None) -> State:

@@ -71,6 +71,8 @@ _MAYBE_FRAME = re.compile(rb"(?=\0(?!\0{3}).{3}\0\0[\0-\4])", re.DOTALL)
 _RESERVE_BYTES = 1 << 20
 _ZEROS = bytes(1 << 16)
 """Linux caches a file in pieces as large as its writes, and each sync looks at a whole piece."""
+_LOOK_S = 0.002
+"""Least time between two looks at the disk's room; one takes 4 % of an append to a fast disk."""
 _PLACE_EVERY_BYTES = 1 << 16
 _READ_BLOCKS = 16
 _PIECE_BYTES = 1 << 19
@@ -136,6 +138,7 @@ class FileLog:
         self._segments: list[_Segment] = []
         self._fd = self._synced_fd = -1
         self._reserved = 0
+        self._next_look_s = 0.0
         self._has_pieces = False
         """Whether the file has pieces of a command whose entry has to follow in it."""
         self._worker: Worker | None = None
@@ -236,7 +239,7 @@ class FileLog:
         try:
             parts = await self._write_ahead(worker, batch.commands) if is_large else batch.commands
             times = self._clock.stamp()
-            frame = encode([*times, parts])
+            frame = encode((*times, tuple(parts)))  # faster than lists
             await worker.run(lambda: self._write(frame, batch, times))
         except StorageError as exc:
             if exc is self._broken:
@@ -288,7 +291,9 @@ class FileLog:
         crc = _checksum(payload, segment.salt, offset, count)
         end = offset + _FRAME.size + len(payload)
         try:
-            require_room(segment.path)  # also notices that it was deleted
+            if (now_s := time.perf_counter()) >= self._next_look_s:
+                require_room(segment.path)  # also notices that it was deleted
+                self._next_look_s = now_s + _LOOK_S
             if end > self._reserved and not self._has_pieces:
                 self._reserve(end)
             write_at(self._fd, _FRAME.pack(len(payload), count, crc) + payload, offset)

@@ -24,7 +24,8 @@ class _Lane:
 
     def __init__(self) -> None:
         self.waiting: deque[Batch] = deque()
-        self.wake = asyncio.Event()
+        self.wake: asyncio.Future[None] | None = None
+        """What the lane waits for while it has no batch."""
         self.newest: Batch | None = None
         """The batch that further commands are added to; it is the last of those that wait."""
 
@@ -123,7 +124,8 @@ class Proposer:
             raise self._refusal.with_traceback(None)  # or it would keep every refused command
         batch = lane.newest = Batch()
         lane.waiting.append(batch)
-        lane.wake.set()
+        if lane.wake is not None and not lane.wake.done():
+            lane.wake.set_result(None)
         return batch
 
     def _accepted(self) -> list[Batch]:
@@ -133,9 +135,8 @@ class Proposer:
     async def run(self, lane: _Lane) -> None:
         """Append what waits, again and again; what comes meanwhile shares the next append."""
         self._max_bytes = min(_MAX_BATCH_BYTES, self._log.max_append_bytes)
+        loop = asyncio.get_running_loop()
         while True:
-            await lane.wake.wait()
-            lane.wake.clear()
             while lane.waiting:
                 if not self._resumed.is_set():
                     await self._resumed.wait()
@@ -146,6 +147,8 @@ class Proposer:
                 await self._log.append(batch)
                 if self._appended or self.is_log_refusing:
                     self._note_failures(batch)
+            lane.wake = loop.create_future()
+            await lane.wake
 
     def _note_failures(self, latest: Batch) -> None:
         """Forget failed batches; report when the log begins to refuse, and when that ends."""
