@@ -176,7 +176,7 @@ class FileLog:
             self._synced_fd = os.open(self.directory / "SYNCED", os.O_RDWR)
             self._reserved = os.fstat(self._fd).st_size
             self._secure(newest)
-            self._write_synced()
+            os.pwrite(self._synced_fd, _pack_synced(newest.first_index, newest.end), 0)
 
     def _secure(self, newest: _Segment) -> None:
         """Sync what a killed process may have left unsynced: its last append, and new files."""
@@ -300,6 +300,7 @@ class FileLog:
         except OSError:
             with storage_errors(segment.path, "append"):
                 raise
+        synced = _pack_synced(segment.first_index, end)
         if batch:
             self._tell(self._announce, batch, segment.next_index, segment.term, times)
         try:
@@ -307,7 +308,7 @@ class FileLog:
             os.fdatasync(self._fd)
             duration_s = time.perf_counter() - began_s
             segment.note_frame(offset, end, count)
-            self._write_synced()
+            os.pwrite(self._synced_fd, synced, 0)
         except OSError as exc:
             # After a failed sync, a second one may report success though data is missing.
             self._broken = StorageError(f"{segment.path}: cannot sync: {exc.strerror}")
@@ -338,10 +339,6 @@ class FileLog:
             for offset in range(end, end + min(_RESERVE_BYTES, end), len(_ZEROS)):
                 write_at(self._fd, _ZEROS, offset)
                 self._reserved = offset + len(_ZEROS)
-
-    def _write_synced(self) -> None:
-        newest = self._segments[-1]
-        os.pwrite(self._synced_fd, _pack_synced(newest.first_index, newest.end), 0)
 
     def _begin_segment(self, old: _Segment) -> _Segment:
         with storage_errors(self.directory, "begin a file of the log"):
