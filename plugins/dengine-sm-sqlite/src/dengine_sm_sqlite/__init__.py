@@ -18,18 +18,18 @@ from dengine_sm.kv import Engine, key_value_backend
 from dengine_sm.plugins import Backend, hookimpl
 
 _LOG_BYTES = 4 << 20
-"""Size of the write-ahead log that starts a checkpoint."""
+"""Size of the write-ahead log that starts a checkpoint; so much of its file is used again."""
 _WRITES = b""
 """Key of the number of writes so far. The engine's other keys are never empty."""
 # WITHOUT ROWID would put the values into the tree of keys, and halve the rate of writes.
-_CREATE = """
+_CREATE = f"""
     PRAGMA journal_mode = wal;
     PRAGMA synchronous = off;
     PRAGMA wal_autocheckpoint = 0;
-    PRAGMA journal_size_limit = 0;
+    PRAGMA journal_size_limit = {_LOG_BYTES};
     CREATE TABLE IF NOT EXISTS rows (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     INSERT OR IGNORE INTO rows VALUES (x'', x'');
-"""
+"""  # noqa: S608
 
 _PUT = "INSERT INTO rows VALUES (?, ?) ON CONFLICT DO UPDATE SET value = excluded.value"
 """`REPLACE` would delete the old row first, which takes up to three times as long."""
@@ -148,7 +148,8 @@ class SQLiteEngine(Engine):
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of several keys."""
         marks = ",".join("?" * len(keys))
-        found = dict(self._writer.execute(f"SELECT * FROM rows WHERE key IN ({marks})", keys))  # noqa: S608
+        sql = f"SELECT * FROM rows WHERE key IN ({marks})"  # noqa: S608
+        found = dict(self._writer.execute(sql, [*map(bytearray, keys)]))
         return [*map(found.get, keys)]
 
     def view(self) -> SQLiteView:
@@ -157,8 +158,11 @@ class SQLiteEngine(Engine):
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows in one transaction."""
-        changed = [(key, value) for key, value in rows.items() if value is not None]
-        changed.append((_WRITES, (self._writes + 1).to_bytes(8, "big")))
+        rows = {**rows, _WRITES: (self._writes + 1).to_bytes(8, "big")}
+        # For each `bytes`, sqlite3 searches for an adapter, which takes longer than a copy.
+        changed = (
+            (bytearray(key), bytearray(value)) for key, value in rows.items() if value is not None
+        )
         deleted = [(key,) for key, value in rows.items() if value is None]
         with _disk_errors():
             if self._log.stat().st_size > _LOG_BYTES:
@@ -171,7 +175,7 @@ class SQLiteEngine(Engine):
 
 
 def _get(connection: sqlite3.Connection, key: bytes) -> bytes | None:
-    row = connection.execute("SELECT value FROM rows WHERE key = ?", (key,)).fetchone()
+    row = connection.execute("SELECT value FROM rows WHERE key = ?", (bytearray(key),)).fetchone()
     return None if row is None else row[0]
 
 
