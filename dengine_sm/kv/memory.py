@@ -7,7 +7,6 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 from sortedcontainers import SortedList
 
@@ -57,13 +56,8 @@ class MemoryEngine(Engine):
     """Rows in a dict; key order is kept once a range was read."""
 
     has_checksums = True
-
-    @staticmethod
-    def pack(columns: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Keep a row of the history as it is: what changed keys were is in memory already."""
-        revisions, keys, rows = columns
-        span = range(revisions[0], revisions[-1] + 1)  # no revision is without a record
-        return untracked((span if len(span) == len(keys) else revisions, keys, rows))
+    pack = staticmethod(untracked)
+    """Keeps a row of the history as it is: what changed keys were is in memory already."""
 
     def __init__(self, directory: Path) -> None:
         self._lock = threading.Lock()

@@ -361,6 +361,8 @@ def history_key(revision: int, number: int = 0) -> bytes:
 class HistoryRow:
     """Records that become one row of the history, as three columns.
 
+    Revisions that count up are stored as the first one, and the rows of only new keys as None.
+
     Args:
         pack: makes the row; a state in memory keeps the columns as they are.
     """
@@ -400,7 +402,10 @@ class HistoryRow:
     def take_row(self) -> tuple[bytes, Any]:
         """Return the row, and begin the next one."""
         key = history_key(self.revisions[-1], self._number)
-        row = self._pack((tuple(self.revisions), tuple(self._keys), tuple(self._before)))
+        first, last = self.revisions[0], self.revisions[-1]  # no revision is without a record
+        revisions = first if last + 1 - first == len(self._keys) else tuple(self.revisions)
+        before = tuple(self._before) if any(self._before) else None
+        row = self._pack((revisions, tuple(self._keys), before))
         self.__init__(self._pack)  # type: ignore[misc]  # begins anew
         return key, row
 
@@ -410,6 +415,9 @@ def records_since(rows: Rows, revision: int) -> Iterator[Record]:
     row: Any
     for _, row in rows.scan(history_key(max(revision, 0)), AFTER_HISTORY):
         revisions, keys, before = row if type(row) is tuple else decode_prefix(row)
+        if type(revisions) is int:
+            revisions = range(revisions, revisions + len(keys))
+        before = before or [None] * len(keys)
         first = bisect_left(revisions, revision)
         yield from zip(revisions[first:], keys[first:], before[first:], strict=True)
 

@@ -10,6 +10,7 @@ import errno
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import lmdb
 
@@ -94,12 +95,13 @@ class LMDBEngine(Engine):
         """Set and delete rows in one transaction."""
         try:
             with self._environment.begin(write=True) as transaction:
-                changed = [(key, value) for key, value in rows.items() if value is not None]
-                transaction.cursor().putmulti(changed)  # in less time than a call for each
-                if len(changed) < len(rows):
-                    for key, value in rows.items():
-                        if value is None:
-                            transaction.delete(key)
+                changed: Any = rows
+                if not all(rows.values()):
+                    changed = {**rows}
+                    for key in [key for key, value in rows.items() if value is None]:
+                        transaction.delete(key)
+                        del changed[key]
+                transaction.cursor().putmulti(changed.items())  # faster than a call for each
         except lmdb.MapFullError as exc:
             raise OSError(errno.ENOSPC, f"the address space for the file is full: {exc}") from exc
         needed = self._needed_bytes()
