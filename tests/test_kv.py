@@ -194,7 +194,7 @@ def check_reads(machine: KeyValueStateMachine, model: KeyValueModel, requests: l
     assert dict(machine.scan_prefix(b"").entries) == live
     assert machine.events(0) == (model.revision, model.events)
     ends = sorted((one.deadline_ms, number) for number, one in model.leases.items() if number > 0)
-    assert machine.leases() == [number for _, number in ends]
+    assert machine.leases() == [number for end, number in ends if end > machine.times()[1]]
     for key in (b"", b"a", b"\x00", b"\x01a"):
         assert machine.get(key) == live.get(key)
         below = [row for row in live if row.startswith(key)]
@@ -213,10 +213,13 @@ def test_every_cut_of_a_log_gives_what_the_model_says(
     requests = data.draw(st.lists(RANGES, min_size=20, max_size=20))
     answer_bytes = data.draw(st.sampled_from([32 << 20, 400, 200]))  # a key takes some 160
     most_rows = data.draw(st.sampled_from([1 << 20, 5]))
+    per_entry, searched = data.draw(st.sampled_from([(128, 16), (1, 16), (1, 1)]))
     with tempfile.TemporaryDirectory() as root, pytest.MonkeyPatch.context() as patch:
         for module in ("kv.execution", "conformance.key_value_model"):
             patch.setattr(f"dengine_sm.{module}._ANSWER_BYTES", answer_bytes)
             patch.setattr(f"dengine_sm.{module}._MOST_ROWS", most_rows)
+            patch.setattr(f"dengine_sm.{module}._EXPIRE_PER_ENTRY", per_entry)
+            patch.setattr(f"dengine_sm.{module}._SEARCHED_RANGES", searched)
             patch.setattr(f"dengine_sm.{module}._KEPT_ANSWER_BYTES", answer_bytes // 2)
         asyncio.run(check(log, cuts, install_at, requests, Path(root)))
 
@@ -303,6 +306,21 @@ def test_leases_end_by_their_last_deadline_in_one_chunk(tmp_path: Path) -> None:
     log = [(encode_command(command), step_ms) for command, step_ms in steps]
 
     asyncio.run(check(log, set(), len(log), [], tmp_path))
+
+
+def test_expired_keys_outside_a_range_wait_for_their_turn(tmp_path: Path) -> None:
+    puts = [Put(b"%03d" % number, b"", 5) for number in range(1000)]
+    delete = Transaction((), (Delete(b"900", b"910"),))
+    log = [*((encode_command(put), 0) for put in puts), (encode_command(delete), 5)]
+    machine = machine_on("file", tmp_path / "state")
+
+    answer = decode_answer(asyncio.run(machine.apply_chunk(entries_of(log)))[-1].value)
+
+    assert answer.answers[0].deleted == 0
+    assert len(machine.events(1002)[1]) == 64 + 10  # the portion of an entry, and the range
+    assert machine.get(b"999") is None
+    assert machine.range(Range(b"0", b"\0", revision=1001)).count == 1000  # before they expired
+    machine.stop()
 
 
 def test_small_transactions_cannot_fill_the_memory(

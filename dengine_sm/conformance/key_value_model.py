@@ -46,6 +46,7 @@ from dengine_sm.kv.results import (
 
 _SESSION_MS = 3_600_000
 _EXPIRE_PER_ENTRY = 128
+_SEARCHED_RANGES = 16
 _ROW_BYTES, _RECORD_BYTES = 32, 128
 _ANSWER_BYTES, _KEPT_ANSWER_BYTES = 32 << 20, 256 << 10
 _MOST_ROWS = 1 << 20
@@ -82,7 +83,7 @@ class KeyValueModel:
         """Whether the command has begun a revision."""
         self._left = 0
         """Bytes that the transaction may still return."""
-        self._rows_read = 0
+        self._rows_read = self._ranges = 0
 
     # What reads must return
 
@@ -137,7 +138,7 @@ class KeyValueModel:
         self._now = max(self._now, entry.elapsed_ms)
         self._expire_some()
         self._has_changed = False
-        self._left, self._rows_read = _ANSWER_BYTES, 0
+        self._left, self._rows_read, self._ranges = _ANSWER_BYTES, 0, 0
         succeeded, value = True, None
         if entry.data:
             try:
@@ -236,12 +237,12 @@ class KeyValueModel:
 
     def _in_range(self, key: bytes, end: bytes) -> list[KeyValue]:
         """Return the keys of a range, after the end of their leases that are due."""
-        if end:
+        self._ranges += bool(end)
+        if self._ranges > _SEARCHED_RANGES:
             self._expire(self._by_deadline())
-            return [one for name, one in sorted(self.keys.items()) if is_in_range(name, key, end)]
-        if key in self.keys:
-            self._expire([self.keys[key].lease])
-        return [self.keys[key]] if key in self.keys else []
+        names = sorted(one for one in self.keys if is_in_range(one, key, end)) if end else [key]
+        self._expire([self.keys[name].lease for name in names if name in self.keys])
+        return [self.keys[name] for name in names if name in self.keys]
 
     def _holds(self, compare: Compare) -> bool:
         found: list[Any] = self._in_range(compare.key, compare.end)

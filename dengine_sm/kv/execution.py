@@ -89,6 +89,8 @@ _SESSION_MS = 3_600_000
 """Time without a command after which a session expires."""
 _EXPIRE_PER_ENTRY = 128
 """Leases and keys that go with the time; the last lease goes with all its keys."""
+_SEARCHED_RANGES = 16
+"""A command with more ranges ends all leases that are due: each search may read every key."""
 _RECORD_BYTES = 128
 """What a record of the history or an answer takes beside its key and row, roughly."""
 _ANSWER_BYTES = 32 << 20
@@ -191,6 +193,8 @@ class Execution:
         """Bytes that the transaction may still return."""
         self._rows_read = 0
         """Rows and changes that the transaction has looked at."""
+        self._ranges = 0
+        """Ranges of more than one key that the command has met."""
         self._large_answers_bytes = 0
         self._new_due: list[tuple[int, bytes]] = []
         self._stored_due: Iterator[tuple[int, bytes]] | None = None
@@ -235,7 +239,7 @@ class Execution:
         state.time_ms = max(state.time_ms, time_ms)
         state.elapsed_ms = max(state.elapsed_ms, elapsed_ms)
         if self.next_due[0] <= state.elapsed_ms:
-            self._expire()
+            self._expire(_EXPIRE_PER_ENTRY)
 
     # Puts without options, which are most of all commands: several at a time
 
@@ -328,7 +332,7 @@ class Execution:
         except ValueError:
             self.rejected.add(position)
             return
-        self._left, self._rows_read = _ANSWER_BYTES, 0
+        self._left, self._rows_read, self._ranges = _ANSWER_BYTES, 0, 0
         if isinstance(command, InSession):
             succeeded, value = self._execute_once(command)
         else:
@@ -616,7 +620,7 @@ class Execution:
 
     # Expiry: an entry ends some of the leases that are due, and those that its command meets.
 
-    def _expire(self, most: int = _EXPIRE_PER_ENTRY) -> None:
+    def _expire(self, most: int) -> None:
         """End leases that are due, the earliest first, until so many leases and keys are gone."""
         least = self.state.keys + self.state.leases - most
         while (due := self._peek_due())[0] <= self.state.elapsed_ms:
@@ -639,13 +643,16 @@ class Execution:
             self._number = -1
 
     def _expire_range(self, key: bytes, end: bytes) -> None:
-        """End the lease of a key if it is due; for more than one key, all that are due."""
+        """End the leases of a range's keys that are due, in key order."""
+        self._ranges += bool(end)
         if self.next_due[0] > self.state.elapsed_ms:
             return
-        if end:
+        if self._ranges > _SEARCHED_RANGES:
             self._expire(NEVER)
-        elif row := self._get(stored_key(key)):
-            self._expire_lease(lease_bytes(HEADER.unpack_from(row)[3]))
+            return
+        leases = (HEADER.unpack_from(row)[3] for _, row in rows_in(self._patched, key, end))
+        for lease in dict.fromkeys(filter(None, leases)):
+            self._expire_lease(lease_bytes(lease))
 
     def _peek_due(self) -> tuple[int, bytes]:
         """Return the earliest deadline that was not popped: of this chunk, or of the engine."""

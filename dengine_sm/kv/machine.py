@@ -330,7 +330,7 @@ class KeyValueStateMachine(BaseStateMachine):
         Raises:
             RevisionError: the revision cannot be read.
         """
-        with self._live_rows() as (live, state), _revision_errors(state):
+        with self._live_rows(request.revision) as (live, state), _revision_errors(state):
             return read_range(live, state, request, NEVER if max_bytes is None else max_bytes)[0]
 
     def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None:
@@ -414,10 +414,15 @@ class KeyValueStateMachine(BaseStateMachine):
                 view.close()
 
     @contextmanager
-    def _live_rows(self) -> Iterator[tuple[Rows, State]]:
-        """Pin the present state without keys that have expired and wait for their removal."""
+    def _live_rows(self, revision: int = 0) -> Iterator[tuple[Rows, State]]:
+        """Pin the present state without keys that have expired and wait for their removal.
+
+        Args:
+            revision: that will be read; an earlier one still had these keys.
+        """
         with self._view() as (view, state):
-            has_expired_keys = first_due(view, state)[0] <= state.elapsed_ms
+            is_past = 0 < revision < state.revision
+            has_expired_keys = not is_past and first_due(view, state)[0] <= state.elapsed_ms
             yield Unexpired(view, state.elapsed_ms) if has_expired_keys else view, state
 
     def flush(self) -> None:
