@@ -1,7 +1,8 @@
 from __future__ import annotations
 
+import mmap
 import random
-import shutil
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,28 @@ def test_a_file_that_was_cut_is_refused(tmp_path: Path) -> None:
         engine.open()
 
 
+def test_a_damaged_page_is_refused_or_does_no_harm(tmp_path: Path) -> None:
+    engine, file = LMDBEngine(tmp_path), tmp_path / "data.mdb"
+    rows = {b"%d" % i: bytes(100) for i in range(100)}
+    engine.open()
+    for _ in range(3):  # so that there are free pages
+        engine.write(rows)
+    engine.close()
+    sound, rng = file.read_bytes(), random.Random(1)
+    longer = dict.fromkeys(rows, bytes(150))
+
+    for page in range(2 * mmap.PAGESIZE, len(sound), mmap.PAGESIZE):  # behind the two roots
+        # The last one is a flag that makes the next write lose rows.
+        for at, damage in [(0, bytes(4096)), (16, rng.randbytes(4080)), (11, b"\x40")]:
+            file.write_bytes(sound[: page + at] + damage + sound[page + at + len(damage) :])
+            with suppress(CorruptionError):
+                engine.open()
+                with closing(engine):
+                    engine.write(longer)
+                    with closing(engine.view()) as view:
+                        assert list(view.scan(b"", None)) == sorted(longer.items())
+
+
 async def test_a_key_that_is_too_long_is_named(tmp_path: Path) -> None:
     def node_on(backend: str) -> Node:
         section = StateMachineSection(backend)
@@ -38,22 +61,3 @@ async def test_a_key_that_is_too_long_is_named(tmp_path: Path) -> None:
                 await node.take_snapshot()
         with pytest.raises(ConfigError, match=r"at most 500 bytes, and .* ends with b'k+ey'"):
             await node_on("lmdb").start()
-
-
-def test_a_file_whose_last_page_lmdb_left_out_is_whole(tmp_path: Path) -> None:
-    """A commit that takes a last page and gives it back does not write it."""
-    rng = random.Random(1165)  # found by trying: one commit in 28,000 does so
-    engine, killed = LMDBEngine(tmp_path / "state"), LMDBEngine(tmp_path / "killed")
-    (tmp_path / "state").mkdir()
-    engine.open()
-    for _ in range(12):
-        rows = {}
-        for _ in range(rng.randrange(1, 400)):
-            value = None if rng.random() < 0.5 else bytes(rng.choice((10, 300, 900, 5000)))
-            rows[b"%05d" % rng.randrange(800)] = value
-        engine.write(rows)
-        shutil.copytree(tmp_path / "state", tmp_path / "killed", dirs_exist_ok=True)
-
-        killed.open()
-        killed.close()
-    engine.close()

@@ -7,12 +7,12 @@ never syncs: writes run on the event loop, and each commit would need two syncs.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import lmdb
+from lmdb.verify import verify
 
 from dengine_sm.contract import Survives
 from dengine_sm.errors import CorruptionError
@@ -52,13 +52,11 @@ class LMDBEngine(Engine):
         self._file = directory / "data.mdb"
 
     def open(self) -> None:
-        """Map the file."""
+        """Check the file, and map it: LMDB trusts its pages, and may crash on a damaged one."""
+        has_pages = self._file.exists() and self._file.stat().st_size
+        if has_pages and (problems := verify(str(self._directory))):  # type: ignore[no-untyped-call]
+            raise CorruptionError(f"{self._file}: is damaged or was cut: {problems[0]}")
         self._environment = self._map(_MAP_BYTES)
-        self._page_bytes = self._environment.stat()["psize"]
-        if self._file.stat().st_size < self._needed_bytes():
-            # Reading behind the end of a mapped file would kill the process.
-            self._environment.close()
-            raise CorruptionError(f"{self._file}: was cut")
 
     def _map(self, size: int) -> lmdb.Environment:
         try:
@@ -71,9 +69,6 @@ class LMDBEngine(Engine):
             )
         except lmdb.MemoryError:
             return self._map(size // 2)
-
-    def _needed_bytes(self) -> int:
-        return (self._environment.info()["last_pgno"] + 1) * self._page_bytes
 
     def close(self) -> None:
         """Unmap the file."""
@@ -104,9 +99,6 @@ class LMDBEngine(Engine):
                 transaction.cursor().putmulti(changed.items())  # faster than a call for each
         except lmdb.MapFullError as exc:
             raise OSError(errno.ENOSPC, f"the address space for the file is full: {exc}") from exc
-        needed = self._needed_bytes()
-        if self._file.stat().st_size < needed:  # the last page was taken and given back
-            os.truncate(self._file, needed)
 
 
 @hookimpl
