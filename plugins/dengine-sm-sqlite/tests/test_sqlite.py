@@ -44,6 +44,21 @@ def test_an_interrupted_checkpoint_is_repeated(killed: Path) -> None:
     engine.close()
 
 
+def test_a_page_in_use_that_is_listed_as_free_is_refused(tmp_path: Path) -> None:
+    engine, file = SQLiteEngine(tmp_path), tmp_path / "state.sqlite"
+    engine.open()
+    engine.write({**ROWS, b"large": bytes(50_000)})
+    engine.write({b"large": None})
+    engine.close()
+    data = bytearray(file.read_bytes())
+    free_list = (int.from_bytes(data[32:36], "big") - 1) * 4096
+    data[free_list + 11] = 5  # the number of its first page
+    file.write_bytes(data)
+
+    with pytest.raises(CorruptionError, match="is damaged"):
+        engine.open()
+
+
 def flip_the_first_page(log: Path) -> None:
     log.write_bytes(log.read_bytes()[:100] + b"damage" + log.read_bytes()[106:])
 

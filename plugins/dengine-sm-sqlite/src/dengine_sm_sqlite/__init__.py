@@ -79,7 +79,7 @@ class SQLiteEngine(Engine):
         self._idle: list[sqlite3.Connection] = []
 
     def open(self) -> None:
-        """Connect, and check that the log is whole."""
+        """Connect, and check that the log and the pages are whole."""
         self._checkpoint.touch()
         try:
             copied, has_ended = map(int, self._checkpoint.read_text().split())
@@ -96,6 +96,10 @@ class SQLiteEngine(Engine):
                 if has_ended and self._path.stat().st_size % page_bytes:
                     # SQLite would read zeros for the rest of the last page.
                     raise CorruptionError(f"{self._path}: was cut")
+                # Reading all rows misses damaged free space, through which a write destroys rows.
+                (verdict,) = self._writer.execute("PRAGMA quick_check(1)").fetchone()
+                if verdict != "ok":
+                    raise CorruptionError(f"{self._path}: is damaged: {verdict.splitlines()[-1]}")
                 self._copied = copied if has_ended else -1
                 self._copy_log()
             except BaseException:
