@@ -121,7 +121,7 @@ class KeyValueStateMachine(BaseStateMachine):
         self._has_expired_keys = False
         self._trimmed = HISTORY
         self._users = NO_USERS
-        self._prepared: tuple[Sequence[Entry] | None, Execution] | None = None
+        self._prepared: tuple[Sequence[Entry], Execution] | None = None
         """What was executed before it is applied."""
 
     # Starting and stopping
@@ -225,7 +225,7 @@ class KeyValueStateMachine(BaseStateMachine):
         if execution is None or prepared is not chunk:
             with self._engine_errors("apply"):
                 execution = self._execute(EntryBlock.of(chunk))
-        self._prepared = None, execution  # freed while the log syncs next, not before the answer
+        self._prepared = None
         state = execution.state
         # Readers in other threads look closely while either state has expired keys.
         has_expired_keys = execution.next_due[0] <= state.elapsed_ms
