@@ -104,12 +104,14 @@ async def test_readers_of_forgotten_or_future_revisions_get_an_error(tmp_path: P
 async def test_a_lease_ends_by_itself_with_its_keys(tmp_path: Path) -> None:
     """Also on an idle node, and with an event for those who wait."""
     take = Transaction((Compare(b"lock", "create", "=", 0),), (Put(b"lock", b"me", lease=7),))
-    async with node_on(tmp_path) as node, asyncio.timeout(30):
+    clock = ManualClock()
+    async with node_on(tmp_path, clock=clock) as node, asyncio.timeout(30):
         await change(node, GrantLease(50, 7))
         taken = revision_of(await change(node, Put(b"other", b"")))
         answer = decode_answer(await change(node, take))
         assert answer.revision == taken + 1
 
+        clock.advance(0.05)
         events = await collect(node, taken + 2, taken + 2)
 
         assert [(one.key, one.entry) for one in events] == [(b"lock", None)]
