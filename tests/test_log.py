@@ -6,10 +6,12 @@ import asyncio
 import errno
 import random
 import shutil
+import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -22,7 +24,7 @@ from dengine_sm.clock import LogClock, ManualClock
 from dengine_sm.contract import ApplyResult, Entry, Outcome
 from dengine_sm.entries import EntryBlock, Results
 from dengine_sm.errors import DataLossError, ProposalOutcomeUnknown, StorageError
-from dengine_sm.log.contract import Batch
+from dengine_sm.log.contract import Batch, Committed
 from dengine_sm.log.files import FileLog, FileLogOptions, read_segment, recover
 
 SMALL = FileLogOptions(segment_bytes=4096)
@@ -228,3 +230,28 @@ def test_blocks_and_results_are_sequences(
         assert expected[first] == observed[first]
         assert expected[first][second] == observed[first][second]
         assert len(expected[first]) == len(observed[first])
+
+
+async def test_a_sync_is_counted_before_its_entries_are_committed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = asyncio.get_running_loop()
+    hand_over = loop.call_soon_threadsafe
+
+    def hand_over_and_stall(*call: Any) -> None:
+        hand_over(*call)
+        time.sleep(0.05)  # a busy system may take the thread's core here
+
+    log = FileLog(tmp_path / "log")
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "call_soon_threadsafe", hand_over_and_stall)
+        await log.open(LogClock(ManualClock()), is_new=True)
+        appending = asyncio.create_task(append(log, b"a"))
+        async with aclosing(log.follow(1)) as entries:
+            while not isinstance(await anext(entries), Committed):
+                pass
+        syncs = sum(log.syncs.counts)
+        await appending
+    await log.close()
+
+    assert syncs == 1

@@ -306,7 +306,7 @@ class FileLog:
         try:
             began_s = time.perf_counter()
             os.fdatasync(self._fd)
-            duration_s = time.perf_counter() - began_s
+            self.syncs.add(time.perf_counter() - began_s)
             segment.note_frame(offset, end, count)
             os.pwrite(self._synced_fd, synced, 0)
         except OSError as exc:
@@ -316,7 +316,6 @@ class FileLog:
         if batch:
             segment.times = times
             self._tell(self._commit)
-        self.syncs.add(duration_s)
         return offset
 
     def _announce(self, batch: Batch, index: int, term: int, times: tuple[int, int]) -> None:
