@@ -34,7 +34,7 @@ from dengine_sm_nats.reader import Reader
 from dengine_sm_nats.servers import Servers as Connection
 from linearizability import Operation, first_contradiction
 from nats_machinery import Network, Servers
-from revisions import Record, first_mismatch, use_transactions, watch_node
+from revisions import Record, end_watches, first_mismatch, use_transactions, watch_node
 
 from dengine_sm.client import Client
 from dengine_sm.config import ServerSection, SnapshotSection, StateMachineSection, config_to_toml
@@ -284,12 +284,11 @@ async def run(directory: Path, seconds: float, seed: int, backends: list[str]) -
     with servers:
         for number in range(3):
             nodes.start(number)
-        tasks = [asyncio.create_task(nodes.watch())]
-        tasks.append(asyncio.create_task(count_messages(servers, found)))
+        restarting = asyncio.create_task(nodes.watch())
+        counting = asyncio.create_task(count_messages(servers, found))
+        watches, tasks = [], []
         for number, target in enumerate(nodes.targets):
-            tasks.append(asyncio.create_task(watch_node(number, target, record)))
-        observers = tasks[1:]
-        for number, target in enumerate(nodes.targets):
+            watches.append(asyncio.create_task(watch_node(number, target, record)))
             for name in (f"a{number}", f"b{number}"):
                 own = random.Random(rng.random())
                 tasks.append(asyncio.create_task(use_registers(name, target, seen, own)))
@@ -301,13 +300,14 @@ async def run(directory: Path, seconds: float, seed: int, backends: list[str]) -
             enough = len(seen.history) + 100
             while len(seen.history) < enough:  # all goes on without a fault
                 await asyncio.sleep(0.1)
-            for task in tasks[1 + len(observers) :]:
+            for task in tasks:
                 task.cancel()
             report = await judge(nodes, seen)
-            await asyncio.sleep(1)  # for the observers
-            assert not any(task.done() for task in observers), observers
+            await end_watches(nodes.targets, watches)
+            await asyncio.sleep(1)  # for the count
+            assert not counting.done(), counting
         finally:
-            for task in tasks:
+            for task in (restarting, counting, *watches, *tasks):
                 task.cancel()
             for number in range(3):
                 nodes.kill(number)

@@ -17,6 +17,7 @@ import attrs
 
 from dengine_sm.client import Client
 from dengine_sm.client.coordination import Lease
+from dengine_sm.client.servers import until_answered
 from dengine_sm.client.watch import key_value, range_of
 from dengine_sm.errors import ClientError
 from dengine_sm.etcd.messages import pb
@@ -24,6 +25,7 @@ from dengine_sm.kv import Compare, Event, KeyValue, Put, Range, RangeAnswer
 
 PREFIX = b"t/"
 KEYS = [PREFIX + b"%d" % number for number in range(6)]
+_LAST = PREFIX + b"last"
 _START, _END = range_of(PREFIX)
 _READ = Range(_START, _END)
 
@@ -59,11 +61,13 @@ class Record:
 
 
 async def watch_node(number: int, target: str, record: Record) -> None:
-    """Note all changes, as one node tells them."""
+    """Note all changes, as one node tells them, until `end_watches`."""
     async with Client(target, timeout_s=20) as client:
         while True:
             try:
                 async for event in client.watch(prefix=PREFIX, start_revision=1):
+                    if event.key == _LAST:
+                        return
                     record.watched[number].append(event)
                     if event.entry is None and event.previous is not None:
                         lease = record.leases.get(event.previous.lease)
@@ -73,6 +77,14 @@ async def watch_node(number: int, target: str, record: Record) -> None:
                 if exc.code != "UNAVAILABLE":
                     raise
                 await asyncio.sleep(0.1)  # the node has not started yet
+
+
+async def end_watches(targets: list[str], watches: list[asyncio.Task[None]]) -> None:
+    """End all watches at one revision; after a failure, one may pause for seconds."""
+    async with Client(*targets, timeout_s=20) as client:
+        await until_answered(lambda: client.put(_LAST, b""))
+    async with asyncio.timeout(60):
+        await asyncio.gather(*watches)
 
 
 async def use_transactions(name: str, target: str, record: Record, rng: random.Random) -> None:
