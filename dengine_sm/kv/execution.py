@@ -290,7 +290,9 @@ class Execution:
         self, revisions: list[int], keys: list[bytes], values: list[bytes], before: list[Any]
     ) -> dict[bytes, bytes] | None:
         """Return the new rows of many keys, unless one has a lease or is changed twice."""
-        if len(keys) < _COLUMNS_PAY or (self.rows and not self.rows.keys().isdisjoint(keys)):
+        if len(keys) < _COLUMNS_PAY or len(distinct := {*keys}) < len(keys):
+            return None
+        if not self.rows.keys().isdisjoint(distinct):
             return None
         headers: Iterable[bytes] | None = map(_NEW_HEADER.pack, revisions, repeat(_NEW))
         if any(before):
@@ -298,8 +300,7 @@ class Execution:
             headers = next_headers(rows, revisions)
         if headers is None:
             return None
-        new = dict(zip(keys, map(operator.add, headers, values), strict=True))
-        return new if len(new) == len(keys) else None
+        return dict(zip(keys, map(operator.add, headers, values), strict=True))
 
     def _put_each(
         self,
