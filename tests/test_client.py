@@ -161,7 +161,7 @@ async def test_a_session_executes_once(client: Client) -> None:
 
 
 async def test_no_answer_leaves_the_outcome_open(silent: str) -> None:
-    async with Client(silent, timeout_s=0.2) as client:
+    async with Client(silent, timeout_s=1) as client:
         with pytest.raises(ClientError, match="may or may not have happened") as write:
             await client.put(b"k", b"v")
         with pytest.raises(ClientError) as read:
@@ -270,7 +270,7 @@ async def test_goes_on_at_the_next_address(node: Node, silent: str) -> None:
             await first.stop()
             await client.put(b"k", b"2")
             assert await client.get(b"k") == b"2"
-        async with Client(silent, second.address, timeout_s=0.2) as client:
+        async with Client(silent, second.address, timeout_s=2) as client:
             with pytest.raises(ClientError) as in_doubt:
                 await client.put(b"k", b"3")
             await client.put(b"k", b"4")

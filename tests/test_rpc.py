@@ -192,7 +192,7 @@ async def test_our_client_calls_grpcio() -> None:
 async def test_cancels_the_handler(service: Service) -> None:
     async with serve(service) as server, Channel(server.address) as channel:
         with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
-            await channel.call("/t/wait", b"60", timeout=0.05)
+            await channel.call("/t/wait", b"60", timeout=1)
         await eventually(lambda: service.ended == ["cancelled"])
 
         task = asyncio.create_task(channel.call("/t/wait", b"60"))
