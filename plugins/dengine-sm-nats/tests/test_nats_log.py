@@ -7,7 +7,7 @@ import random
 import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -237,20 +237,26 @@ async def test_a_node_stops_cleanly_while_it_takes_snapshots(
         await node.wait_stopped()
 
 
+async def when_there_is_room(call: Callable[..., Awaitable[object]], argument: bytes) -> None:
+    """Repeat a call while the stream is full; a snapshot has to make room."""
+    async with asyncio.timeout(60):
+        while True:
+            try:
+                await call(argument)
+                return
+            except CommitLogError as exc:
+                assert "is full" in str(exc)
+                await asyncio.sleep(0.05)
+
+
 async def test_a_full_stream_refuses_commands_until_a_snapshot_makes_room(
     server: Servers, tmp_path: Path
 ) -> None:
     async with server.node(tmp_path, max_bytes=4 << 20) as node:
         value = bytes(256 << 10)
-        written = refused = 0
-        while written < 60:
-            try:
-                await node.propose(put(b"%d" % (written % 4), value))
-                written += 1
-            except CommitLogError as exc:
-                assert "is full" in str(exc)
-                refused += 1
-                await asyncio.sleep(0.05)
+        for number in range(60):
+            await when_there_is_room(node.propose, put(b"%d" % (number % 4), value))
+        await when_there_is_room(node.read, b"0")
         assert await node.count() == 4
         assert node.status().snapshot is not None
 
@@ -277,16 +283,11 @@ async def test_reads_alone_do_not_fill_the_stream(server: Servers, tmp_path: Pat
             stack, *(server.node(tmp_path, f"n{i}", max_bytes=4 << 20) for i in range(2))
         )
         js = await stack.enter_async_context(jetstream(server))
-        for _ in range(50):
+        for _ in range(100):  # three times the stream: the same snapshot makes room again
             await js.publish(f"{server.stream}.barrier", bytes(128 << 10))  # as many reads would
-            while True:
-                try:
-                    await nodes[0].read(b"k")
-                    break
-                except CommitLogError:  # full: a snapshot is being taken
-                    await asyncio.sleep(0.05)
+            await when_there_is_room(nodes[0].read, b"k")
 
-        assert (await nodes[0].propose(put(b"k"))).succeeded
+        await when_there_is_room(nodes[0].propose, put(b"k"))  # commands have less room than reads
         assert await nodes[1].read(b"k") == b"1"
 
 
