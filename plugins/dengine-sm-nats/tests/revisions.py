@@ -81,9 +81,8 @@ async def watch_node(number: int, target: str, record: Record) -> None:
 
 async def end_watches(targets: list[str], watches: list[asyncio.Task[None]]) -> None:
     """End all watches at one revision; after a failure, one may pause for seconds."""
-    async with Client(*targets, timeout_s=20) as client:
+    async with Client(*targets, timeout_s=20) as client, asyncio.timeout(60):
         await until_answered(lambda: client.put(_LAST, b""))
-    async with asyncio.timeout(60):
         await asyncio.gather(*watches)
 
 

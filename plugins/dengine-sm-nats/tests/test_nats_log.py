@@ -237,13 +237,12 @@ async def test_a_node_stops_cleanly_while_it_takes_snapshots(
         await node.wait_stopped()
 
 
-async def when_there_is_room(call: Callable[..., Awaitable[object]], argument: bytes) -> None:
+async def when_there_is_room(call: Callable[..., Awaitable[Any]], argument: bytes) -> Any:
     """Repeat a call while the stream is full; a snapshot has to make room."""
     async with asyncio.timeout(60):
         while True:
             try:
-                await call(argument)
-                return
+                return await call(argument)
             except CommitLogError as exc:
                 assert "is full" in str(exc)
                 await asyncio.sleep(0.05)
@@ -287,7 +286,8 @@ async def test_reads_alone_do_not_fill_the_stream(server: Servers, tmp_path: Pat
             await js.publish(f"{server.stream}.barrier", bytes(128 << 10))  # as many reads would
             await when_there_is_room(nodes[0].read, b"k")
 
-        await when_there_is_room(nodes[0].propose, put(b"k"))  # commands have less room than reads
+        # Commands have less room than reads.
+        assert (await when_there_is_room(nodes[0].propose, put(b"k"))).succeeded
         assert await nodes[1].read(b"k") == b"1"
 
 
