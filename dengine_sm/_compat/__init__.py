@@ -1,0 +1,1 @@
+"""Adapters and readers for earlier releases; each is imported only when it is needed."""
