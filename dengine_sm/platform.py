@@ -1,0 +1,127 @@
+"""The calls that differ between Linux and macOS. Importing this module fails on Windows."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+
+if sys.platform == "win32":
+    _refusal = SystemExit if Path(sys.argv[0]).stem == "dengine-sm" else ImportError
+    raise _refusal(
+        "dengine-sm runs on Linux and macOS; on Windows, install it inside WSL: "
+        "https://learn.microsoft.com/windows/wsl/install"
+    )
+
+import fcntl
+import resource
+
+IS_LINUX: bool = sys.platform == "linux"
+_IS_MACOS: bool = sys.platform == "darwin"
+
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_PTRACER = 1, 36, 0x59616D61
+_F_GETPATH, _F_FULLFSYNC, _MAXPATHLEN, _OPEN_MAX = 50, 51, 1024, 10_240  # of macOS
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def sync(fd: int) -> None:
+    """Make a file or directory durable, with its metadata."""
+    if _IS_MACOS:  # its fsync leaves the data in the drive's cache
+        try:
+            fcntl.fcntl(fd, _F_FULLFSYNC)
+            return
+        except OSError as exc:
+            # Network file systems lack it. After an I/O error, a second sync could falsely succeed.
+            if exc.errno not in _UNSUPPORTED:
+                raise
+    os.fsync(fd)
+
+
+def sync_data(fd: int) -> None:
+    """Make a file's content and size durable."""
+    (sync if _IS_MACOS else getattr(os, "fdatasync", sync))(fd)
+
+
+def lock(fd: int, *, is_shared: bool) -> None:
+    """Lock a file until it is closed.
+
+    Raises:
+        BlockingIOError: it is locked already.
+    """
+    fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+def boot_time_ns() -> int:
+    """Return the time since boot, including time asleep."""
+    return time.clock_gettime_ns(_BOOT_CLOCK)
+
+
+def boot_id() -> str:
+    """Return what identifies this run of the operating system; empty if that is unknown."""
+    if _IS_MACOS:
+        value = ctypes.create_string_buffer(64)
+        size = ctypes.pointer(ctypes.c_size_t(len(value)))
+        error = _libc().sysctlbyname(b"kern.bootsessionuuid", value, size, None, ctypes.c_size_t(0))
+        return "" if error else value.value.decode()
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return ""
+
+
+def raise_descriptor_limit() -> None:
+    """Let this process open as many files as the system allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for limit in (hard, max(soft, _OPEN_MAX)):  # macOS may refuse its own hard limit, "unlimited"
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+            return
+
+
+def open_paths() -> dict[int, str]:
+    """Return the real paths that this process has open, by descriptor."""
+    paths = {}
+    for fd in map(int, os.listdir("/proc/self/fd" if IS_LINUX else "/dev/fd")):
+        with suppress(OSError):  # closed by now, or not a file
+            paths[fd] = _path_of(fd)
+    return paths
+
+
+def _path_of(fd: int) -> str:
+    if _IS_MACOS:
+        return os.fsdecode(fcntl.fcntl(fd, _F_GETPATH, bytes(_MAXPATHLEN)).partition(b"\0")[0])
+    return os.readlink(f"/proc/self/fd/{fd}")
+
+
+def signal_at_parent_death(number: int) -> Callable[[], object]:
+    """Return a function after which its caller gets a signal when its parent dies (Linux only).
+
+    The function takes no lock, so it is safe as a `preexec_fn` beside threads.
+    """
+    return _prctl(_PR_SET_PDEATHSIG, number)
+
+
+def adopt_orphans() -> None:
+    """Become the parent of descendants whose own parent ends (Linux only)."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)()
+
+
+def allow_tracing() -> None:
+    """Let processes other than ancestors trace this one (Linux only)."""
+    _prctl(_PR_SET_PTRACER, -1)()
+
+
+def _prctl(option: int, value: int) -> Callable[[], object]:
+    return partial(_libc().prctl, option, ctypes.c_ulong(value)) if IS_LINUX else lambda: None
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
