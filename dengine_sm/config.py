@@ -16,14 +16,16 @@ from typing import Any
 import attrs
 from attrs.validators import ge, min_len
 
+from dengine_sm._compat import sections
 from dengine_sm.errors import ConfigError
-from dengine_sm.structuring import structure
+from dengine_sm.structuring import retired, structure
 
 ENV_PREFIX = "DENGINE_SM__"
 _SHORTEST_TOKEN = 20
 """Nobody can guess a longer one."""
 
 
+@retired(**sections.NODE)
 @attrs.frozen
 class NodeSection:
     """`[node]`: the node itself."""
@@ -36,6 +38,7 @@ class NodeSection:
     """Refuse to start in an empty `data_dir`, so that an unmounted volume is noticed."""
 
 
+@retired(**sections.STATE_MACHINE)
 @attrs.frozen
 class StateMachineSection:
     """`[state_machine]`: which backend."""
@@ -56,6 +59,7 @@ class LogSection:
     """The log's own options."""
 
 
+@retired(**sections.SNAPSHOT)
 @attrs.frozen
 class SnapshotSection:
     """`[snapshot]`: when to take snapshots."""
@@ -84,6 +88,7 @@ def optional_host_and_port(section: Any, attribute: Any, value: str) -> None:
         host_and_port(section, attribute, value)
 
 
+@retired(**sections.SERVER)
 @attrs.frozen
 class ServerSection:
     """`[server]`: the network service."""

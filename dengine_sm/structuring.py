@@ -15,10 +15,13 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import attrs
 
+from dengine_sm._compat.settings import Retired, remember, retired, translate, warn_operator
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
     from cattrs import Converter
+
+__all__ = ["Retired", "retired", "structure"]
 
 T = TypeVar("T")
 
@@ -98,7 +101,10 @@ def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     def hook(value: Any, _: Any) -> Any:
         if not isinstance(value, Mapping):
             raise ValueError(f"expected a table, observed {value!r:.80}")
-        return structure_fields(value, cls)
+        current, old = translate(cls, value, warn_operator)
+        instance = structure_fields(current, cls)
+        remember(instance, old)
+        return instance
 
     return hook
 

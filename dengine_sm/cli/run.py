@@ -74,8 +74,8 @@ def run(
     Prints a line that begins with `ready` once it serves, and stops at SIGTERM or Ctrl-C. Tells
     systemd the same, in a unit with `Type=notify`.
     """
-    config = load_node_config(**options, listen=listen)
     set_up_logging(log_level, log_format)
+    config = load_node_config(**options, listen=listen)
     sys.setswitchinterval(_SWITCH_S)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each connection takes a descriptor

@@ -1,0 +1,131 @@
+"""Lets a configuration section, or a plugin's options, accept the settings of earlier releases."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import warnings
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar, cast
+
+import attrs
+
+T = TypeVar("T")
+
+
+@attrs.frozen
+class Retired:
+    """A setting that is no longer a field."""
+
+    default: Any
+    why: str = ""
+    """Why it has no effect, if no field takes its value."""
+    to: str | tuple[str, ...] = ()
+    """The fields that take its value."""
+    convert: Callable[[Any], Any] = lambda value: value
+    """Returns the value for those fields, or None to leave them; may raise ValueError."""
+
+
+def retired(**settings: Retired) -> Callable[[type[T]], type[T]]:
+    """Let an attrs class accept old settings as keywords and in tables, with a warning."""
+
+    def decorate(cls: Any) -> type[T]:
+        def init(self: Any, *args: Any, **kwargs: Any) -> None:
+            current, old = translate(type(self), kwargs, _warn_caller)
+            cls.__init__(self, *args, **current)
+            remember(self, old)
+
+        known = _settings_of(cls) | settings
+        signature = inspect.signature(cls.__init__)
+        keywords = [
+            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=setting.default)
+            for name, setting in known.items()
+        ]
+        vars(init)["__signature__"] = signature.replace(
+            parameters=[*signature.parameters.values(), *keywords]
+        )
+        members = {name: getattr(cls, name) for name in ("__module__", "__qualname__", "__doc__")}
+        members |= {name: _OldValue(name, setting) for name, setting in settings.items()}
+        members |= {"__init__": init, "_retired": known}
+        # A subclass, because the slots of the class have no room for the old values.
+        return cast("type[T]", type(cls.__name__, (cls,), members))
+
+    return decorate
+
+
+def translate(
+    cls: type, given: Mapping[str, Any], warn: Callable[[str], None]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the settings under their current names, and the old ones as they were given.
+
+    Raises:
+        ValueError: an old setting cannot be honoured, or contradicts its replacement.
+    """
+    settings = _settings_of(cls)
+    current = dict(given)
+    old = {name: current.pop(name) for name in settings if name in given}
+    for name, value in old.items():
+        setting = settings[name]
+        try:
+            converted = setting.convert(value)
+        except ValueError as exc:
+            raise ValueError(f"{name}: {str(exc).removeprefix(f'{name}: ')}") from exc
+        fields = () if converted is None else _fields_of(setting)
+        for field in fields:
+            if current.setdefault(field, converted) != converted:
+                raise ValueError(f"{name} is deprecated and contradicts {field}; remove {name}")
+        warn(_message(name, fields, setting.why))
+    return current, old
+
+
+def remember(instance: object, old: Mapping[str, Any]) -> None:
+    """Keep old settings readable as attributes."""
+    if old:
+        vars(instance)["_given"] = old
+
+
+def warn_operator(message: str) -> None:
+    """Warn of something in a file or on a command line; Python hides the warning by default."""
+    _log_once(message)
+    warnings.warn(message, DeprecationWarning, stacklevel=2)
+
+
+@functools.cache
+def _log_once(message: str) -> None:
+    logging.getLogger("dengine_sm.config").warning("%s", message)
+
+
+def _warn_caller(message: str) -> None:
+    warnings.warn(message, DeprecationWarning, stacklevel=4)
+
+
+@attrs.frozen
+class _OldValue:
+    name: str
+    setting: Retired
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is None:
+            return self
+        message = _message(self.name, _fields_of(self.setting), self.setting.why)
+        warnings.warn(message, DeprecationWarning, stacklevel=2)
+        return getattr(instance, "_given", {}).get(self.name, self.setting.default)
+
+
+def _settings_of(cls: type) -> dict[str, Retired]:
+    return {
+        name: setting
+        for name, setting in getattr(cls, "_retired", {}).items()
+        if name not in attrs.fields_dict(cls)  # a subclass may make it a field again
+    }
+
+
+def _fields_of(setting: Retired) -> tuple[str, ...]:
+    return (setting.to,) if isinstance(setting.to, str) else setting.to
+
+
+def _message(name: str, fields: tuple[str, ...], why: str) -> str:
+    if fields:
+        return f"the setting {name} is deprecated; use {' and '.join(fields)}"
+    return f"the setting {name} is deprecated and has no effect: {why}"
