@@ -9,6 +9,8 @@ from __future__ import annotations
 import time
 from typing import Protocol
 
+from dengine_sm.platform import boot_time_ns
+
 
 class Clock(Protocol):
     """Where a node reads the time."""
@@ -31,10 +33,7 @@ class SystemClock:
 
     def boot_ms(self) -> int:
         """Return the time since boot, with time asleep where the system counts it."""
-        return time.clock_gettime_ns(_BOOT_CLOCK) // 1_000_000
-
-
-_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+        return boot_time_ns() // 1_000_000
 
 
 class ManualClock:

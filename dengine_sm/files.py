@@ -6,7 +6,6 @@ Everything durable goes through functions of `os`, so that tests can record and 
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import shutil
 import zlib
@@ -15,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from dengine_sm.errors import CorruptionError, StorageError
+from dengine_sm.platform import lock, sync
 
 _CRC_BYTES = 4
 _KEPT_FREE_BYTES = 16 << 20
@@ -63,7 +63,7 @@ def sync_path(path: Path) -> None:
     """Make a file's content, or a directory's entries, durable."""
     fd = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(fd)
+        sync(fd)
     finally:
         os.close(fd)
 
@@ -98,7 +98,7 @@ def write_file(path: Path, content: bytes) -> None:
         fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             write_at(fd, content + zlib.crc32(content).to_bytes(_CRC_BYTES, "big"), 0)
-            os.fsync(fd)
+            sync(fd)
         finally:
             os.close(fd)
         os.replace(aside, path)
@@ -173,7 +173,7 @@ class DirectoryLock:
         fd = os.open(path, flags, 0o600)
         stack.callback(os.close, fd)
         try:
-            fcntl.flock(fd, (fcntl.LOCK_SH if is_reader else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+            lock(fd, is_shared=is_reader)
         except BlockingIOError:
             holder = "unknown"
             with suppress(OSError):

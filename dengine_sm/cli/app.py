@@ -14,6 +14,7 @@ import click
 
 from dengine_sm.cli import exit_codes
 from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.installation import install_command
 
 T = TypeVar("T")
 
@@ -87,5 +88,5 @@ def needs_extra(extra: str) -> Iterator[None]:
             raise
         raise ConfigError(
             f"this command needs the module {exc.name!r}, which is not installed; install it with: "
-            f"pip install 'dengine-sm[{extra}]'"
+            + install_command(extra=extra)
         ) from exc

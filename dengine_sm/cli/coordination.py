@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import signal
 import subprocess
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -21,6 +18,7 @@ from dengine_sm.cli.client import answer_no, parse_lease
 from dengine_sm.cli.output import json_fields, print_json, print_table
 from dengine_sm.cli.target import Ask, json_option, node_options
 from dengine_sm.errors import ClientError
+from dengine_sm.platform import adopt_orphans, signal_at_parent_death
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -31,7 +29,6 @@ _TERMINATE_S = 5.0
 """For a command to end by itself."""
 _PAUSE_S = 0.05
 """Between looks at whether it has ended."""
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _TTL = click.IntRange(2, 9_000_000_000)
 
 
@@ -210,15 +207,13 @@ async def _run(command: tuple[str, ...], held: Lock) -> int:
 
 
 def _start(command: tuple[str, ...], token: int) -> subprocess.Popen[bytes]:
-    """Start a command, which is terminated if this process is killed."""
-    prctl = getattr(ctypes.CDLL(None), "prctl", lambda *_: None)  # only Linux has it
-    prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans become our children, so that they can be found
+    """Start a command, which Linux terminates if this process is killed."""
+    adopt_orphans()  # so that they can be found
     try:
         return subprocess.Popen(  # noqa: S603  # the user's own command
             command,
             env={**os.environ, "DENGINE_SM_LOCK_TOKEN": str(token)},
-            # Safe beside threads: it takes no lock.
-            preexec_fn=partial(prctl, _PR_SET_PDEATHSIG, signal.SIGTERM),
+            preexec_fn=signal_at_parent_death(signal.SIGTERM),
         )
     except OSError as exc:
         click.echo(f"Error: cannot run {command[0]!r}: {exc.strerror}", err=True)
@@ -239,35 +234,17 @@ async def _end_children() -> None:
 
     A process group of its own would be simpler to end, but would lose the terminal.
     """
-    _signal_children(signal.SIGTERM)
+    from dengine_sm._processes import Descendants
+
+    children = Descendants()
+    children.send_signal(signal.SIGTERM)
     try:
         for _ in range(round(_TERMINATE_S / _PAUSE_S)):
-            if not _children():
+            if not children.running():
                 break
             await asyncio.sleep(_PAUSE_S)
     finally:
-        _signal_children(signal.SIGKILL)
-
-
-def _signal_children(number: int) -> None:
-    for process_id in _children():
-        with suppress(OSError):  # it has ended, or another user's
-            os.kill(process_id, number)
-
-
-def _children() -> set[int]:
-    """Return the processes that this one has started, directly or not."""
-    parents = {}
-    for file in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # it has ended
-            state, parent = file.read_text(errors="replace").rpartition(")")[2].split()[:2]
-            if state != "Z":
-                parents[int(file.parent.name)] = int(parent)
-    found, newest = set[int](), {os.getpid()}
-    while newest:
-        newest = {child for child, parent in parents.items() if parent in newest}
-        found |= newest
-    return found
+        children.send_signal(signal.SIGKILL)
 
 
 @click.group()

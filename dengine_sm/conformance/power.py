@@ -7,7 +7,6 @@ O_SYNC counts as durable from the next sync of its file on.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import random
 import re
@@ -22,15 +21,16 @@ from typing import IO
 
 import pytest
 
+from dengine_sm._processes import thread_ids
 from dengine_sm.conformance.kills import Step, work
 from dengine_sm.conformance.subject import Subject
 from dengine_sm.conformance.trial import Trial
 from dengine_sm.entries import EntryBlock
+from dengine_sm.platform import IS_LINUX, allow_tracing
 
 _SYNCS = "fsync,fdatasync"
 _SYNC = re.compile(r" *f(?:data)?sync\(\d+<(.*?)(?: \(deleted\))?>")
 _BLOCK = 4096
-_PR_SET_PTRACER = 0x59616D61
 
 
 class _Disk:
@@ -104,6 +104,8 @@ def fail_power(
     Yields:
         What happened, a directory with what is left, and the steps that had returned by then.
     """
+    if not IS_LINUX:
+        pytest.skip("strace is needed to follow syncs, and only Linux has it")
     directory = Path(os.path.realpath(trial.directory())) / "state"
     directory.mkdir()
     process = trial.spawn(_work_traced, directory, chunks)
@@ -128,8 +130,7 @@ def _work_traced(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
 ) -> Iterator[Step | None]:
     """Work on a log when the kit says that strace is there."""
-    # Linux may let only ancestors trace a process, unless it agrees.
-    ctypes.CDLL(None).prctl(_PR_SET_PTRACER, ctypes.c_ulong(-1))
+    allow_tracing()
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     yield None
     signal.sigwait([signal.SIGUSR1])
@@ -169,7 +170,7 @@ def _syncs(log: IO[str], pid: int) -> Iterator[Path]:
             stopped.add(thread)
         elif "+++" in event and thread == str(pid):
             return
-        if stopped and stopped.issuperset(os.listdir(f"/proc/{pid}/task")):
+        if stopped and stopped.issuperset(map(str, thread_ids(pid))):
             yield from synced
             synced, stopped = [], set()
             os.kill(pid, signal.SIGCONT)

@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 
 from dengine_sm.conformance.findings import describe_error
 from dengine_sm.conformance.subject import Subject
+from dengine_sm.platform import open_paths
 
 _TIMEOUT_S = 60.0
 
@@ -86,11 +87,8 @@ class Process:
 
 def open_files(directory: Path) -> list[str]:
     """Return the files below a directory that this process has open."""
-    targets = []
-    for link in Path("/proc/self/fd").iterdir():
-        with suppress(OSError):
-            targets.append(os.readlink(link))
-    return sorted(target for target in targets if target.startswith(str(directory)))
+    real = directory.resolve()  # the temporary directory of macOS is below a link
+    return sorted(path for path in open_paths().values() if Path(path).is_relative_to(real))
 
 
 class ForkServer:
@@ -123,9 +121,11 @@ class ForkServer:
     def start(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
         """Run `function(subject, *args)` in a new process."""
         ours, theirs = Pipe()
-        with theirs:
-            socket.send_fds(self._control, [b"f"], [theirs.fileno()])
-        ours.send((function, args))
+        with suppress(ConnectionError):  # the server has died, which `Process` reports
+            with theirs:
+                socket.send_fds(self._control, [b"f"], [theirs.fileno()])
+                self._control.recv(1)  # macOS may lose a socket that is closed in transit
+            ours.send((function, args))
         return Process(ours)
 
     def close(self) -> None:
@@ -147,6 +147,7 @@ def serve(fd: int) -> NoReturn:
         message, fds, _, _ = socket.recv_fds(control, 1, 1)
         if not message:
             os._exit(0)  # at once: nothing is left to do
+        control.send(b"a")
         if os.fork() == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             control.close()

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import shutil
 import tempfile
 import tracemalloc
 from collections.abc import Coroutine, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._processes import anonymous_memory
 from dengine_sm.conformance.case import Case
 from dengine_sm.conformance.driver import Driver
 from dengine_sm.conformance.findings import describe_error
@@ -181,7 +180,7 @@ def _error(driver: Driver, call: Coroutine[Any, Any, Any]) -> str:
 def _fill(subject: Subject, directory: Path, size: int) -> Iterator[int]:
     """Make a large state; yield the memory before."""
     driver = subject.open(directory)
-    yield _memory(os.getpid())
+    yield anonymous_memory(os.getpid())
     for index in range(1, size // _VALUE_BYTES, 16):
         puts = [Put(b"%d" % (index + n), os.urandom(_VALUE_BYTES)) for n in range(16)]
         commands = [encode_command(put) for put in puts]
@@ -202,26 +201,18 @@ def _copy(subject: Subject, directory: Path) -> Iterator[int]:
     tracemalloc.start()
     driver = subject.open(directory)
     yield tracemalloc.get_traced_memory()[0]
-    yield _memory(os.getpid())
+    yield anonymous_memory(os.getpid())
     metadata = driver.snapshot(snapshot)
     _, peak = tracemalloc.get_traced_memory()
-    yield _memory(os.getpid())
+    yield anonymous_memory(os.getpid())
     other.install(metadata, snapshot)
     yield peak
-
-
-def _memory(pid: int) -> int:
-    """Return the bytes of a process that are not mapped from files."""
-    status = Path(f"/proc/{pid}/status").read_text()
-    kibibytes = re.search(r"RssAnon:\s+(\d+)", status)
-    return int(kibibytes[1]) << 10 if kibibytes else 0
 
 
 def _growth(process: Process) -> int:
     """Return by how much the memory of a process grows until it yields again."""
     before: int = next(process)
     highest = before
-    with suppress(FileNotFoundError):  # it has died, which the next `next` says
-        while not process.connection.poll(0.001):
-            highest = max(highest, _memory(process.pid))
+    while not process.connection.poll(0.001):
+        highest = max(highest, anonymous_memory(process.pid))
     return highest - before

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -11,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._processes import held_resources
 from dengine_sm.conformance.findings import describe_error
 from dengine_sm.conformance.processes import open_files
 from dengine_sm.conformance.subject import Subject
@@ -112,19 +112,7 @@ def _fail_to_start(machine: Any, directory: Path) -> None:
 
 
 def _held(temporary: Path) -> Counter[str]:
-    threads = list(Path("/proc/self/task").iterdir())
-    processes = 0
-    for thread in threads:
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-            processes += len((thread / "children").read_text().split())
-    return Counter(
-        {
-            "descriptors": len(os.listdir("/proc/self/fd")),
-            "threads": len(threads),
-            "processes": processes,
-            "files": sum(1 for _ in temporary.iterdir()),
-        }
-    )
+    return Counter({**held_resources(), "files": sum(1 for _ in temporary.iterdir())})
 
 
 def _use_while_stopped(
