@@ -5,6 +5,7 @@ VENV ?= .venv
 BACKEND ?= file
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/installed.txt
+UV := .venv-uv/bin/uv
 PLUGINS := $(wildcard plugins/*)
 PROJECTS := '.[dev]' $(PLUGINS:%='%[test]')
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
@@ -16,7 +17,7 @@ PYTEST_ARGS ?= -n $(WORKERS) --dist worksteal
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-all test-latest bench lint format lock upgrade proto clean
+.PHONY: run test test-all test-latest test-lowest bench lint format lock upgrade proto clean
 
 run: $(INSTALLED)
 	$(BIN)/python examples/run_demo.py --backend $(BACKEND)
@@ -49,6 +50,14 @@ test-latest:
 	touch .venv-latest/installed.txt
 	$(MAKE) VENV=.venv-latest test
 
+# The oldest version of every direct dependency that the pyproject.toml files allow. Use Python 3.11:
+# old versions have no wheels for newer ones.
+test-lowest: $(UV)
+	$(PYTHON) -m venv --clear .venv-lowest
+	$(UV) pip install --quiet --python .venv-lowest --resolution lowest-direct \
+	  --config-settings editable_mode=compat $(PROJECTS:%=-e %)
+	.venv-lowest/bin/python -m pytest $(PYTEST_ARGS)
+
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
@@ -56,16 +65,18 @@ bench: $(INSTALLED)
 # takes the newest version of everything. setuptools has a file of its own: it must be there before
 # packages without wheels are built.
 upgrade: LOCK_ARGS := --upgrade
-UV_COMPILE = .venv-uv/bin/uv pip compile --quiet --universal --python-version 3.11 \
+UV_COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 \
   --generate-hashes --custom-compile-command 'make lock' $(LOCK_ARGS) \
   $(patsubst %,--no-emit-package %,dengine-sm $(notdir $(PLUGINS)))
-lock upgrade:
-	$(PYTHON) -m venv --clear .venv-uv
-	.venv-uv/bin/python -m pip install --quiet --disable-pip-version-check uv
+lock upgrade: $(UV)
 	printf -- '-e %s\n' $(PROJECTS) | $(UV_COMPILE) -o requirements/dev.txt -
 	echo setuptools | $(UV_COMPILE) -c requirements/dev.txt -o requirements/build.txt -
 
-# Generated code refuses an older runtime, so the oldest tools that the extra `server` allows.
+$(UV):
+	$(PYTHON) -m venv --clear .venv-uv
+	.venv-uv/bin/python -m pip install --quiet --disable-pip-version-check uv
+
+# Generated code refuses an older runtime, so the oldest tools that pyproject.toml allows.
 proto:
 	$(PYTHON) -m venv .venv-proto
 	.venv-proto/bin/python -m pip install --quiet --disable-pip-version-check \
