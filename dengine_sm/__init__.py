@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dengine_sm._compat import tables
+from dengine_sm._compat.names import old_names
 from dengine_sm.application import CommandFailed, Machine, Rejected, Timer, command, query
 from dengine_sm.clock import ManualClock
 from dengine_sm.config import NodeConfig, load_config
@@ -86,3 +88,6 @@ __all__ = [
     "open_session",
     "query",
 ]
+
+
+old_names(__name__, tables.PACKAGE, removed=tables.PACKAGE_REMOVED)

@@ -81,6 +81,8 @@ from typing import TYPE_CHECKING, ClassVar, Protocol
 
 import attrs
 
+from dengine_sm._compat import arguments, tables
+from dengine_sm._compat.names import old_arguments, old_members, old_names
 from dengine_sm.errors import NotRunningError
 from dengine_sm.files import storage_errors, sync_tree
 
@@ -118,6 +120,16 @@ class Entry:
     """Milliseconds that nodes of this log have been running, for everything that expires."""
     data: bytes
     """The command; empty for an entry that only advances index and time."""
+
+    @property
+    def timestamp_ms(self) -> int:
+        """The old name of `time_ms`. It does not warn: applying must not depend on a filter."""
+        return self.time_ms
+
+    @property
+    def log_id(self) -> LogId:
+        """Term and index."""
+        return LogId(self.term, self.index)
 
 
 class Outcome(enum.Enum):
@@ -395,6 +407,8 @@ class BaseStateMachine:
     """For a class that is given to a node directly; a backend declares it where it registers."""
     snapshot_format: str = ""
     """Names the layout of its snapshots, with a version; others are not installed."""
+    readable_formats: Sequence[str] = ()
+    """Older snapshot formats that `apply_snapshot_from_file` also reads."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -488,3 +502,8 @@ class BaseStateMachine:
             self.directory.mkdir()
         self._newest_snapshot = None
         self.start()
+
+
+old_names(__name__, tables.CONTRACT)
+old_arguments(Entry, arguments.of_entry)
+old_members(Outcome, {"DUPLICATE": ("dengine_sm._compat.contract:Outcome.DUPLICATE", "see NODE-2")})

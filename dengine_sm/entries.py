@@ -12,6 +12,7 @@ from itertools import count, repeat
 from types import MappingProxyType
 from typing import Generic, Protocol, TypeVar, overload
 
+from dengine_sm._compat.names import old_members, old_names
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome
 
 T = TypeVar("T")
@@ -158,3 +159,21 @@ class Results(_Columns[ApplyResult]):
             return map(self._item, range(self._length))
         values = map(self._values.get, range(self._offset, self._offset + self._length))
         return map(ApplyResult, count(self.first_index), repeat(Outcome.APPLIED), values)
+
+
+old_names(
+    __name__,
+    removed={
+        "timestamps_of": "use EntryBlock.of(entries).times",
+        "payloads_of": "use EntryBlock.of(entries).payloads",
+    },
+)
+old_members(
+    EntryBlock,
+    removed={
+        "add": "use extend",
+        "from_index": "use a slice",
+        "stamped": "use EntryBlock.of(entries)",
+        "timestamps_ms": "use times",
+    },
+)

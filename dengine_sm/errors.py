@@ -4,10 +4,14 @@ DEngineError
 ├── NotRunningError              the machine or node is stopped
 ├── StorageError                 the disk refused: full, failing, no permission
 │   ├── CorruptionError          stored bytes are damaged or missing
+│   ├── StorageLockedError       another process uses the directory
+│   ├── StorageFormatError       the data has an unknown, newer or foreign format
 │   └── DataLossError            starting would lose committed data; `dengine-sm recover`
 ├── SnapshotError                a snapshot is damaged or of an unknown format
+│   └── SnapshotCorruptionError, SnapshotFormatError
 ├── StateDivergenceError         this node's state differs from that of the others
 ├── PluginError                  a plugin is missing, does not load or breaks the contract
+│   └── BackendNotFoundError, BackendConflictError, BackendLoadError, ContractViolationError
 ├── ConfigError                  the configuration is wrong; carries every problem
 ├── CommitLogError               the log refused; nothing was committed
 ├── ProposalOutcomeUnknown       the command may or may not be committed
@@ -22,6 +26,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+
+from dengine_sm._compat import tables
+from dengine_sm._compat.names import old_names
 
 
 class DEngineError(Exception):
@@ -44,7 +51,32 @@ class CorruptionError(StorageError):
     """Stored bytes are damaged or missing; nothing was read as data.
 
     A node rebuilds a damaged state by itself. For the log and snapshots see `DataLossError`.
+    `offset` is the first byte in doubt; 0 if that is not known.
     """
+
+    def __init__(self, message: str, *, path: Path | None = None, offset: int = 0) -> None:
+        super().__init__(message, path=path)
+        self.offset = offset
+
+
+class StorageLockedError(StorageError):
+    """Another process uses the directory."""
+
+
+class StorageFormatError(StorageError):
+    """The data has an unknown, newer or foreign format, and was left untouched."""
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        path: Path | None = None,
+        expected: str | None = None,
+        observed: str | None = None,
+    ) -> None:
+        super().__init__(message, path=path)
+        self.expected = expected
+        self.observed = observed
 
 
 class DataLossError(StorageError):
@@ -57,9 +89,21 @@ class DataLossError(StorageError):
 class SnapshotError(DEngineError):
     """A snapshot is damaged, unreadable or of an unknown format; the state is unchanged."""
 
-    def __init__(self, message: str, *, path: Path | None = None) -> None:
+    def __init__(
+        self, message: str, *, path: Path | None = None, expected: Any = None, observed: Any = None
+    ) -> None:
         super().__init__(message)
         self.path = path
+        self.expected = expected
+        self.observed = observed
+
+
+class SnapshotCorruptionError(SnapshotError):
+    """A snapshot is damaged."""
+
+
+class SnapshotFormatError(SnapshotError):
+    """A snapshot has a format that this machine does not read."""
 
 
 class StateDivergenceError(DEngineError):
@@ -80,10 +124,38 @@ class PluginError(DEngineError):
     `name` is the plugin's; `findings` has a sentence for each thing that is wrong.
     """
 
-    def __init__(self, message: str, *, name: str, findings: Sequence[str] = ()) -> None:
+    def __init__(self, message: str, *, name: str = "", findings: Sequence[str] = ()) -> None:
         super().__init__(message)
         self.name = name
         self.findings = tuple(findings)
+
+
+class BackendNotFoundError(PluginError):
+    """No plugin registers this name; `installed` lists the registered ones."""
+
+    def __init__(self, message: str, *, name: str, installed: Sequence[str] = ()) -> None:
+        super().__init__(message, name=name)
+        self.installed = tuple(installed)
+
+
+class BackendConflictError(PluginError):
+    """Several `distributions` register one name."""
+
+    def __init__(self, message: str, *, name: str, distributions: Sequence[str]) -> None:
+        super().__init__(message, name=name)
+        self.distributions = tuple(distributions)
+
+
+class BackendLoadError(PluginError):
+    """A plugin cannot be imported, or misuses a hook."""
+
+    def __init__(self, message: str, *, name: str, distribution: str | None = None) -> None:
+        super().__init__(message, name=name)
+        self.distribution = distribution
+
+
+class ContractViolationError(PluginError):
+    """A state machine breaks the contract."""
 
 
 class ConfigError(DEngineError):
@@ -99,7 +171,10 @@ class CommitLogError(DEngineError):
 
 
 class ProposalOutcomeUnknown(DEngineError):  # noqa: N818 - names an outcome, not a failure
-    """The command may or may not be committed; it was not acknowledged."""
+    """The command may or may not be committed; it was not acknowledged.
+
+    This is not a `CommitLogError`, after which a retry is safe.
+    """
 
 
 class SessionExpiredError(DEngineError):
@@ -146,3 +221,6 @@ class ClientError(DEngineError):
         super().__init__(message)
         self.code = code
         self.outcome_known = outcome_known
+
+
+old_names(__name__, tables.ERRORS)

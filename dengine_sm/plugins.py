@@ -18,15 +18,25 @@ from __future__ import annotations
 import difflib
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from importlib.metadata import EntryPoint, entry_points, metadata
+from functools import partial
+from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from typing import Any, TypeVar
 
 import attrs
 import pluggy
 
+from dengine_sm._compat import arguments, tables
+from dengine_sm._compat.names import old_arguments, old_members
 from dengine_sm.contract import CONTRACT_VERSION, StateMachine, Survives
-from dengine_sm.errors import ConfigError, PluginError
+from dengine_sm.errors import (
+    BackendConflictError,
+    BackendLoadError,
+    BackendNotFoundError,
+    ConfigError,
+    PluginError,
+)
+from dengine_sm.installation import bundled_plugins, install_command
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.structuring import structure
 
@@ -119,17 +129,23 @@ class Installed:
     plug: Any = None
     """The `Backend`, `LogBackend` or `CliCommand`; None if the plugin does not load."""
     error: PluginError | None = None
+    entry_point: str = attrs.field(default="", eq=False)
+    """As `name = module`."""
 
 
 def installed(kind: type[Plug]) -> list[Installed]:
     """List what all plugins register of a kind; a broken plugin is listed with its error."""
     found = []
     for point in sorted(entry_points(group=GROUP), key=lambda one: one.name):
+        item = partial(
+            Installed,
+            distribution=_distribution(point),
+            entry_point=f"{point.name} = {point.value}",
+        )
         try:
-            if plug := _load(point, kind):
-                found.append(Installed(point.name, _distribution(point), plug))
+            found += [item(plug.name, plug=plug) for plug in _load(point, kind)]
         except PluginError as exc:
-            found.append(Installed(point.name, _distribution(point), error=exc))
+            found.append(item(point.name, error=exc))
     return found
 
 
@@ -140,17 +156,27 @@ def find(kind: type[Plug], name: str) -> Plug:
         PluginError: no plugin has this name, two have it, or it does not load.
     """
     points = list(entry_points(group=GROUP, name=name))
-    if len(points) > 1:
-        owners = " and ".join(sorted(map(_distribution, points)))
-        raise PluginError(f"{name!r} is registered by {owners}; uninstall one", name=name)
-    plug = _load(points[0], kind) if points else None
-    if plug is None:
+    _refuse_conflict(name, [*map(_distribution, points)])
+    if points:
+        plugs = [plug for plug in _load(points[0], kind) if plug.name == name]
+    else:  # a backend of contract 1 needs no entry point of its own
+        by_owner = {x.distribution: x.plug for x in installed(kind) if x.name == name and x.plug}
+        _refuse_conflict(name, [*by_owner])
+        plugs = [*by_owner.values()]
+    if not plugs:
         raise _not_found(kind, name, points)
-    return plug
+    return plugs[0]
 
 
-def _load(point: EntryPoint, kind: type[Plug]) -> Plug | None:
-    """Import a plugin, and return what it registers of a kind under its name."""
+def _refuse_conflict(name: str, owners: list[str]) -> None:
+    if len(owners) > 1:
+        text = f"{name!r} is registered by {' and '.join(sorted(owners))}; uninstall one"
+        raise BackendConflictError(text, name=name, distributions=sorted(owners))
+
+
+def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
+    """Import a plugin, and return what it registers of a kind for this entry point."""
+    error = partial(BackendLoadError, name=point.name, distribution=_distribution(point))
     hook = _HOOKS[kind][0]
     where = f"plugin {point.name!r} ({_distribution(point)})"
     manager = pluggy.PluginManager(GROUP)
@@ -164,17 +190,18 @@ def _load(point: EntryPoint, kind: type[Plug]) -> Plug | None:
             plugs = [attrs.evolve(plug, name=point.name) for plug in plugs]
     except (Exception, SystemExit) as exc:
         text = f"{where} does not load: {type(exc).__name__}: {exc}"
-        raise PluginError(text, name=point.name) from exc
+        raise error(text) from exc
     for plug in plugs:
         if not isinstance(plug, kind):
             text = f"{where}: {hook} returned {plug!r:.80}, expected {kind.__name__}"
-            raise PluginError(text, name=point.name)
+            raise error(text)
     others = {plug.name for plug in plugs} - {point.name}
-    if others and (hidden := others - entry_points(group=GROUP).names):
-        names = ", ".join(map(repr, sorted(hidden)))
-        text = f"{where} registers {names}, expected an entry point of that name for each"
-        raise PluginError(text, name=point.name)
-    return next((plug for plug in plugs if plug.name == point.name), None)
+    hidden = others and others - entry_points(group=GROUP).names
+    old = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
+    if hidden - old:
+        names = ", ".join(map(repr, sorted(hidden - old)))
+        raise error(f"{where} registers {names}, expected an entry point of that name for each")
+    return [plug for plug in plugs if plug.name in {point.name, *hidden}]
 
 
 def _distribution(point: EntryPoint) -> str:
@@ -193,11 +220,11 @@ def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> Plu
             f". The plugin {name!r} ({_distribution(points[0])}) registers none: expected a "
             f"function {hook} with @hookimpl that returns {kind.__name__}({name!r}, ...)"
         )
-    elif name in (metadata("dengine-sm").get_all("Provides-Extra") or ()):
-        text += f". Install it with: pip install 'dengine-sm[{name}]'"
+    elif name in bundled_plugins():
+        text += f". Install it with: {install_command(plugin=name)}"
     elif near := difflib.get_close_matches(name, names, 1):
         text += f". Did you mean {near[0]!r}?"
-    return PluginError(text, name=name)
+    return BackendNotFoundError(text, name=name, installed=names)
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
@@ -208,7 +235,13 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
     """
     if isinstance(table, plug.options):
         return table
+    if attrs.has(type(table)) and issubclass(plug.options, type(table)):
+        return plug.options(**attrs.asdict(table, recurse=False))
     where = "state_machine.options" if isinstance(plug, Backend) else "log.options"
     if table and not attrs.fields(plug.options):
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
     return structure(plug.options, table or {}, where=where)
+
+
+old_arguments(Backend, arguments.of_backend)
+old_members(Backend, tables.BACKEND)

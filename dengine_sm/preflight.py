@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm.contract import Entry, LogId, SnapshotMetadata, StateMachine, Survives
-from dengine_sm.errors import NotRunningError, PluginError
+from dengine_sm.errors import ContractViolationError, NotRunningError
 from dengine_sm.kv.engine import Engine, StoredEngine
 from dengine_sm.snapshots import checksum_of
 
@@ -60,7 +60,7 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
     if findings:
         places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
         text = f"the state machine {name!r} breaks the contract in {places}:"
-        raise PluginError("\n  - ".join([text, *findings]), name=name, findings=findings)
+        raise ContractViolationError("\n  - ".join([text, *findings]), name=name, findings=findings)
 
 
 def check_structure(machine: Any) -> list[str]:

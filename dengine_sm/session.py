@@ -53,7 +53,13 @@ class Session:
         self._timeout_s = timeout_s
         self._sequence = 0
         self._newest = b""
+        self._is_settled = True
         self._turn = asyncio.Lock()
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the outcome of the newest command is known; if not, see `settle`."""
+        return self._is_settled
 
     async def propose(self, command: Change, *, timeout_s: float | None = None) -> ApplyResult:
         """Execute a command once and return what that gave; it is sent again until that is known.
@@ -97,7 +103,13 @@ class Session:
 
     async def _send(self, timeout_s: float | None, *, in_doubt: bool = False) -> ApplyResult:
         limit_s = self._timeout_s if timeout_s is None else timeout_s
-        result, was_repeated = await _send_until_known(self._propose, self._newest, limit_s)
+        was_settled, self._is_settled = self._is_settled or not in_doubt, False
+        try:
+            result, was_repeated = await _send_until_known(self._propose, self._newest, limit_s)
+        except DEngineError as exc:
+            self._is_settled = was_settled and not isinstance(exc, ProposalOutcomeUnknown)
+            raise
+        self._is_settled = True
         if result.outcome is Outcome.REJECTED and result.value in (
             SESSION_UNKNOWN,
             SEQUENCE_PASSED,

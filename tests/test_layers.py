@@ -10,8 +10,8 @@ from pathlib import Path
 PACKAGE = Path(__file__).parents[1] / "dengine_sm"
 
 LAYERS = [
-    {"rpc", "api"},
-    {"errors"},
+    {"_compat", "rpc", "api"},
+    {"errors", "platform", "installation", "_processes"},
     {"contract", "codec", "files", "structuring", "clock", "durations", "garbage"},
     {"entries", "snapshots", "config"},
     {"log"},
@@ -23,9 +23,9 @@ LAYERS = [
     {"__init__"},
     {"etcd"},
     {"server", "client", "conformance"},
-    {"cli"},
+    {"cli", "backends", "copying", "snapshot"},
 ]
-"""From the lowest up; modules of one layer may import each other."""
+"""From the lowest up; modules of one layer may import each other. `_compat` adapts all layers."""
 LEVELS = {name: level for level, names in enumerate(LAYERS) for name in names}
 
 
@@ -47,7 +47,7 @@ def test_modules_import_only_from_lower_layers() -> None:
         upward += [
             f"{path.relative_to(PACKAGE)} imports {name}"
             for name in imports_of(path)
-            if LEVELS[name] > LEVELS[part]
+            if LEVELS[name] > LEVELS[part] and part != "_compat"
         ]
 
     assert upward == []

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 GUIDE = "docs/howto/upgrade.md"
 
@@ -144,6 +145,20 @@ def old_parameters(
         return wrapper
 
     return decorate
+
+
+def old_arguments(
+    cls: Any, translate: Callable[[tuple[Any, ...], dict[str, Any]], Arguments]
+) -> None:
+    """Pass a constructor's arguments through `translate`, where their positions have changed."""
+    init = cls.__init__
+
+    @functools.wraps(init)
+    def translating(self: object, /, *args: Any, **keywords: Any) -> None:
+        args, keywords = translate(args, keywords)
+        init(self, *args, **keywords)
+
+    cls.__init__ = translating
 
 
 def _widened(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dengine_sm._compat import tables
+from dengine_sm._compat.names import old_names
 from dengine_sm.application.host import Application, result_of
 from dengine_sm.application.machine import (
     Command,
@@ -30,3 +32,6 @@ __all__ = [
     "require",
     "result_of",
 ]
+
+
+old_names(__name__, tables.APPLICATION)

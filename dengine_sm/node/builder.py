@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._compat.names import old_parameters
 from dengine_sm.application import Application, Machine
 from dengine_sm.clock import Clock, SystemClock
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import CONTRACT_VERSION, StateMachine, Survives
-from dengine_sm.errors import PluginError
+from dengine_sm.errors import ContractViolationError
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node.host import MachineSource
 from dengine_sm.node.node import Node
@@ -26,14 +28,19 @@ class NodeBuilder:
 
     Args:
         config: `NodeConfig()` is a working default.
+        shutdown_event: the node stops when it is set.
     """
 
-    def __init__(self, config: NodeConfig | None = None) -> None:
+    def __init__(
+        self, config: NodeConfig | None = None, shutdown_event: asyncio.Event | None = None
+    ) -> None:
+        self._shutdown_event = shutdown_event
         self._config = config or NodeConfig()
         self._machine: Any = self._config.state_machine.backend
         self._log: str | CommitLog = self._config.log.engine
         self._clock: Clock = SystemClock()
 
+    @old_parameters({"name_or_instance": "machine"})
     def state_machine(
         self, machine: str | type[Machine] | Callable[[Path], StateMachine] | StateMachine
     ) -> NodeBuilder:
@@ -46,6 +53,7 @@ class NodeBuilder:
         self._machine = machine
         return self
 
+    @old_parameters({"name_or_instance": "log"})
     def commit_log(self, log: str | CommitLog) -> NodeBuilder:
         """Use a commit log by name, or one that is not open."""
         self._log = log
@@ -69,7 +77,7 @@ class NodeBuilder:
             backend = find(LogBackend, log)
             table = config.log.options if log == config.log.engine else {}
             log = backend.factory(config.node.data_dir / "log", structure_options(backend, table))
-        return Node(self.source(), log, config, self._clock)
+        return Node(self.source(), log, config, self._clock, shutdown_event=self._shutdown_event)
 
     def source(self) -> MachineSource:
         """Find and check the state machine alone."""
@@ -96,7 +104,7 @@ def backend_source(name: str, table: Any = None) -> MachineSource:
     """
     backend = find(Backend, name)
     if backend.contract_version != CONTRACT_VERSION:
-        raise PluginError(
+        raise ContractViolationError(
             f"backend {name!r} was made for version {backend.contract_version} of the contract, "
             f"this is version {CONTRACT_VERSION}: see its changelog for what changed",
             name=name,
@@ -106,5 +114,7 @@ def backend_source(name: str, table: Any = None) -> MachineSource:
     def create(directory: Path) -> StateMachine:
         return backend.create(directory, options)
 
-    check_machine(name, create, backend.survives)
-    return MachineSource(name, create, backend.survives)
+    # In contract 1, this could depend on the options.
+    survives = getattr(backend.factory, "survives_with", lambda _: backend.survives)(options)
+    check_machine(name, create, survives)
+    return MachineSource(name, create, survives)

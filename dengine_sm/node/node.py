@@ -18,6 +18,8 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 
 import attrs
 
+from dengine_sm._compat import arguments, puts
+from dengine_sm._compat.names import old_arguments, old_members
 from dengine_sm.application import Application, Command, Machine, Query, result_of
 from dengine_sm.clock import Clock, LogClock
 from dengine_sm.config import NodeConfig
@@ -68,8 +70,14 @@ M = TypeVar("M", bound=Machine)
 logger = logging.getLogger("dengine_sm.node")
 
 
+class _Counted:
+    """Holds the function behind the deprecated `NodeStatus.entries`; counting can be slow."""
+
+    __slots__ = ("_count",)
+
+
 @attrs.frozen
-class NodeStatus:
+class NodeStatus(_Counted):
     """What a node knows of itself."""
 
     name: str
@@ -84,6 +92,10 @@ class NodeStatus:
     """The newest snapshot."""
     failure: str | None
     """Why the node stopped, if it failed."""
+    last_log_id: LogId = attrs.field(default=LogId.ZERO, eq=False)
+    """Newest entry of the log."""
+    in_flight: int = attrs.field(default=0, eq=False)
+    """Commands without a result yet."""
 
 
 @attrs.frozen
@@ -114,8 +126,15 @@ class Node:
     """
 
     def __init__(
-        self, source: MachineSource, log: CommitLog, config: NodeConfig, clock: Clock
+        self,
+        source: MachineSource,
+        log: CommitLog,
+        config: NodeConfig,
+        clock: Clock,
+        *,
+        shutdown_event: asyncio.Event | None = None,
     ) -> None:
+        self._shutdown_event = shutdown_event
         self.config = config
         self._source = source
         self._log = log
@@ -189,7 +208,7 @@ class Node:
 
     async def _open(self) -> None:
         config = self.config
-        await in_thread(self._directory.open, config.node.require_data)
+        await self._host.open_directory(config.node.require_data, self._clock_source.wall_ms())
         await self._log.open(self._clock, is_new=self._directory.is_new)
         await in_thread(self._store.open)
         await in_thread(self._snapshotter.open)
@@ -208,7 +227,13 @@ class Node:
         self._spawn(self._repeat_settings())
         self._spawn(self._snapshotter.run())
         self._spawn(self._run_timer())
+        if self._shutdown_event is not None:
+            self._spawn(self._stop_at(self._shutdown_event))
         logger.info("node %s has started: its state is %s", config.node.name, what)
+
+    async def _stop_at(self, event: asyncio.Event) -> None:
+        await event.wait()
+        self._begin_stop()
 
     async def _commit_settings(self) -> None:
         if settings := self._host.supports("settings_command"):
@@ -356,12 +381,16 @@ class Node:
         """
         if type(machine := self._host.machine) is Application:
             machine.check(command)
+        elif type(command) is bytes and command and command[-1] == puts.NULL:
+            command = puts.upgrade(command) if _is_key_value(machine) else command
         return self._proposer.propose(command)
 
     def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
         """Do what `propose` does, for callers that need a future."""
         if type(machine := self._host.machine) is Application:
             machine.check(command)
+        elif type(command) is bytes and command and command[-1] == puts.NULL:
+            command = puts.upgrade(command) if _is_key_value(machine) else command
         return self._proposer.submit(command)
 
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
@@ -374,6 +403,8 @@ class Node:
         if type(machine := self._host.machine) is Application:
             for command in commands:
                 machine.check(command)
+        elif _is_key_value(machine):
+            commands = puts.upgrade_all(commands)
         return await self._proposer.propose_many(commands)
 
     async def open_session(self, *, timeout_s: float = 30.0) -> Session:
@@ -560,6 +591,10 @@ class Node:
 
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query of a `Machine`, on one state, while commands go on."""
+        if isinstance(request := cast("object", call), bytes):
+            from dengine_sm._compat.node import query
+
+            return cast("R", await cast("Any", query)(self, request, *args, **kwargs))
         if self._shared is not None:
             await self._rounds.wait()
         application = self._application()
@@ -681,7 +716,8 @@ class Node:
         self, keys: Sequence[bytes], *, consistency: ReadConsistency = _LINEARIZABLE
     ) -> list[bytes | None]:
         """Read several values, at one point in time."""
-        return cast("list[bytes | None]", await self._read(consistency, "get_many", keys))
+        method = next(filter(self._host.supports, ("get_many", "get_multi")), "get_many")
+        return cast("list[bytes | None]", await self._read(consistency, method, keys))
 
     async def scan(
         self,
@@ -694,6 +730,8 @@ class Node:
     ) -> ScanResult:
         """List entries in key order, at one point in time; see `SupportsScan.scan_prefix`."""
         options = {"limit": limit, "start_after": start_after, "max_bytes": max_bytes}
+        if arguments.lacks_max_bytes(self._host.supports("scan_prefix")):
+            del options["max_bytes"]
         return cast("ScanResult", await self._read(consistency, "scan_prefix", prefix, **options))
 
     async def count(self) -> int:
@@ -855,7 +893,7 @@ class Node:
         """Return what the node knows of itself; answers also while it is stopped."""
         newest = self._snapshotter.newest
         is_open = not self._stopped.is_set()
-        return NodeStatus(
+        status = NodeStatus(
             name=self.config.node.name,
             backend=self._source.name,
             running=self._proposer.is_accepting,
@@ -864,4 +902,34 @@ class Node:
             first_index=self._log.first_index if is_open else 0,
             snapshot=newest.metadata if newest else None,
             failure=None if self._failure is None else str(self._failure),
+            last_log_id=self._log.last_log_id,
+            in_flight=self._proposer.pending,
         )
+        object.__setattr__(status, "_count", self._host.supports("len") or (lambda: 0))
+        return status
+
+
+def _is_key_value(machine: object) -> bool:
+    return getattr(machine, "snapshot_format", "").startswith("kv/")
+
+
+old_arguments(Node, arguments.of_node)
+old_members(NodeStatus, {"entries": (property(lambda one: one._count()), "use Node.count")})
+old_members(
+    Node,
+    {
+        "backend": (property(lambda node: node.status().backend), "use status().backend"),
+        "max_batch_bytes": (
+            property(lambda node: node._proposer._max_bytes),
+            "propose_many splits batches itself",
+        ),
+        "run_until_signal": (
+            "dengine_sm._compat.node:run_until_signal",
+            "call stop from a signal handler",
+        ),
+    },
+    removed={
+        "handler": "use the node's own methods, such as status and take_snapshot",
+        "install_snapshot": "stop the node and run 'dengine-sm restore'",
+    },
+)

@@ -1,0 +1,34 @@
+"""Members that `Node` had in d706cf8."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Iterable
+from typing import Any
+
+from dengine_sm._compat.names import warn
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.node import Node
+
+
+async def query(
+    node: Node, request: bytes, *, consistency: ReadConsistency = ReadConsistency.LINEARIZABLE
+) -> Any:
+    """Pass a request to the machine's own `query`."""
+    warn("Node.query(bytes)", "use a @query method of a Machine")
+    return await node._read(consistency, "query", request)
+
+
+async def run_until_signal(
+    self: Node, signals: Iterable[int] = (signal.SIGINT, signal.SIGTERM)
+) -> None:
+    """Wait until the node has stopped; a signal stops it."""
+    loop, numbers = asyncio.get_running_loop(), tuple(signals)
+    for number in numbers:
+        loop.add_signal_handler(number, self._begin_stop)
+    try:
+        await self.wait_stopped()
+    finally:
+        for number in numbers:
+            loop.remove_signal_handler(number)
