@@ -17,6 +17,7 @@ import attrs
 from attrs.validators import ge, min_len
 
 from dengine_sm._compat import sections
+from dengine_sm._compat.names import old_members
 from dengine_sm.errors import ConfigError
 from dengine_sm.structuring import retired, structure
 
@@ -66,6 +67,9 @@ class SnapshotSection:
 
     min_log_bytes: int = attrs.field(default=64 << 20, validator=ge(1))
     """A snapshot is due when the log since the last one exceeds this, and that one's size."""
+
+
+old_members(SnapshotSection, removed={"policy": "use min_log_bytes, or Node.take_snapshot"})
 
 
 def host_and_port(_section: Any, attribute: Any, value: str) -> None:
@@ -210,9 +214,9 @@ def _read(path: Path) -> dict[str, Any]:
 
 def _is_text(place: list[str]) -> bool:
     """Tell whether a field takes text, also if that looks like a number."""
-    default: Any = NodeConfig()
+    default: Any = attrs.asdict(NodeConfig())
     for name in place:
-        default = getattr(default, name, None)
+        default = default.get(name) if isinstance(default, dict) else None
     return isinstance(default, str | Path)
 
 

@@ -154,17 +154,6 @@ def test_config_check_tells_all_problems(tmp_path: Path) -> None:
     ]
 
 
-def test_a_missing_extra_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in sys.modules if name.startswith("dengine_sm.client")]:
-        monkeypatch.delitem(sys.modules, name)
-    monkeypatch.setitem(sys.modules, "google.protobuf.message", None)
-
-    result = call("get", "key")
-
-    assert result.exit_code == exit_codes.CONFIG
-    assert "install it with: pip install 'dengine-sm[server]'" in result.stderr
-
-
 @pytest.mark.usefixtures("plugins")
 def test_plugins_add_commands() -> None:
     greeting, error, wreck = call("toy", "Ada"), call("toy", "nobody"), call("wreck")

@@ -167,7 +167,7 @@ def test_bad_lines_are_named_and_left_out(node: RunningNode, tmp_path: Path) -> 
 
     assert [event["line"] for event in events if event["event"] == "refused"] == [2, 4, 5, 6, 7]
     assert "unknown name 'colour'" in events[1]["problem"]
-    assert events[-1] == {"event": "done", "lines": 8, "refused": 5}
+    assert events[-1] == {"event": "done", "lines": 8, "sent": 3, "refused": 5}
     assert [entry["key"] for entry in node.events("scan", "d/", "--json")] == ["d/1", "d/8"]
 
 

@@ -317,6 +317,7 @@ async def test_the_blocking_client_has_the_same_methods(node: Node) -> None:
 
     assert observed == [b"2", True, [((b"a", b"2"),)]]
     methods = {name for name in dir(Client) if not name.startswith("_")}
+    methods -= {"close", "wait_ready"}  # deprecated
     assert methods == {name for name in dir(BlockingClient) if not name.startswith("_")}
 
 

@@ -17,11 +17,13 @@ class Outcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     OUTCOME_UNSPECIFIED: _ClassVar[Outcome]
     OUTCOME_APPLIED: _ClassVar[Outcome]
     OUTCOME_REJECTED: _ClassVar[Outcome]
+    OUTCOME_DUPLICATE: _ClassVar[Outcome]
 CONSISTENCY_LINEARIZABLE: Consistency
 CONSISTENCY_EVENTUAL: Consistency
 OUTCOME_UNSPECIFIED: Outcome
 OUTCOME_APPLIED: Outcome
 OUTCOME_REJECTED: Outcome
+OUTCOME_DUPLICATE: Outcome
 
 class LogId(_message.Message):
     __slots__ = ("term", "index")
@@ -140,7 +142,7 @@ class SnapshotMetadata(_message.Message):
     def __init__(self, last_included: _Optional[_Union[LogId, _Mapping]] = ..., checksum: _Optional[bytes] = ..., format: _Optional[str] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("name", "backend", "running", "last_applied", "commit_index", "first_index", "snapshot", "failure", "shared_log_json", "machine_json")
+    __slots__ = ("name", "backend", "running", "last_applied", "commit_index", "first_index", "snapshot", "failure", "shared_log_json", "machine_json", "legacy_failure", "legacy_shared_log_json", "last_log_id", "entries", "in_flight")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BACKEND_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
@@ -151,6 +153,11 @@ class StatusResponse(_message.Message):
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     SHARED_LOG_JSON_FIELD_NUMBER: _ClassVar[int]
     MACHINE_JSON_FIELD_NUMBER: _ClassVar[int]
+    LEGACY_FAILURE_FIELD_NUMBER: _ClassVar[int]
+    LEGACY_SHARED_LOG_JSON_FIELD_NUMBER: _ClassVar[int]
+    LAST_LOG_ID_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     name: str
     backend: str
     running: bool
@@ -161,7 +168,12 @@ class StatusResponse(_message.Message):
     failure: str
     shared_log_json: str
     machine_json: str
-    def __init__(self, name: _Optional[str] = ..., backend: _Optional[str] = ..., running: bool = ..., last_applied: _Optional[_Union[LogId, _Mapping]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ..., failure: _Optional[str] = ..., shared_log_json: _Optional[str] = ..., machine_json: _Optional[str] = ...) -> None: ...
+    legacy_failure: str
+    legacy_shared_log_json: str
+    last_log_id: LogId
+    entries: int
+    in_flight: int
+    def __init__(self, name: _Optional[str] = ..., backend: _Optional[str] = ..., running: bool = ..., last_applied: _Optional[_Union[LogId, _Mapping]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ..., failure: _Optional[str] = ..., shared_log_json: _Optional[str] = ..., machine_json: _Optional[str] = ..., legacy_failure: _Optional[str] = ..., legacy_shared_log_json: _Optional[str] = ..., last_log_id: _Optional[_Union[LogId, _Mapping]] = ..., entries: _Optional[int] = ..., in_flight: _Optional[int] = ...) -> None: ...
 
 class TakeSnapshotRequest(_message.Message):
     __slots__ = ()

@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 import click
 
-from dengine_sm.cli.app import example, needs_extra
+from dengine_sm.cli.app import example
 from dengine_sm.cli.output import print_json
 from dengine_sm.cli.target import json_option
 from dengine_sm.errors import ConfigError, PluginError
@@ -54,8 +54,8 @@ def _check(file: Path | None, part: str) -> None:
         return
     node = NodeBuilder(loaded).build()
     if loaded.server.tls_cert:
-        with needs_extra("server"):
-            from dengine_sm.server.access import Access
+        from dengine_sm.server.access import Access
+
         Access(loaded.server, node)
 
 

@@ -7,19 +7,28 @@ from pathlib import Path
 
 import click
 
+from dengine_sm._compat.flags import old_option, without
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli.app import example, needs_extra
 
 _LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
 """Longest time for one check, by profile. A machine that blocks would stop the run for ever."""
+_REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
 
 
 @click.command(
+    cls=without(
+        {
+            "--clause": "clauses were renumbered; use -- -k snap_2 for SNAP-2",
+            "--certificate": "use --json FILE",
+            "--diff": "compare two files of --json FILE",
+        }
+    ),
     epilog=example(
         "dengine-sm conformance file",
         "dengine-sm conformance file --profile quick --report page.html",
         "dengine-sm conformance file -- -k 'crash or snap' -n 2",
-    )
+    ),
 )
 @click.argument("name")
 @click.argument("pytest_args", nargs=-1, type=click.UNPROCESSED, metavar="[-- PYTEST_ARGS...]")
@@ -39,9 +48,11 @@ _LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
 )
 @click.option(
     "--report",
+    "reports",
+    multiple=True,
     type=click.Path(dir_okay=False, path_type=Path),
-    metavar="FILE.html",
-    help="Write the result as a page.",
+    metavar="FILE",
+    help="Write the result as a page, or by suffix as JUnit .xml or .json; repeatable.",
 )
 @click.option(
     "--json",
@@ -50,6 +61,7 @@ _LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
     metavar="FILE",
     help="Write the result as a JSON document, which serves as a certificate.",
 )
+@old_option("--seed", type=click.IntRange(min=0), advice="use -- --hypothesis-seed=N")
 @click.pass_context
 def conformance(
     ctx: click.Context,
@@ -57,8 +69,9 @@ def conformance(
     pytest_args: tuple[str, ...],
     options: tuple[str, ...],
     profile: str,
-    report: Path | None,
+    reports: tuple[Path, ...],
     json_path: Path | None,
+    seed: int | None,
 ) -> None:
     """Prove that the backend NAME keeps the state machine contract.
 
@@ -72,11 +85,13 @@ def conformance(
     from dengine_sm.config import parse_options
     from dengine_sm.node.builder import backend_source
 
-    for earlier in (report, json_path):
-        if earlier and earlier.is_file() and not earlier.is_symlink():
+    outputs = _outputs(reports, json_path)
+    for earlier in outputs.values():
+        if earlier.is_file() and not earlier.is_symlink():
             earlier.unlink()  # a run that ends early must not leave an old certificate
     backend_source(name, parse_options(options))
     arguments = ["--pyargs", "dengine_sm.conformance", "-v"]
+    arguments += [] if seed is None else [f"--hypothesis-seed={seed}"]
     # The present directory may belong to a project with a configuration of its own.
     arguments += ["-c", os.devnull, "-p", "no:cacheprovider", "-p", "no:asyncio"]
     arguments += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]
@@ -85,9 +100,19 @@ def conformance(
     arguments += ["--state-machine", name, "--conformance-profile", profile]
     for option in options:
         arguments += ["--state-machine-option", option]
-    for flag, path in (("--conformance-report", report), ("--conformance-json", json_path)):
-        arguments += [flag, str(path.absolute())] if path else []
+    for flag, path in outputs.items():
+        arguments += [flag, str(path.absolute())]
     code = pytest.main([*arguments, *pytest_args])
     if code == pytest.ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
     ctx.exit({0: exit_codes.OK, 1: exit_codes.NEGATIVE}.get(int(code), exit_codes.USAGE))
+
+
+def _outputs(reports: tuple[Path, ...], json_path: Path | None) -> dict[str, Path]:
+    """Return the files to write, by pytest's flag."""
+    outputs = {"--conformance-json": json_path} if json_path else {}
+    for path in reports:
+        flag = _REPORT_FLAGS.get(path.suffix, "--conformance-report")
+        if outputs.setdefault(flag, path) != path:
+            raise click.UsageError(f"{outputs[flag]}, {path}: expected one file of each format")
+    return outputs

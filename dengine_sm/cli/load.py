@@ -23,6 +23,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import attrs
 import click
 
+from dengine_sm._compat.flags import old_option
+from dengine_sm._compat.resume import ResumeFile
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli.app import example
 from dengine_sm.cli.backup import open_backup, verify_backup, write_backup
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
 
 _BOOKMARK = b"dengine-sm/load/"
 """Begins the key under which the state remembers how far a file is loaded."""
+_BATCH_LINES = 1000
 _BATCH_BYTES = 1 << 20
 _MAX_COMMAND_BYTES = 18 << 20
 """Larger ones do not fit into a request."""
@@ -53,14 +56,28 @@ _MAX_COMMAND_BYTES = 18 << 20
 @click.option(
     "--batch",
     "batch_lines",
-    type=click.IntRange(1, 1000),
-    default=1000,
+    type=click.IntRange(min=1),
+    default=_BATCH_LINES,
     show_default=True,
-    help="Lines that are sent together.",
+    help="Most lines that are sent together; a request takes up to 1000.",
+)
+@click.option("--restart", is_flag=True, help="Forget earlier progress, and send every line.")
+@old_option(
+    "--resume-file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    advice="the node keeps the progress of an interrupted load",
 )
 @node_options
 @json_option
-def load(file: Path, until_line: int | None, batch_lines: int, ask: Ask, as_json: bool) -> None:
+def load(
+    file: Path,
+    until_line: int | None,
+    batch_lines: int,
+    restart: bool,
+    resume_file: Path | None,
+    ask: Ask,
+    as_json: bool,
+) -> None:
     """Load a file of puts and deletes.
 
     It has one JSON object a line, and is loaded in that order. The state remembers how far, under a
@@ -71,13 +88,21 @@ def load(file: Path, until_line: int | None, batch_lines: int, ask: Ask, as_json
     with open(file, "rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
     job = _Load(_BOOKMARK + digest.encode(), as_json)
+
+    async def send(client: Client) -> None:
+        if resume_file:
+            job.record = ResumeFile(resume_file, file, client.servers.name)
+        if not restart:
+            await job.resume(client)
+        await job.run(client, file, until_line, min(batch_lines, _BATCH_LINES))
+
     try:
-        ask(lambda client: job.run(client, file, until_line, batch_lines))
+        ask(send)
     except (DEngineError, KeyboardInterrupt):
         click.echo(f"{job.lines} lines are done; run the same command again to go on", err=True)
         raise
     if as_json:
-        print_json({"event": "done", "lines": job.lines, "refused": job.refused})
+        print_json({"event": "done", "lines": job.lines, "sent": job.sent, "refused": job.refused})
     else:
         click.echo(f"{job.lines} lines done, {job.refused} of them refused")
     if job.refused:
@@ -93,16 +118,25 @@ class _Load:
     as_json: bool
     lines: int = 0
     """Lines done with: loaded, blank or refused."""
+    sent: int = 0
+    """Commands that were acknowledged; the bookmark does not carry this to the next run."""
     refused: int = 0
+    record: ResumeFile | None = None
     _batch: dict[int, bytes] = attrs.field(factory=dict)
     """Commands by the number of their line."""
+
+    async def resume(self, client: Client) -> None:
+        if self.record:
+            applied = (await client.status())["last_applied"]["index"]
+            self.lines, self.sent, self.refused = self.record.read(applied)
+        elif bookmark := await client.get(self.key):
+            self.lines, self.refused = json.loads(bookmark)
+        if self.lines:
+            self._tell("resumed", f"{self.lines} lines were loaded before", lines=self.lines)
 
     async def run(
         self, client: Client, file: Path, until_line: int | None, batch_lines: int
     ) -> None:
-        if bookmark := await client.get(self.key):
-            self.lines, self.refused = json.loads(bookmark)
-            self._tell("resumed", f"{self.lines} lines were loaded before", lines=self.lines)
         size_bytes, number = 0, self.lines
         for number, text in _read_lines(file, self.lines, until_line):
             try:
@@ -120,14 +154,17 @@ class _Load:
 
     async def _send(self, client: Client, lines: int, *, is_end: bool = False) -> None:
         bookmark = json.dumps([lines, self.refused]).encode()
-        last = Delete(self.key) if is_end else Put(self.key, bookmark)
+        last = Delete(self.key) if is_end or self.record else Put(self.key, bookmark)
         results = await client.apply([*self._batch.values(), encode_command(last)])
         for number, result in zip(self._batch, results, strict=False):
             if not result.succeeded:
                 self._refuse(number, "rejected: key or value exceeds the limits of the state")
         self.lines = lines
+        self.sent += len(self._batch)
         self._batch.clear()
-        self._tell("progress", lines=lines)
+        if self.record:
+            self.record.write(lines, self.sent, self.refused, results[-1].index)
+        self._tell("progress", lines=lines, sent=self.sent, refused=self.refused)
 
     def _refuse(self, number: int, problem: str) -> None:
         self.refused += 1
@@ -197,6 +234,7 @@ def _command_of(text: bytes) -> bytes:
     metavar="BACKUP",
     help="Read a backup, in place of a running node.",
 )
+@old_option("--page", type=int, expose_value=False, advice="it has no effect: dump reads a backup")
 @node_options
 def dump(prefix: bytes, file: Path | None, ask: Ask) -> None:
     """Print everything as lines that `load` reads.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from dengine_sm._compat.flags import without
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli.app import example
 from dengine_sm.cli.output import print_json, print_table
@@ -42,7 +43,10 @@ def backends(as_json: bool) -> None:
         raise click.exceptions.Exit(exit_codes.CONFIG)
 
 
-@click.command(epilog=example("dengine-sm check file", "dengine-sm check mine --option size=4"))
+@click.command(
+    cls=without({"--certificate": "run 'dengine-sm conformance NAME'"}),
+    epilog=example("dengine-sm check file", "dengine-sm check mine --option size=4"),
+)
 @click.argument("name")
 @click.option("--option", "options", multiple=True, metavar="K=V", help="An option of the backend.")
 @json_option

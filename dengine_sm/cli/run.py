@@ -11,7 +11,6 @@ import gc
 import importlib
 import operator
 import os
-import resource
 import signal
 import sys
 from collections.abc import AsyncIterator
@@ -21,11 +20,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dengine_sm.cli.app import example, needs_extra, run_async
+from dengine_sm.cli.app import example, run_async
 from dengine_sm.cli.output import print_json
 from dengine_sm.cli.service import LEVELS, feed_watchdog, notify, set_up_logging
 from dengine_sm.cli.target import config_options, json_option
 from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.platform import raise_descriptor_limit
 
 _FAREWELL_S = 0.1
 _SWITCH_S = 0.0001
@@ -77,8 +77,7 @@ def run(
     set_up_logging(log_level, log_format)
     config = load_node_config(**options, listen=listen)
     sys.setswitchinterval(_SWITCH_S)
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each connection takes a descriptor
+    raise_descriptor_limit()  # each connection takes a descriptor
     run_async(_serve(config, machine, as_json))
 
 
@@ -166,8 +165,8 @@ async def _server(node: Node, section: ServerSection) -> AsyncIterator[str | Non
     if not section.enabled:
         yield None
         return
-    with needs_extra("server"):
-        from dengine_sm.server import Access, NodeServer
+    from dengine_sm.server import Access, NodeServer
+
     async with NodeServer(
         node,
         listen=section.listen,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import click
 
-from dengine_sm.cli.app import needs_extra, run_async
+from dengine_sm.cli.app import run_async
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -96,8 +96,7 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         tls_key: str,
         **kwargs: Any,
     ) -> None:
-        with needs_extra("server"):
-            from dengine_sm.client import Client
+        from dengine_sm.client import Client
 
         ssl_context = _ssl_context(tls_ca, tls_cert, tls_key)
         token = os.environ.get("DENGINE_SM_TOKEN") or None

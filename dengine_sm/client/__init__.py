@@ -1,4 +1,4 @@
-"""Clients of a node or a cluster; need the extra `dengine-sm[server]`."""
+"""Clients of a node or a cluster."""
 
 from dengine_sm.client.blocking import BlockingClient, BlockingSession
 from dengine_sm.client.client import Client

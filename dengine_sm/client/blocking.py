@@ -257,11 +257,14 @@ class BlockingClient(_Blocking[Client]):
         prefix: bytes = b"",
         *,
         page_entries: int = 1000,
+        start_after: bytes | None = None,
         consistency: ReadConsistency = ReadConsistency.LINEARIZABLE,
     ) -> Iterator[ScanResult]:
         """Yield a range of any size page by page; each page is a point in time of its own."""
         return self._each(
-            self._inner.scan_pages(prefix, page_entries=page_entries, consistency=consistency)
+            self._inner.scan_pages(
+                prefix, page_entries=page_entries, start_after=start_after, consistency=consistency
+            )
         )
 
     def backup(self) -> Iterator[bytes]:

@@ -13,6 +13,7 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 import attrs
 from google.protobuf.message import Message
 
+from dengine_sm._compat.names import old_members, old_parameters
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Command, Machine, Query, require, result_of
 from dengine_sm.client.batches import Batcher
@@ -64,7 +65,8 @@ class Client:
     happened.
 
     Args:
-        targets: `HOST:PORT` of each node's server.
+        target: `HOST:PORT` of a node's server.
+        targets: those of the other nodes.
         timeout_s: for each call.
         token: of a user, to log in.
         user: name and password, instead of a token.
@@ -72,17 +74,19 @@ class Client:
             `ssl.create_default_context(cafile="ca.crt")`.
     """
 
+    @old_parameters(dropped={"client_id": (0, "it has no effect")})
     def __init__(
         self,
+        target: str | None = None,
         *targets: str,
         timeout_s: float = 10.0,
         token: str | None = None,
         user: tuple[str, str] | None = None,
         ssl_context: ssl.SSLContext | None = None,
     ) -> None:
-        if not targets:
+        if target is None:
             raise TypeError("expected at least one HOST:PORT")
-        self.servers = Servers(targets, timeout_s, ssl_context, _login(token, user))
+        self.servers = Servers((target, *targets), timeout_s, ssl_context, _login(token, user))
         """Calls any method of the nodes, such as those of etcd's API."""
         self._commands = Batcher(self._apply)
         self._session_commands = Batcher(partial(self._apply, in_session=True))
@@ -181,10 +185,11 @@ class Client:
         prefix: bytes = b"",
         *,
         page_entries: int = 1000,
+        start_after: bytes | None = None,
         consistency: ReadConsistency = _LINEARIZABLE,
     ) -> AsyncGenerator[ScanResult]:
         """Yield a range of any size page by page; each page is a point in time of its own."""
-        start_after, is_cut = None, True
+        is_cut = True
         while is_cut:
             page, is_cut = await self._scan(prefix, page_entries, start_after, consistency)
             is_cut = is_cut or len(page.entries) == page_entries
@@ -273,8 +278,10 @@ class Client:
 
     # Commands of any state machine
 
-    async def apply(self, commands: Sequence[bytes]) -> list[ApplyResult]:
-        """Commit and apply encoded commands, in order.
+    async def apply(
+        self, commands: Sequence[bytes], *, timeout_s: float | None = None
+    ) -> list[ApplyResult]:
+        """Commit and apply encoded commands, in order; `timeout_s` overrides the client's.
 
         Returns:
             One result per command. A rejected command is a result, not an error.
@@ -282,12 +289,14 @@ class Client:
         Raises:
             ClientError: when `outcome_known` is False, some, all or none may be applied.
         """
+        if timeout_s is not None:  # a shared request has one deadline
+            return await self._apply(list(commands), timeout_s=timeout_s)
         return list(await self._commands.ask(commands))
 
-    async def _apply(self, commands: list[bytes], *, in_session: bool = False) -> list[ApplyResult]:
+    async def _apply(self, commands: list[bytes], **options: Any) -> list[ApplyResult]:
         request = node_pb.ApplyCommandsRequest(commands=commands)
         response = await self._call(
-            "ApplyCommands", request, node_pb.ApplyCommandsResponse, in_session=in_session
+            "ApplyCommands", request, node_pb.ApplyCommandsResponse, **options
         )
         return [_apply_result(result) for result in response.results]
 
@@ -362,6 +371,7 @@ class Client:
             "Status", node_pb.StatusRequest(), node_pb.StatusResponse, writes=False
         )
         newest = _log_id(status.snapshot.last_included)
+        is_recent = status.HasField("last_log_id")  # servers before 0.2 do not send it
         return {
             "name": status.name,
             "backend": status.backend,
@@ -369,16 +379,22 @@ class Client:
             "last_applied": attrs.asdict(_log_id(status.last_applied)),
             "commit_index": status.commit_index,
             "first_index": status.first_index,
+            "last_log_id": attrs.asdict(_log_id(status.last_log_id)) if is_recent else None,
+            "entries": status.entries if status.HasField("entries") else None,
+            "in_flight": status.in_flight if is_recent else None,
             "snapshot": attrs.asdict(newest) if newest.index else None,
             "failure": status.failure or None,
             "shared_log": json.loads(status.shared_log_json or "null"),
             "machine": json.loads(status.machine_json or "null"),
         }
 
-    async def take_snapshot(self) -> SnapshotMetadata:
-        """Take a snapshot now."""
+    async def take_snapshot(self, *, timeout_s: float | None = None) -> SnapshotMetadata:
+        """Take a snapshot now; `timeout_s` overrides the client's."""
         response = await self._call(
-            "TakeSnapshot", node_pb.TakeSnapshotRequest(), node_pb.TakeSnapshotResponse
+            "TakeSnapshot",
+            node_pb.TakeSnapshotRequest(),
+            node_pb.TakeSnapshotResponse,
+            timeout_s=timeout_s,
         )
         taken = response.snapshot
         return SnapshotMetadata(_log_id(taken.last_included), taken.checksum, taken.format)
@@ -397,7 +413,7 @@ class Client:
                 yield node_pb.BackupPiece.FromString(piece).data
 
     async def _call(
-        self, method: str, request: Message, response_type: type[Response], **options: bool
+        self, method: str, request: Message, response_type: type[Response], **options: Any
     ) -> Response:
         return await self.servers.call(_SERVICE + method, request, response_type, **options)
 
@@ -417,3 +433,12 @@ def _apply_result(result: node_pb.CommandResult) -> ApplyResult:
 
 def _log_id(log_id: node_pb.LogId) -> LogId:
     return LogId(log_id.term, log_id.index)
+
+
+old_members(
+    Client,
+    {
+        "close": ("dengine_sm._compat.client:close", "leave the 'async with' block"),
+        "wait_ready": ("dengine_sm._compat.client:wait_ready", "retry status(), or poll /readyz"),
+    },
+)

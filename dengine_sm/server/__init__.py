@@ -1,4 +1,4 @@
-"""The server of a node; needs the extra `dengine-sm[server]`."""
+"""The server of a node."""
 
 from dengine_sm.server.access import Access
 from dengine_sm.server.server import NodeServer

@@ -15,6 +15,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._compat import puts
 from dengine_sm.codec import decode_any
 from dengine_sm.config import ServerSection, is_loopback
 from dengine_sm.errors import ConfigError, DEngineError
@@ -79,7 +80,7 @@ def _of_commands(request: Any) -> Iterator[Right]:
 def _of_command(data: bytes) -> Iterable[Right]:
     """Return what a command of a key-value machine or of an application needs."""
     try:
-        command = decode_command(data)
+        command = decode_command(puts.upgrade(data))  # as the node will append it
     except ValueError:
         return [_of_operation(data)]
     if isinstance(command, InSession):

@@ -390,7 +390,18 @@ class Calls:
             failure=status.failure,
             shared_log_json=json.dumps(shared_log) if shared_log else None,
             machine_json=json.dumps(machine) if machine else None,
+            legacy_failure=status.failure,
+            legacy_shared_log_json=json.dumps(shared_log) if shared_log else None,
+            last_log_id=_log_id(status.last_log_id),
+            entries=await self._count(),
+            in_flight=status.in_flight,
         )
+
+    async def _count(self) -> int | None:
+        """Count the entries, unless the state is closed or busy: the status must still answer."""
+        with suppress(DEngineError, TimeoutError):
+            return await asyncio.wait_for(self._node.count(), timeout=2)
+        return None
 
     async def TakeSnapshot(self, _: node_pb.TakeSnapshotRequest) -> node_pb.TakeSnapshotResponse:
         """Take a snapshot now."""

@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from dengine_sm import rpc
+from dengine_sm._compat.names import old_parameters
 from dengine_sm.api import client_pb2, cluster_pb2, node_pb2
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import (
@@ -60,12 +61,18 @@ class NodeServer:
         access: encrypts, and checks who is calling.
     """
 
+    @old_parameters(
+        dropped={"max_message_bytes": (20 << 20, "use max_request_bytes and max_answer_bytes")},
+        convert=lambda old, new: new.update(
+            dict.fromkeys(("max_request_bytes", "max_answer_bytes"), old["max_message_bytes"]) | new
+        ),
+    )
     def __init__(
         self,
         node: Node,
         *,
         listen: str = "127.0.0.1:0",
-        advertise: str = "",
+        advertise: str | None = "",
         max_request_bytes: int = 4 << 20,
         max_answer_bytes: int = 20 << 20,
         access: Access | None = None,
@@ -73,7 +80,7 @@ class NodeServer:
         self.address = listen
         """`HOST:PORT`, with the real port once the server listens."""
         self._node = node
-        self._advertise = advertise
+        self._advertise = advertise or ""
         self._max_request_bytes = max_request_bytes
         self._max_answer_bytes = max_answer_bytes
         self._access = access or Access(ServerSection(), node)

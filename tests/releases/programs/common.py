@@ -1,0 +1,41 @@
+"""Runs `dengine-sm` for the programs of the releases."""
+
+import contextlib
+import json
+import select
+import subprocess
+import sys
+from pathlib import Path
+
+DENGINE_SM = [sys.executable, "-m", "dengine_sm.cli"]
+LIMIT_S = 120
+
+
+def last_line(text):
+    return (text.strip().splitlines() or ["no message"])[-1][:300]
+
+
+def cli(*arguments, code=0):
+    """Return what a command of `dengine-sm` prints."""
+    done = subprocess.run(
+        [*DENGINE_SM, *arguments], capture_output=True, text=True, timeout=LIMIT_S
+    )
+    assert done.returncode == code, f"{arguments[0]}: {done.returncode}, {last_line(done.stderr)}"
+    return done.stdout
+
+
+@contextlib.contextmanager
+def served(*arguments):
+    """Yield the address of `dengine-sm run` on a free port."""
+    command = [*DENGINE_SM, "run", "--listen", "127.0.0.1:0", "--json", *arguments]
+    with (
+        Path("node.log").open("w") as log,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True) as node,
+    ):
+        try:
+            assert select.select([node.stdout], [], [], LIMIT_S)[0], "run: not ready in time"
+            line = node.stdout.readline()
+            assert line, f"run: {node.wait()}, {last_line(Path('node.log').read_text())}"
+            yield json.loads(line)["listen"]
+        finally:
+            node.kill()

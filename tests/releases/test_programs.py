@@ -1,0 +1,31 @@
+"""Programs that were written against a release run unchanged."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PROGRAMS = Path(__file__).with_name("programs")
+
+
+@pytest.mark.parametrize(
+    "name", sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
+)
+def test_a_program_runs_to_its_end(name, tmp_path):
+    environ = {key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM")}
+    environ["PYTHONPATH"] = os.pathsep.join([str(PROGRAMS), environ.get("PYTHONPATH", "")])
+
+    done = subprocess.run(
+        [sys.executable, PROGRAMS / name],
+        cwd=tmp_path,
+        env=environ,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stderr
+    if name == "d706cf8/ledger.py":
+        assert done.stdout.split()[-6:] == ["alice", "70", "bank", "-100", "bob", "30"]
