@@ -1,18 +1,35 @@
-"""What comes with dengine_sm: the backend `file` and the commit log `embedded`."""
+"""What comes with dengine_sm: the backends `file` and `memory`, and the commit log `embedded`."""
 
 from __future__ import annotations
 
+import attrs
+
 from dengine_sm.contract import Survives
-from dengine_sm.kv import MemoryEngine, key_value_backend
+from dengine_sm.kv import KeyValueOptions, MemoryEngine, key_value_backend
 from dengine_sm.log.files import FileLog, FileLogOptions
 from dengine_sm.plugins import Backend, LogBackend, hookimpl
+from dengine_sm.structuring import Retired, retired
+
+
+@retired(
+    durability=Retired("on_flush", "the commit log makes every write durable"),
+    segment_bytes=Retired(64 << 20, "this backend has no log of its own; see [log.options]"),
+    checkpoint_bytes=Retired(128 << 20, "this backend has no checkpoints; see [snapshot]"),
+)
+@attrs.frozen
+class _FileOptions(KeyValueOptions):
+    """`[state_machine.options]` of the backend `file`."""
 
 
 @hookimpl
 def dengine_sm_backends() -> list[Backend]:
-    """Return the default backend."""
+    """Return the default backend, under both of its names."""
     summary = "in memory, rebuilt from log and snapshots at every start"
-    return [key_value_backend("file", MemoryEngine, survives=Survives.NOTHING, summary=summary)]
+    file = key_value_backend("file", MemoryEngine, survives=Survives.NOTHING, summary=summary)
+    return [
+        attrs.evolve(file, options=_FileOptions),
+        attrs.evolve(file, name="memory", summary="another name for file"),
+    ]
 
 
 @hookimpl

@@ -20,6 +20,7 @@ Reads and changes that others make come from the node:
 
 from __future__ import annotations
 
+from dengine_sm._compat.names import old_names
 from dengine_sm.kv.commands import (
     COMMAND_SET,
     Change,
@@ -51,6 +52,8 @@ from dengine_sm.kv.machine import (
 )
 from dengine_sm.kv.memory import MemoryEngine
 from dengine_sm.kv.results import (
+    SEQUENCE_PASSED,
+    SESSION_UNKNOWN,
     DeleteAnswer,
     Event,
     KeyValue,
@@ -65,6 +68,8 @@ from dengine_sm.kv.results import (
 
 __all__ = [
     "COMMAND_SET",
+    "SEQUENCE_PASSED",
+    "SESSION_UNKNOWN",
     "Change",
     "Command",
     "Compact",
@@ -102,3 +107,14 @@ __all__ = [
     "read_snapshot",
     "revision_of",
 ]
+
+old_names(
+    __name__,
+    {
+        "KeyValueReader": ("dengine_sm._compat.stores:KeyValueReader", "implement Engine"),
+        "KeyValueStore": ("dengine_sm._compat.stores:KeyValueStore", "implement Engine"),
+        "RamStore": ("dengine_sm._compat.ram_store:RamStore", "use MemoryEngine"),
+        "ReadView": ("dengine_sm._compat.stores:ReadView", "implement View"),
+        "WriteBatch": ("dengine_sm._compat.stores:WriteBatch", "Engine.write takes a mapping"),
+    },
+)

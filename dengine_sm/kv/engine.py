@@ -110,6 +110,18 @@ class Engine(Reader, Protocol):
         """
 
 
+class ExternalEngine(Engine):
+    """An engine whose storage no node manages, so it may hold something else. Not public."""
+
+    @abstractmethod
+    def other_format(self) -> str | None:
+        """Name the format of the open storage, if it is not the machine's."""
+
+    @abstractmethod
+    def clear(self) -> None:
+        """Delete all rows; called while the engine is closed."""
+
+
 _Halves: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
 
 

@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import attrs
 
+from dengine_sm._compat.constructors import accepts_store
+from dengine_sm._compat.names import old_members
 from dengine_sm.codec import decode, encode
 from dengine_sm.contract import (
     ApplyResult,
@@ -28,12 +30,14 @@ from dengine_sm.errors import (
     CorruptionError,
     DEngineError,
     RevisionError,
+    SnapshotCorruptionError,
     SnapshotError,
     StorageError,
+    StorageFormatError,
 )
 from dengine_sm.files import is_full_disk
 from dengine_sm.kv.commands import NO_USERS, Configure, Limits, Range, encode_command
-from dengine_sm.kv.engine import Engine, StoredEngine, View, refuse
+from dengine_sm.kv.engine import Engine, ExternalEngine, StoredEngine, View, refuse
 from dengine_sm.kv.execution import Execution
 from dengine_sm.kv.memory import MemoryEngine
 from dengine_sm.kv.results import Event, KeyValue, Lease, RangeAnswer
@@ -103,12 +107,14 @@ class KeyValueStateMachine(BaseStateMachine):
 
     snapshot_format = "kv/3"
 
+    @accepts_store
     def __init__(
         self, directory: Path, engine: Engine, options: KeyValueOptions | None = None
     ) -> None:
         super().__init__(directory)
         is_stored = not isinstance(engine, MemoryEngine)
         self._engine: Any = StoredEngine(engine) if is_stored else engine
+        self._external = engine if isinstance(engine, ExternalEngine) else None
         self._has_checksums = engine.has_checksums
         self._options = options or KeyValueOptions()
         self._get: Callable[[bytes], bytes | None] = refuse
@@ -131,9 +137,13 @@ class KeyValueStateMachine(BaseStateMachine):
         if self._get is not refuse:
             return
         with self._engine_errors("open"):
-            self.directory.mkdir(exist_ok=True)
+            if self._external is None:
+                self.directory.mkdir(exist_ok=True)
             self._engine.open()
             try:
+                if self._external and (name := self._external.other_format()):
+                    self._refuse_until_reset(name)
+                    return
                 if not self._has_checksums:
                     self._verify()
                 self._read_state()
@@ -142,6 +152,32 @@ class KeyValueStateMachine(BaseStateMachine):
                 raise
         self._failure = None
         self._get, self._value = self._engine.get, self._engine.value
+
+    def _refuse_until_reset(self, format: str) -> None:
+        """Fail reads and writes. `start` must succeed: a node resets an instance after it."""
+        text = (
+            f"{self.directory}: holds {format}, expected {self.snapshot_format}; nothing was "
+            "changed. Start the machine in its node, which rebuilds it from snapshots and log"
+        )
+
+        def fail(_: bytes) -> NoReturn:
+            raise StorageFormatError(text, path=self.directory)
+
+        self._get = self._value = fail
+        self._failure = StorageFormatError(text, path=self.directory)
+
+    async def reset(self) -> None:
+        """Stop, delete all rows, and start again."""
+        if self._external is None:
+            await super().reset()
+            return
+        if self._get is refuse:
+            refuse()
+        self.stop()
+        with self._engine_errors("reset"):
+            self._external.clear()
+        self._newest_snapshot = None
+        self.start()
 
     def _verify(self) -> None:
         """Read every row, and look up its key: a read could not tell a lost row from none."""
@@ -471,13 +507,16 @@ class KeyValueStateMachine(BaseStateMachine):
             try:
                 observed = State.unpack(bookkeeping.get(STATE)).last_applied
             except ValueError as exc:
-                raise SnapshotError(f"{path}: {exc}", path=path) from exc
+                raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
             if observed != metadata.last_included:
-                raise SnapshotError(
+                raise SnapshotCorruptionError(
                     f"{path}: holds the state at {observed}, expected {metadata.last_included}",
                     path=path,
                 )
             self._engine.write(bookkeeping)
+
+
+old_members(KeyValueStateMachine, {"get_multi": ("get_many", "use get_many")})
 
 
 @contextmanager
@@ -529,8 +568,8 @@ def _read_blocks(path: Path) -> Iterator[tuple[list[bytes], list[bytes]]]:
                     yield keys, values
                     continue
         except ValueError as exc:
-            raise SnapshotError(f"{path}: {exc}", path=path) from exc
-        raise SnapshotError(f"{path}: not a block of rows", path=path)
+            raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
+        raise SnapshotCorruptionError(f"{path}: not a block of rows", path=path)
 
 
 def read_snapshot(directory: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
@@ -573,6 +612,8 @@ def key_value_backend(
     """
 
     def create(directory: Path, given: KeyValueOptions) -> KeyValueStateMachine:
+        if type(given) is KeyValueOptions:  # limits alone are valid for every engine
+            given = options(**attrs.asdict(given))
         arguments = () if options is KeyValueOptions else (given,)
         return KeyValueStateMachine(directory, engine(directory, *arguments), given)
 

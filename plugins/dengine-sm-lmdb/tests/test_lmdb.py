@@ -5,11 +5,12 @@ import random
 from contextlib import closing, suppress
 from pathlib import Path
 
+import lmdb
 import pytest
-from dengine_sm_lmdb import LMDBEngine
+from dengine_sm_lmdb import LMDBEngine, LMDBOptions
 
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
-from dengine_sm.errors import ConfigError, CorruptionError
+from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node import Node, NodeBuilder
 
@@ -48,16 +49,54 @@ def test_a_damaged_page_is_refused_or_does_no_harm(tmp_path: Path) -> None:
                         assert list(view.scan(b"", None)) == sorted(longer.items())
 
 
-async def test_a_key_that_is_too_long_is_named(tmp_path: Path) -> None:
-    def node_on(backend: str) -> Node:
-        section = StateMachineSection(backend)
+def test_keys_of_any_length_keep_their_order(tmp_path: Path) -> None:
+    rng, engine, expected = random.Random(1), LMDBEngine(tmp_path), {}
+    lengths = [1, *range(459, 463), *range(509, 513), *range(920, 924), 1383, 5000]
+    tails = [b"", b"\0", b"z", b"z" * 600]
+    keys = [byte * n + tail for byte in (b"\0", b"k") for n in lengths for tail in tails]
+    engine.open()
+    with closing(engine):
+        for _ in range(500):
+            rows = {key: rng.choice([None, b"", rng.randbytes(3)]) for key in rng.sample(keys, 9)}
+            engine.write(rows)
+            expected = {key: value for key, value in (expected | rows).items() if value is not None}
+            start, stop = rng.choice([b"", *keys]), rng.choice([None, rng.choice(keys)])
+            with closing(engine.view()) as view:
+                inside = [row for row in expected.items() if start <= row[0] < (stop or b"\xff")]
+                assert list(view.scan(start, stop)) == sorted(inside)
+                assert [*map(view.get, rows)] == engine.get_many([*rows]) == [*rows.values()]
+        engine.write(dict.fromkeys(keys))
+
+    with lmdb.open(str(tmp_path)) as environment:
+        assert environment.stat()["entries"] == 0
+
+
+def test_a_newer_layout_of_long_keys_is_refused(tmp_path: Path) -> None:
+    with lmdb.open(str(tmp_path)) as environment, environment.begin(write=True) as transaction:
+        transaction.put(b"\0\0dengine-long/2/row", b"")
+
+    with pytest.raises(StorageError, match="unknown format 'dengine-long/2'"):
+        LMDBEngine(tmp_path).open()
+
+
+def test_max_readers_limits_the_views(tmp_path: Path) -> None:
+    engine = LMDBEngine(tmp_path, LMDBOptions(max_readers=4))
+    engine.open()
+    with closing(engine), pytest.raises(lmdb.ReadersFullError):
+        [engine.view() for _ in range(10)]
+
+
+async def test_a_key_limit_in_the_log_holds_until_it_is_raised(tmp_path: Path) -> None:
+    def node_with(**options: int) -> Node:
+        section = StateMachineSection("lmdb", options)
         config = NodeConfig(node=NodeSection(data_dir=tmp_path), state_machine=section)
         return NodeBuilder(config).build()
 
-    for has_snapshot in (False, True):
-        async with node_on("file") as node:
-            await node.propose(encode_command(Put(b"k" * 600 + b"ey", b"1")))
-            if has_snapshot:
-                await node.take_snapshot()
-        with pytest.raises(ConfigError, match=r"at most 500 bytes, and .* ends with b'k+ey'"):
-            await node_on("lmdb").start()
+    key, accepted = b"k" * 65536, []
+    for options in ({"max_key_bytes": 500}, {}, {"max_key_bytes": 65536}):
+        async with node_with(**options) as node:
+            accepted.append((await node.propose(encode_command(Put(key, b"1", 10**9)))).succeeded)
+
+    assert accepted == [False, False, True]
+    async with node_with() as node:
+        assert (await node.scan(b"k")).entries == ((key, b"1"),)

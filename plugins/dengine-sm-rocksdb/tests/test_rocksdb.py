@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from dengine_sm_rocksdb import RocksDBEngine
+from dengine_sm_rocksdb import Compression, RocksDBEngine, RocksDBOptions
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import LogSection, NodeSection, StateMachineSection
@@ -61,3 +61,18 @@ def test_both_bindings_pin_and_check_what_they_read(tmp_path: Path, binding: str
         list(map(database.get, rows))
     cursor.close()
     database.close()
+
+
+@pytest.mark.parametrize("binding", ["on_python_rocksdb", "on_rocksdict"])
+@pytest.mark.parametrize("compression", Compression)
+def test_both_bindings_follow_the_options(tmp_path: Path, binding: str, compression) -> None:
+    module = pytest.importorskip(f"dengine_sm_rocksdb.{binding}", exc_type=ImportError)
+    options = RocksDBOptions(compression=compression, write_buffer_bytes=3 << 20)
+    database = module.Database(tmp_path, options)
+    database.write({b"key": bytes(100_000)})
+    database.flush()
+    database.close()
+
+    is_plain = max(tmp_path.glob("*.sst")).stat().st_size > 100_000
+    assert is_plain == (compression is Compression.NONE)
+    assert f"write_buffer_size={3 << 20}" in max(tmp_path.glob("OPTIONS-*")).read_text()

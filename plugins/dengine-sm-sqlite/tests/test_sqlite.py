@@ -6,9 +6,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from dengine_sm_sqlite import SQLiteEngine
+from dengine_sm_sqlite import SQLiteEngine, SQLiteOptions
 
-from dengine_sm.errors import CorruptionError
+from dengine_sm.errors import CorruptionError, PluginError
 
 ROWS = {b"%03d" % i: b"new" * 100 for i in range(300)}
 
@@ -74,3 +74,20 @@ def test_an_interrupted_checkpoint_needs_the_whole_log(
     for _ in range(2):  # closing the database must not make it look right
         with pytest.raises(CorruptionError):
             SQLiteEngine(killed).open()
+
+
+def test_an_sqlite_that_is_too_old_is_named(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("sqlite3.sqlite_version_info", (3, 31, 1))
+    with pytest.raises(PluginError, match=r"needs SQLite 3\.32"):
+        SQLiteEngine(tmp_path)
+
+
+def test_checkpoint_bytes_bounds_the_log(tmp_path: Path) -> None:
+    engine = SQLiteEngine(tmp_path, SQLiteOptions(checkpoint_bytes=64 << 10))
+    engine.open()
+    for key, value in ROWS.items():
+        engine.write({key: value})
+    size = (tmp_path / "state.sqlite-wal").stat().st_size
+    engine.close()
+
+    assert size < 128 << 10

@@ -8,20 +8,40 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator, Mapping, Sequence
+from heapq import merge
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import attrs
 import lmdb
+from attrs.validators import ge, le
 from lmdb.verify import verify
 
+from dengine_sm._compat.names import old_names
 from dengine_sm.contract import Survives
-from dengine_sm.errors import CorruptionError
-from dengine_sm.kv import Engine, key_value_backend
+from dengine_sm.errors import CorruptionError, StorageFormatError
+from dengine_sm.kv import Engine, KeyValueOptions, key_value_backend
 from dengine_sm.plugins import Backend, hookimpl
+from dengine_sm.structuring import Retired, retired
+from dengine_sm_lmdb import _long_keys
+from dengine_sm_lmdb._long_keys import AFTER_RESERVED, LIMIT, RESERVED
 
 _MAP_BYTES = 1 << 40
 """Address space for the file, which grows as needed; less where the system has less."""
-_MAX_READERS = 1024
+
+
+@retired(durability=Retired("on_flush", "the commit log makes every write durable"))
+@attrs.frozen(kw_only=True)
+class LMDBOptions(KeyValueOptions):
+    """`[state_machine.options]` of the backend `lmdb`."""
+
+    map_size: int = attrs.field(default=_MAP_BYTES, validator=ge(1 << 20))
+    """Least address space to ask for; set it for a file that grows beyond 1 TiB."""
+    max_readers: int = attrs.field(default=1024, validator=[ge(4), le(100_000)])
+    """Most concurrent reads and read views."""
+    readahead: bool = True
+    """Turn it off for random reads of data larger than memory."""
 
 
 class LMDBView:
@@ -29,13 +49,25 @@ class LMDBView:
 
     def __init__(self, environment: lmdb.Environment) -> None:
         self._transaction = environment.begin()
-        self.get = self._transaction.get
         self.close = self._transaction.abort
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        return self._transaction.get(key if len(key) <= LIMIT else _long_keys.path(key)[-1])
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range, in key order."""
+        rows = self._short_rows(max(start, AFTER_RESERVED), stop)
+        if start < RESERVED:
+            end = RESERVED if stop is None else min(stop, RESERVED)
+            rows = chain(self._short_rows(start, end), rows)
+        if _long_keys.exist(self._transaction):
+            return iter(merge(rows, _long_keys.scan(self._transaction, start, stop)))
+        return rows
+
+    def _short_rows(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         cursor = self._transaction.cursor()
-        if cursor.set_range(start or b"\0"):
+        if cursor.set_range(start[:LIMIT] or b"\0") and (cursor.key() >= start or cursor.next()):
             for key, value in cursor:
                 if stop is not None and key >= stop:
                     return
@@ -45,9 +77,8 @@ class LMDBView:
 class LMDBEngine(Engine):
     """Rows in the main database of an environment."""
 
-    max_key_bytes = 511
-
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, options: LMDBOptions | None = None) -> None:
+        self._tuning = options or LMDBOptions()
         self._directory = directory
         self._file = directory / "data.mdb"
 
@@ -56,14 +87,19 @@ class LMDBEngine(Engine):
         has_pages = self._file.exists() and self._file.stat().st_size
         if has_pages and (problems := verify(str(self._directory))):  # type: ignore[no-untyped-call]
             raise CorruptionError(f"{self._file}: is damaged or was cut: {problems[0]}")
-        self._environment = self._map(_MAP_BYTES)
+        self._environment = self._map(max(self._tuning.map_size, _MAP_BYTES))
+        if version := _long_keys.other_version(self._environment.begin()):
+            self.close()
+            text = f"{self._file}: has long keys in the unknown format {version!r}"
+            raise StorageFormatError(f"{text}; upgrade dengine-sm-lmdb", path=self._file)
 
     def _map(self, size: int) -> lmdb.Environment:
         try:
             return lmdb.open(
                 str(self._directory),
                 map_size=size,
-                max_readers=_MAX_READERS,
+                max_readers=self._tuning.max_readers,
+                readahead=self._tuning.readahead,
                 max_spare_txns=1,
                 sync=False,
             )
@@ -76,10 +112,12 @@ class LMDBEngine(Engine):
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        return self._environment.begin().get(key)
+        return self._environment.begin().get(key if len(key) <= LIMIT else _long_keys.path(key)[-1])
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of several keys."""
+        if max(map(len, keys), default=0) > LIMIT:
+            return [*map(self.get, keys)]
         return [*map(self._environment.begin().get, keys)]
 
     def view(self) -> LMDBView:
@@ -90,6 +128,10 @@ class LMDBEngine(Engine):
         """Set and delete rows in one transaction."""
         try:
             with self._environment.begin(write=True) as transaction:
+                if max(map(len, rows), default=0) > LIMIT:
+                    for key in [key for key in rows if len(key) > LIMIT]:
+                        _long_keys.write(transaction, key, rows[key])
+                    rows = {key: value for key, value in rows.items() if len(key) <= LIMIT}
                 changed: Any = rows
                 if not all(rows.values()):
                     changed = {**rows}
@@ -104,5 +146,17 @@ class LMDBEngine(Engine):
 @hookimpl
 def dengine_sm_backends() -> list[Backend]:
     """Return the backend."""
-    summary = "on disk, mapped into memory: the fastest reads; keys of at most 500 bytes"
-    return [key_value_backend("lmdb", LMDBEngine, survives=Survives.KILL, summary=summary)]
+    summary = "on disk, mapped into memory: the fastest reads"
+    return [
+        key_value_backend(
+            "lmdb", LMDBEngine, survives=Survives.KILL, options=LMDBOptions, summary=summary
+        )
+    ]
+
+
+old_names(
+    __name__,
+    {
+        "create_lmdb": ("dengine_sm_lmdb._compat:create_lmdb", "select the backend by name"),
+    },
+)

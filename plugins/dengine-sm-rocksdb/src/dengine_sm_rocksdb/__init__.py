@@ -11,14 +11,18 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from dengine_sm._compat.names import old_names
 from dengine_sm.contract import Survives
 from dengine_sm.kv import Engine, key_value_backend
 from dengine_sm.plugins import Backend, hookimpl
+from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
 if sys.version_info < (3, 13):
     from dengine_sm_rocksdb.on_python_rocksdb import Cursor, Database
 else:
     from dengine_sm_rocksdb.on_rocksdict import Cursor, Database
+
+__all__ = ["Compression", "RocksDBEngine", "RocksDBOptions", "RocksDBView", "dengine_sm_backends"]
 
 _PAGE_BYTES = 1 << 20
 
@@ -62,12 +66,13 @@ class RocksDBEngine(Engine):
 
     has_checksums = True
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, options: RocksDBOptions | None = None) -> None:
+        self._tuning = options or RocksDBOptions()
         self._directory = directory
 
     def open(self) -> None:
         """Open the database."""
-        self._database = Database(self._directory)
+        self._database = Database(self._directory, self._tuning)
         self.get = self._database.get  # type: ignore[method-assign]  # without a call between
 
     def close(self) -> None:
@@ -100,4 +105,20 @@ def dengine_sm_backends() -> list[Backend]:
     """Return the backend."""
     summary = "on disk, for many writes and more data than memory"
     survives = Survives.POWER_LOSS
-    return [key_value_backend("rocksdb", RocksDBEngine, survives=survives, summary=summary)]
+    return [
+        key_value_backend(
+            "rocksdb", RocksDBEngine, survives=survives, options=RocksDBOptions, summary=summary
+        )
+    ]
+
+
+old_names(
+    __name__,
+    {
+        "create_rocksdb": (
+            "dengine_sm_rocksdb._compat:create_rocksdb",
+            "select the backend by name",
+        ),
+        "Binding": ("dengine_sm_rocksdb._compat:Binding", "the Python version decides"),
+    },
+)

@@ -7,6 +7,7 @@ of an error would find it.
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,6 +16,9 @@ from pathlib import Path
 from typing import Any, cast
 
 import rocksdb
+
+from dengine_sm.platform import open_paths
+from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
 
 class Cursor:
@@ -36,16 +40,26 @@ class Cursor:
 class Database:
     """An open database."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, tuning: RocksDBOptions | None = None) -> None:
+        tuning = tuning or RocksDBOptions()
         self._path = os.path.realpath(directory)
+        bits = tuning.bloom_bits_per_key
+        compression = "no" if tuning.compression is Compression.NONE else tuning.compression.value
+        if tuning.compression is Compression.ZSTD:
+            logging.getLogger("dengine_sm.rocksdb").warning(
+                "compression 'zstd' needs Python 3.13 or newer, whose binding has it; using 'lz4'"
+            )
+            compression = "lz4"
         table = rocksdb.BlockBasedTableFactory(
-            filter_policy=rocksdb.BloomFilterPolicy(10), block_cache=rocksdb.LRUCache(64 << 20)
+            filter_policy=rocksdb.BloomFilterPolicy(bits) if bits else None,
+            block_cache=rocksdb.LRUCache(tuning.block_cache_bytes),
         )
         options = rocksdb.Options(
             create_if_missing=True,
-            write_buffer_size=16 << 20,
+            write_buffer_size=tuning.write_buffer_bytes,
             arena_block_size=64 << 10,
             manifest_preallocation_size=64 << 10,  # 4 MiB took most of the time of a start
+            compression=getattr(rocksdb.CompressionType, f"{compression}_compression"),
             table_factory=table,
             row_cache=rocksdb.LRUCache(64 << 20),  # halves the time of a read that finds its row
         )
@@ -85,7 +99,7 @@ class Database:
     def close(self) -> None:
         """Write a table file if the disk has room, and close."""
         self._database.close()
-        for fd in os.listdir("/proc/self/fd"):  # the binding forgets that of the directory
-            with suppress(OSError):
-                if os.readlink(f"/proc/self/fd/{fd}") == self._path:
-                    os.close(int(fd))
+        for fd, path in open_paths().items():  # the binding forgets that of the directory
+            if path == self._path:
+                with suppress(OSError):
+                    os.close(fd)

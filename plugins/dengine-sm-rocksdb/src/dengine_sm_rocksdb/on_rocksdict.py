@@ -6,7 +6,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from rocksdict import BlockBasedOptions, Cache, Options, Rdict, WriteBatch, WriteOptions
+from rocksdict import (
+    BlockBasedOptions,
+    Cache,
+    DBCompressionType,
+    Options,
+    Rdict,
+    WriteBatch,
+    WriteOptions,
+)
+
+from dengine_sm_rocksdb.options import RocksDBOptions
 
 
 class Cursor:
@@ -32,13 +42,16 @@ class Cursor:
 class Database:
     """An open database."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, tuning: RocksDBOptions | None = None) -> None:
+        tuning = tuning or RocksDBOptions()
         table = BlockBasedOptions()
-        table.set_bloom_filter(10, block_based=False)
-        table.set_block_cache(Cache(64 << 20))
+        if tuning.bloom_bits_per_key:
+            table.set_bloom_filter(tuning.bloom_bits_per_key, block_based=False)
+        table.set_block_cache(Cache(tuning.block_cache_bytes))
         options = Options(raw_mode=True)
         options.create_if_missing(True)
-        options.set_write_buffer_size(16 << 20)
+        options.set_write_buffer_size(tuning.write_buffer_bytes)
+        options.set_compression_type(getattr(DBCompressionType, tuning.compression.value)())
         options.set_arena_block_size(64 << 10)
         options.set_manifest_preallocation_size(64 << 10)  # 4 MiB took most of the time of a start
         options.set_row_cache(Cache(64 << 20))  # halves the time of a read that finds its row

@@ -12,27 +12,43 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from dengine_sm.contract import Survives
-from dengine_sm.errors import CorruptionError
-from dengine_sm.kv import Engine, key_value_backend
-from dengine_sm.plugins import Backend, hookimpl
+import attrs
+from attrs.validators import ge
 
-_LOG_BYTES = 4 << 20
-"""Size of the write-ahead log that starts a checkpoint; so much of its file is used again."""
+from dengine_sm._compat.names import old_names
+from dengine_sm.contract import Survives
+from dengine_sm.errors import CorruptionError, PluginError
+from dengine_sm.kv import Engine, KeyValueOptions, key_value_backend
+from dengine_sm.plugins import Backend, hookimpl
+from dengine_sm.structuring import Retired, retired
+
+_OLDEST = (3, 32)
+"""The first SQLite that takes the 1,024 parameters of `get_many`."""
 _WRITES = b""
 """Key of the number of writes so far. The engine's other keys are never empty."""
 # WITHOUT ROWID would put the values into the tree of keys, and halve the rate of writes.
-_CREATE = f"""
+_CREATE = """
     PRAGMA journal_mode = wal;
     PRAGMA synchronous = off;
     PRAGMA wal_autocheckpoint = 0;
-    PRAGMA journal_size_limit = {_LOG_BYTES};
+    PRAGMA journal_size_limit = {:d};
     CREATE TABLE IF NOT EXISTS rows (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     INSERT OR IGNORE INTO rows VALUES (x'', x'');
-"""  # noqa: S608
+"""
 
-_PUT = "INSERT INTO rows VALUES (?, ?) ON CONFLICT DO UPDATE SET value = excluded.value"
+_PUT = "INSERT INTO rows VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 """`REPLACE` would delete the old row first, which takes up to three times as long."""
+
+
+@retired(durability=Retired("on_flush", "the commit log makes every write durable"))
+@attrs.frozen(kw_only=True)
+class SQLiteOptions(KeyValueOptions):
+    """`[state_machine.options]` of the backend `sqlite`."""
+
+    cache_bytes: int = attrs.field(default=8 << 20, validator=ge(256 << 10))
+    """Page cache of each connection."""
+    checkpoint_bytes: int = attrs.field(default=4 << 20, validator=ge(64 << 10))
+    """Size of the write-ahead log that starts a checkpoint; so much of its file is reused."""
 
 
 class SQLiteView:
@@ -72,7 +88,11 @@ class SQLiteEngine(Engine):
     the file `checkpoint` has the number of writes at the latest one, and whether it has ended.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, options: SQLiteOptions | None = None) -> None:
+        if sqlite3.sqlite_version_info < _OLDEST:
+            text = f"backend 'sqlite' needs SQLite 3.32 or newer, found {sqlite3.sqlite_version}"
+            raise PluginError(text, name="sqlite")
+        self._tuning = options or SQLiteOptions()
         self._path = directory / "state.sqlite"
         self._log = directory / "state.sqlite-wal"
         self._checkpoint = directory / "checkpoint"
@@ -88,7 +108,7 @@ class SQLiteEngine(Engine):
         with _disk_errors():
             self._writer = self._connect()
             try:
-                self._writer.executescript(_CREATE)
+                self._writer.executescript(_CREATE.format(self._tuning.checkpoint_bytes))
                 self._writes = int.from_bytes(_get(self._writer, _WRITES) or b"", "big")
                 if self._writes < copied:
                     raise CorruptionError(f"{self._log}: lacks writes that a checkpoint copied")
@@ -108,7 +128,7 @@ class SQLiteEngine(Engine):
 
     def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
-        connection.execute("PRAGMA cache_size = -8192")  # KiB
+        connection.execute(f"PRAGMA cache_size = -{self._tuning.cache_bytes >> 10}")  # KiB
         return connection
 
     def _copy_log(self) -> None:
@@ -169,7 +189,7 @@ class SQLiteEngine(Engine):
         )
         deleted = [(key,) for key, value in rows.items() if value is None]
         with _disk_errors():
-            if self._log.stat().st_size > _LOG_BYTES:
+            if self._log.stat().st_size > self._tuning.checkpoint_bytes:
                 self._copy_log()
             with self._writer:
                 self._writer.execute("BEGIN")
@@ -199,4 +219,16 @@ def _disk_errors() -> Iterator[None]:
 def dengine_sm_backends() -> list[Backend]:
     """Return the backend."""
     summary = "on disk, in a file that the sqlite3 shell reads"
-    return [key_value_backend("sqlite", SQLiteEngine, survives=Survives.KILL, summary=summary)]
+    return [
+        key_value_backend(
+            "sqlite", SQLiteEngine, survives=Survives.KILL, options=SQLiteOptions, summary=summary
+        )
+    ]
+
+
+old_names(
+    __name__,
+    {
+        "create_sqlite": ("dengine_sm_sqlite._compat:create_sqlite", "select the backend by name"),
+    },
+)

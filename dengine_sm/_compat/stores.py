@@ -1,0 +1,150 @@
+"""The storage interface of d706cf8, `KeyValueStore`, as an `Engine`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+import attrs
+
+from dengine_sm._compat.names import warn
+from dengine_sm.kv.engine import ExternalEngine
+from dengine_sm.kv.machine import KeyValueOptions
+from dengine_sm.kv.state import ROW_OVERHEAD_BYTES, USER
+
+
+@attrs.frozen
+class WriteBatch:
+    """Changes that are applied atomically; None deletes a key."""
+
+    data: dict[bytes, bytes | None] = attrs.field(factory=dict)
+    internal: dict[bytes, bytes | None] = attrs.field(factory=dict)
+
+
+class KeyValueReader(Protocol):
+    """Reads two ordered maps: the users' rows and the bookkeeping."""
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a user's row, or None."""
+
+    def get_multi(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return several users' rows, at one point in time."""
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the users' rows in `[start, stop)`."""
+
+    def count(self) -> int:
+        """Count the users' rows."""
+
+    def get_internal(self, key: bytes) -> bytes | None:
+        """Return a bookkeeping row, or None."""
+
+    def scan_internal(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the bookkeeping rows in `[start, stop)`."""
+
+
+class ReadView(KeyValueReader, Protocol):
+    """One state, pinned."""
+
+    def close(self) -> None:
+        """Release the state."""
+
+
+class KeyValueStore(KeyValueReader, Protocol):
+    """The storage of a key-value machine."""
+
+    @property
+    def writes_block(self) -> bool:
+        """Whether `write` waits for the disk."""
+
+    def open(self) -> None:
+        """Open the storage."""
+
+    def close(self) -> None:
+        """Flush, and release everything."""
+
+    def write(self, batch: WriteBatch) -> None:
+        """Apply a batch atomically."""
+
+    def flush(self) -> None:
+        """Make everything written durable."""
+
+    def view(self) -> ReadView:
+        """Pin the present state."""
+
+    def replace_all(self, batches: Iterable[WriteBatch]) -> None:
+        """Replace all rows atomically."""
+
+
+def _get(reader: KeyValueReader, key: bytes) -> bytes | None:
+    return reader.get(key) if key >= USER else reader.get_internal(key)
+
+
+@attrs.frozen
+class _StoreView:
+    view: ReadView
+
+    def get(self, key: bytes) -> bytes | None:
+        return _get(self.view, key)
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        if start < USER:
+            yield from self.view.scan_internal(start, USER if stop is None else min(stop, USER))
+        if stop is None or stop > USER:
+            yield from self.view.scan(max(start, USER), stop)
+
+    def close(self) -> None:
+        self.view.close()
+
+
+class _StoreEngine(ExternalEngine):
+    def __init__(self, store: KeyValueStore, max_key_bytes: int | None) -> None:
+        self._store = store
+        if max_key_bytes is not None:
+            self.max_key_bytes = max_key_bytes + ROW_OVERHEAD_BYTES + len(USER)
+
+    def open(self) -> None:
+        self._store.open()
+
+    def close(self) -> None:
+        self._store.close()
+
+    def other_format(self) -> str | None:
+        # Its bookkeeping rows began with letters; those of kv/3 begin with 00.
+        return "kv/1" if any(self._store.scan_internal(USER, b"\xff")) else None
+
+    def clear(self) -> None:
+        self._store.open()
+        try:
+            self._store.replace_all([WriteBatch()])
+        finally:
+            self._store.close()
+
+    def get(self, key: bytes) -> bytes | None:
+        return _get(self._store, key)
+
+    def view(self) -> _StoreView:
+        return _StoreView(self._store.view())
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        batch = WriteBatch()
+        for key, value in rows.items():
+            (batch.data if key >= USER else batch.internal)[key] = value
+        self._store.write(batch)
+
+    def flush(self) -> None:
+        self._store.flush()
+
+
+def machine_arguments(
+    store: KeyValueStore, limits: Any = None
+) -> tuple[Path, ExternalEngine, KeyValueOptions]:
+    """Translate the arguments of `KeyValueStateMachine(store, limits=...)`."""
+    advice = "implement Engine, and use KeyValueStateMachine(directory, engine, options)"
+    if limits is not None:
+        advice += ". Limits take effect when a node commits them to its log"
+    warn("KeyValueStateMachine(store)", advice)
+    options = KeyValueOptions(**({} if limits is None else attrs.asdict(limits)))
+    name = Path(f"<{type(store).__name__}>")  # for messages; the store knows its directory
+    return name, _StoreEngine(store, options.max_key_bytes), options

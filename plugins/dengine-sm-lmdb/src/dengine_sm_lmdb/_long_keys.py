@@ -1,0 +1,96 @@
+"""Keys over LMDB's limit of 511 bytes, stored as a trie that preserves their order.
+
+A long key is split into segments, one row each. `PREFIX` carries the version of this layout:
+
+    PREFIX parent segment 00    a branch: a full segment that longer keys continue
+    PREFIX parent segment       the last segment, with the value
+
+`parent` is the SHA-256 of the branch above, or zeros, so a point read needs one lookup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import sha256
+from itertools import takewhile
+
+import lmdb
+
+LIMIT = 511
+RESERVED = b"\0\0dengine-long/"
+"""Begins these rows in every version. The key-value machine has no rows that start with 00 00."""
+AFTER_RESERVED = RESERVED[:-1] + b"0"
+PREFIX = RESERVED + b"1/"
+_ROOT = PREFIX + bytes(32)
+_SEGMENT = LIMIT - len(_ROOT) - 1
+
+
+def _below(branch: bytes) -> bytes:
+    return PREFIX + sha256(branch).digest()
+
+
+def _row(parent: bytes, key: bytes, offset: int) -> bytes:
+    end = offset + _SEGMENT
+    return parent + key[offset:end] + (b"\0" if len(key) > end else b"")
+
+
+def path(key: bytes) -> list[bytes]:
+    """Return the branches that lead to a long key, and last the row with its value."""
+    rows = [_row(_ROOT, key, 0)]
+    for offset in range(_SEGMENT, len(key), _SEGMENT):
+        rows.append(_row(_below(rows[-1]), key, offset))
+    return rows
+
+
+def _children(transaction: lmdb.Transaction, first: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Return the rows with the parent of `first`, from that row on."""
+    cursor, parent = transaction.cursor(), first[: len(_ROOT)]
+    return takewhile(
+        lambda row: row[0].startswith(parent), cursor if cursor.set_range(first) else ()
+    )
+
+
+def exist(transaction: lmdb.Transaction) -> bool:
+    """Tell whether there is any long key."""
+    return any(_children(transaction, _ROOT))
+
+
+def other_version(transaction: lmdb.Transaction) -> str | None:
+    """Return the name of a layout other than this one, if the database has one."""
+    cursor = transaction.cursor()
+    for start in (RESERVED, PREFIX[:-1] + b"0"):
+        row = cursor.key() if cursor.set_range(start) else b""
+        if row.startswith(RESERVED) and not row.startswith(PREFIX):
+            return b"/".join(row[2:].split(b"/")[:2]).decode(errors="replace")
+    return None
+
+
+def write(transaction: lmdb.Transaction, key: bytes, value: bytes | None) -> None:
+    """Set a long key; for None, delete it and the branches that become empty."""
+    *branches, leaf = path(key)
+    if value is not None:
+        transaction.cursor().putmulti([*((branch, b"") for branch in branches), (leaf, value)])
+        return
+    transaction.delete(leaf)
+    while branches and not any(_children(transaction, _below(branches[-1]))):
+        transaction.delete(branches.pop())
+
+
+def scan(
+    transaction: lmdb.Transaction, start: bytes, stop: bytes | None
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the long keys in `[start, stop)` with their values, in key order."""
+    levels, key = [_children(transaction, _row(_ROOT, start, 0))], b""
+    while levels:
+        row, value = next(levels[-1], (b"", b""))
+        if not row:
+            levels.pop()
+            continue
+        key = key[: (len(levels) - 1) * _SEGMENT] + row[len(_ROOT) : LIMIT - 1]
+        if stop is not None and key >= stop:
+            return
+        if len(row) < LIMIT:
+            yield key, value
+        else:
+            first = _row(_below(row), start if start.startswith(key) else b"", len(key))
+            levels.append(_children(transaction, first))
