@@ -155,12 +155,14 @@ def find(kind: type[Plug], name: str) -> Plug:
     Raises:
         PluginError: no plugin has this name, two have it, or it does not load.
     """
-    points = list(entry_points(group=GROUP, name=name))
+    points: list[EntryPoint] = list(entry_points(group=GROUP, name=name))
     _refuse_conflict(name, [*map(_distribution, points)])
     if points:
         plugs = [plug for plug in _load(points[0], kind) if plug.name == name]
     else:  # a backend of contract 1 needs no entry point of its own
-        by_owner = {x.distribution: x.plug for x in installed(kind) if x.name == name and x.plug}
+        by_owner: dict[str, Any] = {
+            one.distribution: one.plug for one in installed(kind) if one.name == name and one.plug
+        }
         _refuse_conflict(name, [*by_owner])
         plugs = [*by_owner.values()]
     if not plugs:
@@ -196,7 +198,7 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
             text = f"{where}: {hook} returned {plug!r:.80}, expected {kind.__name__}"
             raise error(text)
     others = {plug.name for plug in plugs} - {point.name}
-    hidden = others and others - entry_points(group=GROUP).names
+    hidden: set[str] = others and others - entry_points(group=GROUP).names
     old = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
     if hidden - old:
         names = ", ".join(map(repr, sorted(hidden - old)))

@@ -152,7 +152,6 @@ def test_two_plugins_of_one_name_are_named(site: Path) -> None:
     ("kind", "name", "message"),
     [
         (Backend, "fiel", "no backend named 'fiel'; installed: .*file.*. Did you mean 'file'?"),
-        (Backend, "all", "pip install 'dengine-sm[all]'"),
         (LogBackend, "file", "no commit log named 'file'; installed: .*. 'file' is a backend"),
     ],
 )

@@ -7,7 +7,7 @@ and one byte string for each record.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._compat import application_files
 from dengine_sm._compat import contract as old
 from dengine_sm._compat.errors import (
     LogGapError,
@@ -48,6 +49,10 @@ from dengine_sm.snapshots import checksum_of
 
 RECORDS = "records.cbor"
 _DUPLICATE: Any = old.Outcome.DUPLICATE
+
+
+class _WriteFailedError(StateMachinePoisonedError, StorageError):
+    """The refusal after a disk error, as both versions of the contract name it."""
 
 
 @attrs.define
@@ -126,24 +131,25 @@ class ApplicationStateMachine(BaseStateMachine):
 
     def _open(self) -> None:
         if self._journal.path.exists():
-            self._state = self._replay(*self._journal.recover())
+            checkpoint, *chunks = self._journal.recover()
+            self._state = self._replay(checkpoint, chain.from_iterable(map(decode_any, chunks)))
         elif (self.directory / "application.manifest").exists():
-            # Not raised here: a node starts the machine, resets it and refills it from its log.
-            self._state = StorageFormatError(
-                f"{self.directory}: written by release d706cf8; run this machine once on its node, "
-                "which refills it from the log",
-                path=self.directory,
+            self._replace(
+                self._replay(*application_files.read(self.directory, self.snapshot_format))
             )
         else:
             self._replace(_State(self._factory()))
 
-    def _replay(self, checkpoint: bytes, *chunks: bytes) -> _State:
+    def _replay(self, checkpoint: bytes | None, rows: Iterable[Any]) -> _State:
         try:
-            state = self._load(checkpoint, self.directory)
+            state = (
+                self._load(checkpoint, self.directory) if checkpoint else _State(self._factory())
+            )
         except SnapshotFormatError as exc:
             raise StorageFormatError(str(exc), **vars(exc)) from None
-        for row in chain.from_iterable(map(decode_any, chunks)):
-            state.apply(*row)
+        with self._changing(state):
+            for row in rows:
+                state.apply(*row)
         return state
 
     def _load(self, records: bytes, path: Path) -> _State:
@@ -193,8 +199,9 @@ class ApplicationStateMachine(BaseStateMachine):
                 yield
             except BaseException as exc:
                 text = f"entry {state.last}: {exc!r}; stop and start the machine"
-                self._state = StateMachinePoisonedError(text)
-                if isinstance(exc, StorageError) or not isinstance(exc, Exception):
+                is_disk = isinstance(exc, StorageError)
+                self._state = (_WriteFailedError if is_disk else StateMachinePoisonedError)(text)
+                if is_disk or not isinstance(exc, Exception):
                     raise
                 raise self._state from exc
 
@@ -293,17 +300,14 @@ class ApplicationStateMachine(BaseStateMachine):
 
     async def reset(self) -> None:
         """Return to the initial state; only the journal is replaced."""
-        if not isinstance(self._state, StorageFormatError):
-            self._running()
+        self._running()
         await in_thread(self._replace, _State(self._factory()))
         self._newest_snapshot = None
 
 
 def _write_snapshot(directory: Path, records: Iterator[bytes]) -> bytes:
-    with storage_errors(directory, "write the snapshot"):
-        directory.mkdir(exist_ok=True)
-        with (directory / RECORDS).open("xb") as file:
-            file.writelines(records)
+    with storage_errors(directory, "write the snapshot"), (directory / RECORDS).open("xb") as file:
+        file.writelines(records)
     return checksum_of(directory)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,10 +11,12 @@ import attrs
 
 from dengine_sm._compat.contract import Durability, Limits, survives_of
 from dengine_sm._compat.errors import CertificateError
+from dengine_sm._compat.factories import create_file
 from dengine_sm._compat.names import removal
 from dengine_sm.contract import StateMachine, Survives
 from dengine_sm.errors import ConfigError, PluginError
 from dengine_sm.files import make_directory, storage_errors
+from dengine_sm.installation import bundled_plugins
 from dengine_sm.node.builder import backend_source
 from dengine_sm.plugins import Backend, NoOptions, find, installed, structure_options
 
@@ -111,6 +114,12 @@ def create_state_machine(
     backend = find(Backend, name)
     if validate != "off":
         backend_source(name, options)
-    with storage_errors(directory, "create"):
-        make_directory(directory)
-    return backend.create(directory, structure_options(backend, options))
+    create: Callable[[Path, Any], StateMachine] = backend.create
+    if name == "file":
+        create = create_file
+    elif name in bundled_plugins():  # their current factories rely on a node's directory checks
+        create = pkgutil.resolve_name(f"dengine_sm_{name}._compat:create_{name}")
+    elif backend.survives is not Survives.NOTHING and not isinstance(backend.factory, OldFactory):
+        with storage_errors(directory, "create"):
+            make_directory(directory)
+    return create(directory, structure_options(backend, options))
