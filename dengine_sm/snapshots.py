@@ -15,7 +15,7 @@ import shutil
 import tarfile
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Protocol, cast
 
@@ -23,7 +23,13 @@ import attrs
 
 from dengine_sm.codec import decode, encode
 from dengine_sm.contract import LogId, SnapshotMetadata
-from dengine_sm.errors import CorruptionError, SnapshotError, StorageError
+from dengine_sm.errors import (
+    CorruptionError,
+    SnapshotCorruptionError,
+    SnapshotError,
+    SnapshotFormatError,
+    StorageError,
+)
 from dengine_sm.files import (
     make_directory,
     remove_directory,
@@ -33,6 +39,7 @@ from dengine_sm.files import (
     unseal,
     write_file,
 )
+from dengine_sm.platform import sync_data
 
 _METADATA = "SNAPSHOT"
 _CHUNK_BYTES = 1 << 20
@@ -113,7 +120,7 @@ def _write_blocks(path: Path, blocks: Iterable[bytes], cancelled: threading.Even
             size += file.write(block)
             if size - synced >= _SYNC_BYTES:
                 file.flush()
-                os.fdatasync(file.fileno())
+                sync_data(file.fileno())
                 synced = size
     return combined_checksum([(path.name, size, digest.digest())])
 
@@ -144,7 +151,7 @@ class PublishedSnapshot:
                 return
         except StorageError as exc:
             raise SnapshotError(str(exc), path=self.directory) from exc
-        raise SnapshotError(
+        raise SnapshotCorruptionError(
             f"{self.directory}: damaged: it does not match its checksum", path=self.directory
         )
 
@@ -251,13 +258,27 @@ def describe(directory: Path) -> PublishedSnapshot:
 
 
 def _metadata_of(data: bytes, path: Path) -> SnapshotMetadata:
-    try:
-        match decode(unseal(data, path)):
+    content = b""
+    with suppress(ValueError, CorruptionError):
+        match decode(content := unseal(data, path)):
             case [str(name), int(term), int(index), bytes(checksum)]:
                 return SnapshotMetadata(LogId(term, index), checksum, name)
-    except (ValueError, CorruptionError):
-        pass
+    if content:
+        raise SnapshotFormatError(_unknown_version(path, content), path=path)
     raise SnapshotError(f"{path}: its metadata is not readable", path=path)
+
+
+def _unknown_version(path: Path, content: bytes) -> str:
+    """Describe a STATE or SNAPSHOT file; from version 2 on, the version is its first field."""
+    found = "an unknown format"
+    with suppress(ValueError):
+        match decode(content):
+            case [int(version), *_]:
+                found = f"format version {version}"
+            case other:
+                found += f", {other!r:.60}"
+    advice = "use the release that wrote it; nothing was changed"
+    return f"{path}: has {found}, expected {path.name} version 1; {advice}"
 
 
 class ByteStream(Protocol):
@@ -266,6 +287,14 @@ class ByteStream(Protocol):
     def read(self, size: int, /) -> bytes:
         """Return at most `size` bytes; none at the end."""
         ...
+
+
+def _read_exactly(stream: ByteStream, size: int) -> bytes:
+    """Read `size` bytes; fewer only at the end of the stream."""
+    data = b""
+    while len(data) < size and (more := stream.read(size - len(data))):
+        data += more
+    return data
 
 
 def send_files(directory: Path) -> Iterator[bytes]:
@@ -315,7 +344,7 @@ def verify_archive(stream: ByteStream) -> SnapshotMetadata:
     if metadata is None:
         raise SnapshotError(f"not a snapshot: it has no file {_METADATA}")
     if combined_checksum(files) != metadata.checksum:
-        raise SnapshotError("damaged: it does not match its checksum")
+        raise SnapshotCorruptionError("damaged: it does not match its checksum")
     return metadata
 
 

@@ -18,7 +18,6 @@ from dengine_sm.cli.run import load_node_config, machine_of_stopped
 from dengine_sm.cli.target import Ask, config_options, json_option, node_options
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.files import storage_errors, sync_path
-from dengine_sm.snapshots import verify_archive
 
 if TYPE_CHECKING:
     from dengine_sm.contract import SnapshotMetadata
@@ -96,8 +95,10 @@ def verify_backup(file: Path) -> SnapshotMetadata:
     Raises:
         SnapshotError: it is damaged.
     """
+    from dengine_sm.node.backup import check_backup
+
     with open_backup(file) as stream:
-        return verify_archive(stream)
+        return check_backup(stream)
 
 
 @click.command(epilog=example("dengine-sm verify monday.tar", "dengine-sm verify /var/lib/dengine"))
@@ -106,7 +107,7 @@ def verify_backup(file: Path) -> SnapshotMetadata:
 def verify(path: Path, as_json: bool) -> None:
     """Check every byte of a backup, or of a stopped node's data directory.
 
-    Changes nothing. Exit code 4 if something is damaged.
+    Changes nothing. Exit code 4 if something is damaged, or of an unknown format.
     """
     from dengine_sm.node.backup import Finding, verify_directory
 
@@ -142,7 +143,7 @@ def verify(path: Path, as_json: bool) -> None:
 )
 @json_option
 def restore(file: Path, data_dir: Path, as_json: bool) -> None:
-    """Make a data directory of a backup."""
+    """Make a data directory of a backup, or of a .dsnap snapshot file."""
     from dengine_sm.node.backup import restore as restore_from
 
     with open_backup(file) as stream:

@@ -50,6 +50,7 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
     StorageError,
+    StorageFormatError,
 )
 from dengine_sm.files import (
     make_directory,
@@ -61,6 +62,7 @@ from dengine_sm.files import (
 )
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Coming, Committed, PurgedError
 from dengine_sm.log.worker import Worker
+from dengine_sm.platform import sync, sync_data
 
 _VERSION = 3
 _HEADER = struct.Struct(">4sIIQQQQQI")
@@ -184,7 +186,7 @@ class FileLog:
         start = synced_end if synced_segment == newest.first_index else _HEADER.size
         # Written again: after a sync that failed, another one does nothing and reports no error.
         write_at(self._fd, os.pread(self._fd, newest.end - start, start), start)
-        os.fdatasync(self._fd)
+        sync_data(self._fd)
         sync_path(self.directory)
         sync_path(self.directory.parent)
 
@@ -201,7 +203,7 @@ class FileLog:
         for fd in (self._synced_fd, self._fd):
             if fd >= 0:
                 with suppress(OSError):  # what was acknowledged is synced already
-                    os.fsync(fd)
+                    sync(fd)
                 os.close(fd)
         self._fd = self._synced_fd = -1
 
@@ -305,7 +307,7 @@ class FileLog:
             self._tell(self._announce, batch, segment.next_index, segment.term, times)
         try:
             began_s = time.perf_counter()
-            os.fdatasync(self._fd)
+            sync_data(self._fd)
             self.syncs.add(time.perf_counter() - began_s)
             segment.note_frame(offset, end, count)
             os.pwrite(self._synced_fd, synced, 0)
@@ -429,7 +431,7 @@ def create_log(directory: Path, last: LogId, times: tuple[int, int]) -> None:
         fd = os.open(aside / "SYNCED", os.O_WRONLY | os.O_CREAT, 0o600)
         try:
             write_at(fd, _pack_synced(segment.first_index, segment.end), 0)
-            os.fsync(fd)
+            sync(fd)
         finally:
             os.close(fd)
         sync_path(aside)
@@ -447,7 +449,7 @@ def _create_segment(directory: Path, term: int, before: LogId, times: tuple[int,
     fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         write_at(fd, header + crc32(header).to_bytes(4, "big"), 0)
-        os.fsync(fd)
+        sync(fd)
     finally:
         os.close(fd)
     os.replace(aside, path)
@@ -467,7 +469,7 @@ def recover(directory: Path) -> list[_Segment]:
         logger.info("%s: cut off an unfinished append of %d bytes", newest.path, unfinished_bytes)
         with storage_errors(newest.path, "cut"), open(newest.path, "rb+") as file:
             file.truncate(newest.end)
-            os.fsync(file.fileno())
+            sync(file.fileno())
     return segments
 
 
@@ -593,6 +595,22 @@ def _frames(data: bytes, segment: _Segment, offset: int) -> Iterator[tuple[int, 
 def _checksum(payload: bytes | memoryview, salt: int, offset: int, count: int) -> int:
     """Return a checksum that only this payload has, and only at this place of this file."""
     return crc32(payload, crc32(b"%d %d %d" % (salt, offset, count)))
+
+
+def _check_version(path: Path) -> None:
+    """Refuse a file of another version, whose header may have another size."""
+    with open(path, "rb") as file:
+        header = file.read(_HEADER.size)
+    version, crc = int.from_bytes(header[4:8], "big"), int.from_bytes(header[-4:], "big")
+    if header[:4] != b"DSLG" or version == _VERSION:
+        return
+    is_flipped = crc == crc32(b"DSLG" + _VERSION.to_bytes(4, "big") + header[8:-4])
+    if crc == crc32(header[:-4]) or (0 < version < 256 and not is_flipped):
+        raise StorageFormatError(
+            f"{path}: has log format version {version}, expected version {_VERSION}; use the "
+            "release that wrote it; nothing was changed",
+            path=path,
+        )
 
 
 def _read_header(path: Path) -> _Segment:

@@ -16,7 +16,11 @@ import attrs
 
 from dengine_sm.codec import decode, encode
 from dengine_sm.contract import LogId, Survives
-from dengine_sm.errors import DataLossError, StorageError
+from dengine_sm.errors import (
+    DataLossError,
+    StorageError,
+    StorageFormatError,
+)
 from dengine_sm.files import (
     DirectoryLock,
     make_directory,
@@ -27,13 +31,15 @@ from dengine_sm.files import (
     sync_tree,
     write_file,
 )
+from dengine_sm.platform import boot_id as _boot_id
+from dengine_sm.snapshots import _unknown_version
 
 _NOT_DATA = {"LOCK", "lost+found", ".lost+found", ".gitkeep", ".DS_Store"}
 
 
 @attrs.frozen
 class _Record:
-    """The content of STATE."""
+    """The content of STATE, version 1."""
 
     name: str
     backend: str
@@ -199,18 +205,16 @@ def _reached(record: _Record | None) -> LogId:
 
 
 def _read_record(data_dir: Path) -> _Record | None:
+    """Return None for a missing or damaged record; refuse an intact one of another version."""
+    path, content = data_dir / "STATE", b""
     with suppress(StorageError, ValueError, TypeError):
-        return _Record(*decode(read_file(data_dir / "STATE")))
+        match decode(content := read_file(path)):
+            case [str(name), *rest] if name.startswith("state-") and name[6:].isdigit():
+                return _Record(name, *rest)
+    if content:
+        raise StorageFormatError(_unknown_version(path, content), path=path)
     return None
 
 
 def _number_of(state: Path) -> int:
     return int(state.name[6:])
-
-
-def _boot_id() -> str:
-    """Return what identifies this run of the operating system; empty if that is unknown."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return ""

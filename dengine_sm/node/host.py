@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ from dengine_sm.contract import ApplyResult, LogId, StateMachine, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     ConfigError,
+    ContractViolationError,
     CorruptionError,
     DataLossError,
     DEngineError,
@@ -26,8 +28,10 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import is_full_disk, remove_directory
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.log.files import FileLog
 from dengine_sm.log.worker import in_thread
-from dengine_sm.node.directory import DataDirectory
+from dengine_sm.node import _formats
+from dengine_sm.node.directory import DataDirectory, stored_by
 from dengine_sm.snapshots import SnapshotStore
 
 _PROGRESS_S = 5.0
@@ -49,6 +53,11 @@ class MachineSource:
     survives: Survives
     is_one_instance: bool = False
     """Whether `create` returns the same machine each time."""
+
+    def formats(self) -> list[str]:
+        """Return the snapshot formats that the machine reads; it writes the first."""
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+            return _formats_of(self.create(Path(scratch)))
 
 
 @attrs.define
@@ -83,6 +92,8 @@ class MachineHost:
         self._snapshots = snapshots
         self._log = log
         self._rebuild: _Rebuild | None = None
+        if use_machine := getattr(log, "use_machine", None):
+            use_machine(source)  # a shared log converts an earlier release's entries with it
 
     @property
     def is_rebuilding(self) -> bool:
@@ -102,6 +113,22 @@ class MachineHost:
 
     # Opening
 
+    async def open_directory(self, require_data: bool, now_ms: int) -> None:
+        """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
+        path, log = self._directory.path, self._log
+        is_embedded = isinstance(log, FileLog) and log.directory == self._directory.log
+        if is_old := _formats.is_first_release(path):
+            from dengine_sm._compat.stored import directory as old
+
+            old.check_log_engine(path, is_embedded=is_embedded)
+        elif is_embedded:
+            _formats.refuse_foreign(path)
+        check_formats(self._source, path)
+        await in_thread(self._directory.open, require_data)
+        # Asked again under the lock: another node may have migrated it meanwhile.
+        if is_old and is_embedded and _formats.is_first_release(path):
+            await old.migrate(path, self._source, now_ms)
+
     async def open(self) -> None:
         """Open the stored state, or begin to rebuild it.
 
@@ -109,6 +136,10 @@ class MachineHost:
             DataLossError: the log or the snapshots lack something that was committed.
         """
         source, directory = self._source, self._directory
+        if self._log.is_shared and _formats.is_first_release(directory.path):
+            from dengine_sm._compat.stored.directory import set_aside
+
+            await in_thread(set_aside, directory.path)
         await self._check_snapshots()
         if not self._log.is_shared:
             self._refuse_ahead("the stored state", directory.reached)
@@ -203,6 +234,7 @@ class MachineHost:
         if metadata is None:
             await in_thread(remove_directory, directory)
             return
+        _formats.check_readable(directory, metadata.format, self._source.formats())
         await in_thread(self._snapshots.publish, directory, metadata)
 
     async def finish_rebuild(self) -> bool:
@@ -274,7 +306,7 @@ class MachineHost:
     def _violation(self, clause: str, expected: str, observed: str) -> PluginError:
         finding = f"{clause}: expected {expected}, observed {observed}"
         text = f"the state machine {self._source.name!r} breaks the contract: {finding}"
-        return PluginError(text, name=self._source.name, findings=[finding])
+        return ContractViolationError(text, name=self._source.name, findings=[finding])
 
     # Closing
 
@@ -300,6 +332,17 @@ class MachineHost:
         return getattr(self.machine, method, None)
 
 
+def check_formats(source: MachineSource, data_dir: Path) -> None:
+    """Refuse a directory with a format that the node or its machine does not read."""
+    if not (stored := _formats.stored_formats(data_dir)):
+        return
+    readable = source.formats()
+    for path, name in stored.items():
+        _formats.check_readable(path, name, readable)
+    if source.survives is Survives.NOTHING or stored_by(data_dir) != source.name:
+        _check_kind(readable, source, data_dir, stored.get(data_dir / "STATE", ""))
+
+
 async def begin_state(
     source: MachineSource, directory: DataDirectory, snapshots: SnapshotStore
 ) -> tuple[StateMachine, Path]:
@@ -307,15 +350,16 @@ async def begin_state(
     for snapshot in (*await in_thread(snapshots.list), None):
         path = await in_thread(directory.new_state)
         machine = source.create(path)
-        _check_kind(machine, source, directory.path, directory.format)
-        _check_kind(machine, source, directory.path, snapshot.metadata.format if snapshot else "")
+        readable = _formats_of(machine)
+        _check_kind(readable, source, directory.path, directory.format)
+        _check_kind(readable, source, directory.path, snapshot.metadata.format if snapshot else "")
         try:
             await in_thread(machine.start)
             if source.is_one_instance:
                 await machine.reset()
             if snapshot is None:
                 break
-            if snapshot.metadata.format != format_of(machine):
+            if snapshot.metadata.format not in readable:
                 raise SnapshotError(
                     f"{snapshot.directory}: has format {snapshot.metadata.format!r}, "
                     f"{source.name!r} reads {format_of(machine)!r}"
@@ -332,10 +376,10 @@ async def begin_state(
     return machine, path
 
 
-def _check_kind(machine: StateMachine, source: MachineSource, path: Path, format: str) -> None:
+def _check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
     """Refuse the data of another kind of machine: this one would reject all its commands."""
-    old, new = format.partition("/")[0], format_of(machine).partition("/")[0]
-    if format and old != new:
+    old, new = format.partition("/")[0], readable[0].partition("/")[0]
+    if format and old != new and format not in readable:
         text = (
             f"{path}: holds the data of {old!r}, {source.name!r} has that of {new!r}; expected the "
             "backend or --machine that it was written with"
@@ -343,6 +387,10 @@ def _check_kind(machine: StateMachine, source: MachineSource, path: Path, format
         if old.startswith("machine ") and new.startswith("machine "):
             text += f". A class that was renamed needs data_name={old.partition(' ')[2]!r}"
         raise ConfigError(text)
+
+
+def _formats_of(machine: StateMachine) -> list[str]:
+    return [format_of(machine), *getattr(machine, "readable_formats", ())]
 
 
 def format_of(machine: StateMachine) -> str:

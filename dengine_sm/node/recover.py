@@ -7,6 +7,7 @@ directory is moved aside, never deleted.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from datetime import datetime
@@ -21,9 +22,10 @@ from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageE
 from dengine_sm.files import make_directory, storage_errors, sync_path
 from dengine_sm.log.files import check_log, create_log, read_sound
 from dengine_sm.log.worker import in_thread
+from dengine_sm.node._formats import is_first_release, refuse_foreign
 from dengine_sm.node.builder import NodeBuilder
 from dengine_sm.node.directory import DataDirectory
-from dengine_sm.node.host import MachineSource, begin_state, format_of
+from dengine_sm.node.host import MachineSource, begin_state, check_formats, format_of
 from dengine_sm.snapshots import SnapshotStore
 
 
@@ -50,6 +52,8 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
         StorageError: a node is running in it, or it cannot be read.
     """
     async with _opened(config, machine) as (directory, source):
+        if is_first_release(directory.path):
+            return await _survey_first_release(directory.path)
         problem = ""
         try:
             await in_thread(check_log, directory.log)
@@ -79,6 +83,8 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
         StorageError: a node is running in the directory, or the disk refused.
     """
     async with _opened(config, machine) as (directory, source):
+        if is_first_release(directory.path):
+            return await _recover_first_release(directory.path, source, from_state)
         found = await (_from_state if from_state else _from_log)(directory, source)
         last = found.last_applied()
         store = SnapshotStore(directory.snapshots)
@@ -103,6 +109,24 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
         return last, aside
 
 
+async def _survey_first_release(data_dir: Path) -> Survey:
+    from dengine_sm._compat.stored import directory as old
+
+    return Survey(*await in_thread(old.survey, data_dir), f"{data_dir}: {old.NO_STATE}")
+
+
+async def _recover_first_release(
+    data_dir: Path, source: MachineSource, from_state: bool
+) -> tuple[LogId, Path]:
+    from dengine_sm._compat.stored.directory import migrate
+
+    found = await _survey_first_release(data_dir)
+    last = found.from_state if from_state else found.from_log
+    if isinstance(last, str):
+        raise DataLossError(last, path=data_dir)
+    return last, await migrate(data_dir, source, time.time_ns() // 10**6, is_recovery=True)
+
+
 @asynccontextmanager
 async def _opened(
     config: NodeConfig, machine: Any
@@ -117,10 +141,14 @@ async def _opened(
     with storage_errors(directory.path, "open"):
         if directory.is_empty():
             raise DataLossError(f"{directory.path}: holds no data, expected a node's directory")
+    if not (is_old := is_first_release(directory.path)):
+        refuse_foreign(directory.path)
+        check_formats(source, directory.path)
     directory.open(require_data=True)
     try:
-        with storage_errors(directory.snapshots, "create"):
-            make_directory(directory.snapshots)
+        if not is_old:
+            with storage_errors(directory.snapshots, "create"):
+                make_directory(directory.snapshots)
         yield directory, source
     finally:
         directory.discard_others()
