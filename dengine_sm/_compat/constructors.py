@@ -1,4 +1,4 @@
-"""Recognises the old call `KeyValueStateMachine(store, limits=...)`."""
+"""The old `KeyValueStateMachine(store, limits=...)`; its adapters are imported on demand."""
 
 from __future__ import annotations
 
@@ -20,3 +20,14 @@ def accepts_store(constructor: Decorated) -> Decorated:
         constructor(self, *args, **keywords)
 
     return cast("Decorated", construct)
+
+
+async def apply_new(machine: Any, chunk: Any) -> list[Any]:
+    """Skip entries that were applied before, and refuse gaps, for callers other than a node."""
+    from dengine_sm._compat.application import _DUPLICATE, _first_new
+    from dengine_sm.contract import ApplyResult
+
+    entries = list(chunk)
+    start = _first_new(entries, machine.last_applied())
+    results = await machine.apply_chunk(entries[start:]) if entries[start:] else []
+    return [*(ApplyResult(entry.index, _DUPLICATE) for entry in entries[:start]), *results]

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import errno
+import os
 import sqlite3
 import threading
 import warnings
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 from dengine_sm._compat.ram_store import RamStore
 from dengine_sm._compat.stores import _StoreEngine
+from dengine_sm.errors import StorageLockedError
 from dengine_sm.files import make_directory, remove_directory
 from dengine_sm.kv import Engine, KeyValueStateMachine, MemoryEngine, View
 from dengine_sm.kv.engine import ExternalEngine
+from dengine_sm.platform import lock
 
 
 class _FileEngine(Engine):
@@ -87,12 +90,25 @@ class _InSubdirectory(ExternalEngine):
         return "kv/1 or another format" if is_other else None
 
     def open(self) -> None:
-        if self.other_format():
-            self._engine = MemoryEngine(self._path)
-        else:
-            make_directory(self._path)
-            self._engine = self._stored
-        self._engine.open()
+        with ExitStack() as stack:
+            if self.other_format():
+                self._engine = MemoryEngine(self._path)
+            else:
+                make_directory(self._path)
+                self._lock(stack)
+                self._engine = self._stored
+            self._engine.open()
+            self._locked = stack.pop_all()
+
+    def _lock(self, stack: ExitStack) -> None:
+        directory = self._path.parent
+        fd = os.open(directory, os.O_RDONLY)
+        stack.callback(os.close, fd)
+        try:
+            lock(fd, is_shared=False)
+        except BlockingIOError:
+            text = f"{directory}: is in use by another state machine"
+            raise StorageLockedError(text, path=directory) from None
 
     def clear(self) -> None:
         if self._path.exists():
@@ -100,7 +116,8 @@ class _InSubdirectory(ExternalEngine):
         make_directory(self._path)
 
     def close(self) -> None:
-        self._engine.close()
+        with self._locked:
+            self._engine.close()
 
     def get(self, key: bytes) -> bytes | None:
         return self._engine.get(key)

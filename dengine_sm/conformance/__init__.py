@@ -17,6 +17,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from dengine_sm._compat.names import old_names
+
 if TYPE_CHECKING:
     from dengine_sm.conformance.machine import MachineTests
     from dengine_sm.conformance.suite import StateMachineTests
@@ -24,10 +26,31 @@ if TYPE_CHECKING:
 
 __all__ = ["MachineTests", "StateMachineTests", "Workload"]
 
+old_names(
+    __name__,
+    {
+        "ApplicationWorkload": ("dengine_sm._compat.kit:ApplicationWorkload", "use MachineTests"),
+        "Model": ("dengine_sm.conformance.workload:Model", "use conformance.workload.Model"),
+    },
+    removed={
+        **dict.fromkeys(
+            ["CheckResult", "ClauseResult", "Report", "Status", "run_conformance"],
+            "run 'dengine-sm conformance NAME --json FILE' and read the file",
+        ),
+        **dict.fromkeys(
+            ["KeyValueModel", "KeyValueWorkload"], "leave StateMachineTests.workload at None"
+        ),
+        "Profile": "use the pytest option --conformance-profile",
+        "Subject": "subclass StateMachineTests and override open_state_machine",
+        "subject_of_backend": "run 'dengine-sm conformance NAME'",
+    },
+)
+_old_name = globals()["__getattr__"]
+
 
 def __getattr__(name: str) -> Any:
     """Load the kit late: every pytest run imports this package for its plugin."""
     modules = {"MachineTests": "machine", "StateMachineTests": "suite", "Workload": "workload"}
     if name not in modules:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return _old_name(name)
     return getattr(importlib.import_module(f"{__name__}.{modules[name]}"), name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
@@ -32,6 +33,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=["quick", "standard", "deep"],
         default="quick",
         help="how hard to try (default: quick)",
+    )
+    group.addoption(
+        "--conformance-seed",
+        metavar="N",
+        type=lambda text: str(secrets.randbits(32)) if text == "random" else text,
+        help="like --hypothesis-seed, for the kit alone; a number, or 'random'",
     )
     group.addoption("--conformance-json", metavar="FILE", help="write the result for NAME as JSON")
     group.addoption("--conformance-report", metavar="FILE", help="write it as an HTML page")

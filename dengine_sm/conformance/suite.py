@@ -12,6 +12,9 @@ from typing import Any, ClassVar
 
 import pytest
 
+from dengine_sm._compat import kit
+from dengine_sm._compat.contract import Durability
+from dengine_sm._compat.names import warn
 from dengine_sm.conformance.checks.apply import ApplyChecks
 from dengine_sm.conformance.checks.crash import CrashChecks
 from dengine_sm.conformance.checks.determinism import DeterminismChecks
@@ -22,6 +25,7 @@ from dengine_sm.conformance.subject import Subject, subject_of_class
 from dengine_sm.conformance.trial import Trial
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine, Survives
+from dengine_sm.kv import Limits
 
 _SCRATCH_BYTES = 2 << 30
 
@@ -53,10 +57,12 @@ class Fixtures:
         self, request: pytest.FixtureRequest, subject: Subject, conformance_server: Any
     ) -> Iterator[Trial]:
         """Return what a check works with."""
+        if isinstance(self, StateMachineTests):
+            subject = kit.subject_for(request, subject)
         if subject.load:
             conformance_server(subject.load)  # gets ready while the first checks do without
         option = request.config.getoption
-        seed = option("--hypothesis-seed", None) or 0
+        seed = _seed(request) or 0
         profile = option("--conformance-profile")
         with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir=_scratch(profile)) as root:
             trial = Trial(subject, profile, Path(root), seed, conformance_server)
@@ -82,9 +88,25 @@ class StateMachineTests(  # pytest runs the tests of the last class first
             return lambda directory: MyMachine(directory)
     """
 
-    def __init_subclass__(cls) -> None:
+    # Deprecated declarations. Limits are read from the machine itself.
+    durability: ClassVar[Any] = Durability.ON_FLUSH
+    limits: ClassVar[Any] = Limits()
+    keeps_state_in_memory: ClassVar[bool] = False
+    detects_damage: ClassVar[bool] = True
+    known_failures: ClassVar[Mapping[str, str]] = {}
+
+    @pytest.fixture
+    def conformance_subject(
+        self, open_state_machine: object, request: pytest.FixtureRequest
+    ) -> Any:
+        """Return the fixture `subject`; deprecated."""
+        warn("the fixture conformance_subject", "use subject")
+        return request.getfixturevalue("subject")
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
         """Refuse to replace a check: it would pass unseen."""
-        super().__init_subclass__()
+        super().__init_subclass__(**kwargs)
+        kit.check_class(cls, [check.__name__ for check in CHECKS.values()])
         replaced = [check.__name__ for check in CHECKS.values() if check.__name__ in vars(cls)]
         if replaced:
             raise TypeError(
@@ -112,10 +134,16 @@ def _scratch(profile: str) -> str | None:
     return in_memory if shutil.disk_usage(in_memory).free > _SCRATCH_BYTES else None
 
 
+def _seed(request: pytest.FixtureRequest) -> str | None:
+    option = request.config.getoption
+    seed: str | None = option("--hypothesis-seed", None) or option("--conformance-seed")
+    return seed
+
+
 def _reproduce(request: pytest.FixtureRequest) -> str:
     """Return a command that runs one check again."""
     option = request.config.getoption
-    profile, seed = option("--conformance-profile"), option("--hypothesis-seed", None)
+    profile, seed = option("--conformance-profile"), _seed(request)
     pytest_args = [f"--hypothesis-seed={seed}"] if seed else []
     if name := option("--state-machine"):
         options = [f"--option={one}" for one in option("--state-machine-option")]

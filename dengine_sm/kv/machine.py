@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 import attrs
 
-from dengine_sm._compat.constructors import accepts_store
+from dengine_sm._compat.constructors import accepts_store, apply_new
 from dengine_sm._compat.names import old_members
 from dengine_sm.codec import decode, encode
 from dengine_sm.contract import (
@@ -257,6 +257,8 @@ class KeyValueStateMachine(BaseStateMachine):
             raise StorageError(f"stopped by an earlier failure: {self._failure}") from self._failure
         if self._get is refuse:
             refuse()
+        if self._external and not (chunk and chunk[0].index == self._state.index + 1):
+            return await apply_new(self, chunk)
         prepared, execution = self._prepared or (None, None)
         if execution is None or prepared is not chunk:
             with self._engine_errors("apply"):

@@ -101,6 +101,8 @@ async def test_factories_keep_their_data_and_leave_other_files_alone(tmp_path, b
     machine = create(tmp_path)
     machine.start()
     assert machine.get(b"k") == b"v"
+    with pytest.raises(StorageError, match="in use"):
+        create(tmp_path).start()
     machine.stop()
     assert (tmp_path / "FORMAT").read_text() == "old"
 
@@ -115,6 +117,8 @@ async def test_per_apply_needs_no_flush(tmp_path):
     crashed.start()
 
     assert crashed.get(b"k") == b"v"
+    crashed.stop()
+    machine.stop()
 
 
 def test_a_ram_store_is_two_ordered_maps():
@@ -134,3 +138,17 @@ def test_a_ram_store_is_two_ordered_maps():
     store.close()
     with pytest.raises(NotRunningError):
         store.get(b"a")
+
+
+async def test_an_old_machine_skips_duplicates_and_refuses_gaps():
+    machine = backends.create_memory()
+    machine.start()
+    first = Entry(1, 1, 5000, encode_command(Put(b"k", b"v", ttl_ms=1000)))
+    await machine.apply_chunk([first])
+
+    results = await machine.apply_chunk([first, Entry(2, 1, 6000, b"")])
+
+    assert [result.outcome.name for result in results] == ["DUPLICATE", "APPLIED"]
+    assert machine.get(b"k") is None
+    with pytest.raises(Exception, match="entry 4 does not follow"):
+        await machine.apply_chunk([Entry(4, 1, 6000, PUT)])

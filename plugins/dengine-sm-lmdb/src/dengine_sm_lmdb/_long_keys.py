@@ -42,7 +42,7 @@ def path(key: bytes) -> list[bytes]:
     return rows
 
 
-def _children(transaction: lmdb.Transaction, first: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _children(transaction: lmdb.Transaction[bytes], first: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Return the rows with the parent of `first`, from that row on."""
     cursor, parent = transaction.cursor(), first[: len(_ROOT)]
     return takewhile(
@@ -50,12 +50,12 @@ def _children(transaction: lmdb.Transaction, first: bytes) -> Iterator[tuple[byt
     )
 
 
-def exist(transaction: lmdb.Transaction) -> bool:
+def exist(transaction: lmdb.Transaction[bytes]) -> bool:
     """Tell whether there is any long key."""
     return any(_children(transaction, _ROOT))
 
 
-def other_version(transaction: lmdb.Transaction) -> str | None:
+def other_version(transaction: lmdb.Transaction[bytes]) -> str | None:
     """Return the name of a layout other than this one, if the database has one."""
     cursor = transaction.cursor()
     for start in (RESERVED, PREFIX[:-1] + b"0"):
@@ -65,7 +65,7 @@ def other_version(transaction: lmdb.Transaction) -> str | None:
     return None
 
 
-def write(transaction: lmdb.Transaction, key: bytes, value: bytes | None) -> None:
+def write(transaction: lmdb.Transaction[bytes], key: bytes, value: bytes | None) -> None:
     """Set a long key; for None, delete it and the branches that become empty."""
     *branches, leaf = path(key)
     if value is not None:
@@ -77,7 +77,7 @@ def write(transaction: lmdb.Transaction, key: bytes, value: bytes | None) -> Non
 
 
 def scan(
-    transaction: lmdb.Transaction, start: bytes, stop: bytes | None
+    transaction: lmdb.Transaction[bytes], start: bytes, stop: bytes | None
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the long keys in `[start, stop)` with their values, in key order."""
     levels, key = [_children(transaction, _row(_ROOT, start, 0))], b""
