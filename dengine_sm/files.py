@@ -13,7 +13,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from dengine_sm.errors import CorruptionError, StorageError
+from dengine_sm._compat import tables
+from dengine_sm._compat.names import old_names
+from dengine_sm.errors import CorruptionError, StorageError, StorageLockedError
 from dengine_sm.platform import lock, sync
 
 _CRC_BYTES = 4
@@ -178,7 +180,7 @@ class DirectoryLock:
             holder = "unknown"
             with suppress(OSError):
                 holder = self._path.read_text(errors="replace")[:20] or holder
-            raise StorageError(
+            raise StorageLockedError(
                 f"{self._path.parent}: in use by another node (process {holder}); nothing changed",
                 path=self._path.parent,
             ) from None
@@ -187,3 +189,6 @@ class DirectoryLock:
     def release(self) -> None:
         """Give the lock back; does nothing without it."""
         self._held.close()
+
+
+old_names(__name__, removed=tables.FILES_REMOVED)

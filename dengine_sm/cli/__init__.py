@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from dengine_sm._compat.cli import copy
 from dengine_sm.cli.app import CommandGroup, example
 from dengine_sm.cli.backup import backup, restore, verify
 from dengine_sm.cli.client import call, cas, delete, get, put, query, scan, snapshot, status
@@ -38,7 +39,7 @@ def main() -> None:
 for _command in (
     *(run, recover, record, put, get, delete, cas, scan, call, query, load, dump, status, snapshot),
     *(watch, lock, elect, lease),
-    *(backup, verify, restore),
+    *(backup, verify, restore, copy),
     *(backends, check, conformance, new, config, user),
 ):
     main.add_command(_command)
