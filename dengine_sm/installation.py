@@ -46,7 +46,8 @@ def _arguments(origin: dict[str, Any], name: str, extras: str) -> list[str]:
     folder = "" if name == _CORE else f"plugins/{name}"
     url = origin.get("url", "")
     if vcs := origin.get("vcs_info"):
-        url = url.replace("file:///", "file://localhost/")  # pip 23 refuses a URL without a host
+        # pip records URLs that it refuses in a requirement: without a host, or with a space.
+        url = url.replace("file:///", "file://localhost/").replace(" ", "%20")
         fragment = f"#subdirectory={folder}" if folder else ""
         return [f"{name}{extras} @ {vcs['vcs']}+{url}@{vcs['commit_id']}{fragment}"]
     if url.startswith("file:"):

@@ -1,0 +1,163 @@
+"""The install lines of docs and messages work outside the checkout, with no package index.
+
+Each environment gets links to the declared dependencies only, so an undeclared one fails here.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import sysconfig
+import tomllib
+import venv
+from importlib.metadata import distribution
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from support.shell import Shell
+
+from dengine_sm.installation import bundled_plugins
+
+ROOT = Path(__file__).parents[1]
+CORE, *PLUGINS = (
+    tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    for folder in (ROOT, *sorted(ROOT.glob("plugins/*")))
+)
+EXTRAS = CORE["optional-dependencies"]
+WAYS = dict(
+    re.findall(
+        r"## From (.*?)\n.*?```sh\n(.*?)```", (ROOT / "docs/howto/install.md").read_text(), re.S
+    )
+)
+
+
+class Environment(Shell):
+    """A new virtual environment beside a repository with the sources."""
+
+    def __init__(self, directory):
+        home = directory / "venv"
+        venv.create(home, symlinks=True)
+        self.packages = Path(sysconfig.get_path("purelib", "venv", {"base": home}))
+        (home / "bin/pip").write_text('#!/bin/sh\nexec python -m pip "$@"\n')
+        (home / "bin/pip").chmod(0o755)
+        super().__init__(
+            directory,
+            home / "bin",
+            URL=(directory / "a clone").as_uri().replace("://", "://localhost"),
+            PYTHONPATH="",
+            GIT_CONFIG_GLOBAL=os.devnull,
+            PIP_CONFIG_FILE=os.devnull,
+            PIP_FIND_LINKS="",
+            PIP_NO_INDEX="1",
+            PIP_CACHE_DIR=str(directory / "cache"),
+            PIP_NO_BUILD_ISOLATION="0",  # pip reads these two inverted: both are switched off
+            PIP_NO_COMPILE="0",
+        )
+        self.link(["pip", "setuptools", *CORE["dependencies"]])
+        copy_sources(directory / "a clone")
+        self.in_clone("git init; git add .; git -c user.name=test -c user.email= commit -m all")
+
+    def in_clone(self, lines):
+        return self.run(f"cd 'a clone'; {lines}")
+
+    def link(self, requirements):
+        for requirement in map(Requirement, requirements):
+            if requirement.marker and not requirement.marker.evaluate({"extra": ""}):
+                continue
+            found = distribution(requirement.name)
+            for name in {file.parts[0] for file in found.files} - {"..", "__pycache__"}:
+                if not (self.packages / name).exists():
+                    (self.packages / name).symlink_to(found.locate_file(name))
+            self.link(found.requires or ())
+
+    def hint(self, line):
+        return re.search("pip install .*", self.run(line, code=3))[0]
+
+
+def copy_sources(target):
+    built = shutil.ignore_patterns("__pycache__", "*.egg-info", "build", "tests")
+    for folder in ("dengine_sm", "plugins"):
+        shutil.copytree(ROOT / folder, target / folder, ignore=built)
+    for name in ("pyproject.toml", "setup.cfg", "README.md", *CORE["license-files"]):
+        shutil.copy(ROOT / name, target)
+
+
+@pytest.fixture
+def user(tmp_path):
+    return Environment(tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["a clone", "wheels", "a git URL"])
+def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
+    user.link(EXTRAS["conformance"])
+    user.in_clone(WAYS[way])
+    user.run("pip uninstall --yes dengine-sm-sqlite")
+    (tmp_path / "node.toml").write_text('[state_machine]\nbackend = "sqlite"\n')
+
+    user.run(user.hint("dengine-sm run --config node.toml --listen 127.0.0.1:0"))
+    shutil.rmtree(tmp_path / "a clone")
+
+    with user.node("--config node.toml --data-dir data"):
+        user.run("dengine-sm put greeting hello")
+        assert user.run("dengine-sm get greeting") == "hello"
+    assert list(tmp_path.glob("data/*/state.sqlite"))
+    kit = "dengine-sm conformance sqlite --profile quick --report kit.html -- -k start_"
+    assert "3 passed" in user.run(kit)
+
+
+@pytest.mark.long
+def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
+    user.in_clone("pip install .")
+
+    with user.node():
+        user.run("dengine-sm put greeting hello")
+        assert user.run("dengine-sm get greeting") == "hello"
+    hint = user.hint("dengine-sm conformance file")
+    assert hint == f"pip install '{tmp_path}/a clone[conformance]'"
+    user.link(EXTRAS["conformance"])
+    install = user.run("dengine-sm new shop").splitlines()[0]
+    assert install.startswith(hint)
+    user.run(f"{install}; dengine-sm check shop")
+
+    shutil.rmtree(tmp_path / "a clone")
+    hint = user.hint("dengine-sm check lmdb")
+    assert hint == "pip install /path/to/clone /path/to/clone/plugins/dengine-sm-lmdb"
+
+
+def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_path):
+    def files(folder):
+        return {path.relative_to(folder) for path in folder.glob("dengine_sm/**/*.*")}
+
+    user.link(EXTRAS["conformance"] + EXTRAS["uvloop"])
+
+    output = user.in_clone(
+        "pip install '.[server,conformance,uvloop,rocksdb,lmdb,sqlite,nats,all]'"
+    )
+
+    assert "does not provide" not in output
+    assert files(tmp_path / "a clone") - files(user.packages) == set()
+
+
+def test_no_install_line_takes_our_names_from_an_index():
+    patterns = ["*.md", "docs/**/*.md", "plugins/*/*.md", "deploy/*", "examples/*.py"]
+    patterns += ["dengine_sm/**/*.py", "dengine_sm/**/*.tmpl", "plugins/*/src/**/*.py"]
+    for path in (path for pattern in patterns for path in ROOT.glob(pattern)):
+        text = path.read_text().replace("\\\n", "")
+        assert "pypi.org/project/dengine" not in text, path
+        for line in re.findall(r"pip install( [^`\n]*)", text):
+            assert not re.search(r"[ '\"]dengine[-_]sm[^ ]*+(?! @ )", line), (path, line)
+            if "./plugins/" in line:
+                folders = {word.partition("[")[0] for word in shlex.split(line, comments=True)}
+                assert "." in folders, (path, line)
+                assert all((ROOT / one).is_dir() for one in folders if one.startswith("."))
+
+
+def test_plugins_have_the_version_of_the_core():
+    assert [one["name"] for one in PLUGINS] == [f"dengine-sm-{one}" for one in bundled_plugins()]
+    for plugin in PLUGINS:
+        assert plugin["version"] == CORE["version"]
+        assert f"dengine-sm>={CORE['version']}" in plugin["dependencies"]
