@@ -39,8 +39,11 @@ def _has(data_dir: Path, *patterns: str) -> bool:
 
 def is_first_release(data_dir: Path) -> bool:
     """Tell whether release d706cf8 wrote a directory, and its migration is not finished."""
-    if _has(data_dir, UPGRADING, "log/IDENTITY"):
+    if _has(data_dir, UPGRADING):
         return True
+    with suppress(OSError):  # a cluster's node has new files before the old ones are moved
+        if (data_dir / "log" / "IDENTITY").read_bytes().startswith(b"DSMC"):
+            return True
     old = "log/META", "log/entries/*.seg", "snapshots/snapshot-*.dsnap", "state_machine/LOCK"
     return _has(data_dir, *old) and not _has(data_dir, *_OWN)
 

@@ -52,9 +52,11 @@ def unpack(stream: ByteStream, directory: Path | None) -> SnapshotMetadata:
         manifest, files = _extract(plain, directory)
         while body.read(1 << 20):
             pass
-        if (body.hash.digest(), hashlib.sha256(manifest).digest()) != (digest, metadata.checksum):
+        if body.hash.digest() != digest:
             raise SnapshotCorruptionError("damaged: it does not match its checksum")
-        _check_manifest(manifest, files)
+        # A custom state machine could write any files, with a checksum of its own.
+        if hashlib.sha256(manifest).digest() == metadata.checksum and manifest:
+            _check_manifest(manifest, files)
     except (zstandard.ZstdError, ValueError) as exc:
         raise SnapshotCorruptionError(f"damaged: {exc}") from exc
     return metadata
