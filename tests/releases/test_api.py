@@ -1,0 +1,137 @@
+"""Every public name of a release still exists, and accepts the calls that it accepted.
+
+`api/RELEASE.txt` has a line for each name and member, as `describe` writes it. A line that begins
+with `-` is a listed exception; see the upgrade guide. Objects are inspected at run time, because a
+static comparison cannot see the names that are imported on demand.
+
+To record a release: python tests/releases/test_api.py MODULE... > tests/releases/api/RELEASE.txt
+"""
+
+import enum
+import importlib
+import inspect
+import re
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+HERE = Path(__file__).parent
+RELEASES = sorted((HERE / "api").glob("*.txt"))
+MARKS = {
+    "POSITIONAL_ONLY": "/",
+    "POSITIONAL_OR_KEYWORD": "",
+    "KEYWORD_ONLY": ":",
+    "VAR_POSITIONAL": "*",
+    "VAR_KEYWORD": "**",
+}
+
+
+def members(cls):
+    found = set()
+    for base in cls.__mro__:
+        if base.__module__.startswith("dengine_sm"):
+            found |= {*vars(base), *inspect.get_annotations(base)}
+            with suppress(KeyError, OSError, TypeError):
+                found.update(re.findall(r"self\.(\w+)", inspect.getsource(vars(base)["__init__"])))
+    return found
+
+
+def resolve(path):
+    module, _, name = path.partition(":")
+    name, _, member = name.partition(".")
+    thing = getattr(importlib.import_module(module), name)
+    if not member:
+        return thing
+    return getattr(thing, member, None) if member in members(thing) else getattr(thing, member)
+
+
+def signature_of(thing):
+    parameters = inspect.signature(thing).parameters.values()
+    return inspect.Signature([one for one in parameters if one.name != "self"])
+
+
+def describe(path):
+    """Return `path(parameter, optional=) < base of an exception`."""
+    thing, line = resolve(path), path
+    is_called = not isinstance(thing, enum.EnumType) and not getattr(thing, "_is_protocol", False)
+    if is_called and (inspect.isclass(thing) or inspect.isfunction(thing)):
+        with suppress(ValueError):
+            words = [
+                MARKS[one.kind.name] + one.name + "=" * (one.default is not one.empty)
+                for one in signature_of(thing).parameters.values()
+            ]
+            line += f"({','.join(words)})"
+    if inspect.isclass(thing) and issubclass(thing, Exception):
+        line += "".join(f" < {base.__name__}" for base in thing.__mro__[1:-2])
+    return line
+
+
+def check_calls(thing, words):
+    """Bind the shortest and the longest call, by position and by name."""
+    try:
+        signature = signature_of(thing)
+    except ValueError:  # the constructor of a built-in exception
+        return
+    words = [word for word in words if word[0] != "*"]
+    for given in (words, [word for word in words if word[-1] != "="]):
+        for is_positional in (lambda word: word[0] != ":", lambda word: word[0] == "/"):
+            args = [word.rstrip("=") for word in given if is_positional(word)]
+            kwargs = {word.strip(":="): None for word in given if not is_positional(word)}
+            bound = signature.bind(*args, **kwargs).arguments
+            if moved := [name for name in args if name[0] != "/" and bound.get(name) != name]:
+                raise TypeError(f"{moved[0]} has moved")
+
+
+def problem_of(line):
+    head, *bases = line.split(" < ")
+    path, is_called, parameters = head.partition("(")
+    try:
+        thing = resolve(path)
+        if is_called:
+            check_calls(thing, re.findall(r"[^,)]+", parameters))
+    except (ImportError, AttributeError, TypeError) as exc:
+        return f"{path}: {exc}"
+    if bases and (lost := {*bases} - {base.__name__ for base in thing.__mro__}):
+        return f"{path}: is no {min(lost)}"
+    return None
+
+
+@pytest.mark.parametrize("file", RELEASES, ids=lambda file: file.stem)
+def test_the_names_of_a_release_are_kept(file):
+    kept = [line for line in file.read_text().splitlines() if line[0] != "-"]
+
+    assert [*filter(None, map(problem_of, kept))] == []
+
+
+def test_the_upgrade_guide_lists_what_is_not_kept():
+    guide = {*re.findall(r"\w+", (HERE.parents[1] / "docs/howto/upgrade.md").read_text())}
+    text = "".join(file.read_text() for file in RELEASES)
+
+    assert {*re.findall(r"^-[\w.]+:(\w+)", text, re.MULTILINE)} - guide == set()
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("dengine_sm:LogId.epoch", "no attribute 'epoch'"),
+        ("dengine_sm:LogId(index,term)", "index has moved"),
+        ("dengine_sm:LogId(term,index=)", "missing a required argument"),
+        ("dengine_sm:LogId(term,index,:epoch=)", "unexpected keyword"),
+        ("dengine_sm:ConfigError < OSError", "is no OSError"),
+    ],
+)
+def test_a_break_is_noticed(line, expected):
+    assert expected in problem_of(line)
+
+
+if __name__ == "__main__":
+    for module_name in sys.argv[1:]:
+        for public in importlib.import_module(module_name).__all__:
+            print(describe(owner := f"{module_name}:{public}"))
+            inner = members(resolve(owner)) if inspect.isclass(resolve(owner)) else ()
+            for one in sorted(name for name in inner if not name.startswith(("_", "test_"))):
+                print(describe(f"{owner}.{one}"))
