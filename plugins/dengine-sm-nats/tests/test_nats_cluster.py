@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import sys
@@ -48,6 +49,25 @@ def test_cluster_up_goes_on_at_the_same_addresses_with_the_same_users(tmp_path: 
                 cluster.kill()  # nothing may stay behind
                 assert cluster.stdout.read() == ""
     assert seen[0] == seen[1] == [f"127.0.0.1:{port + number}" for number in range(3)]
+
+
+def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path) -> None:
+    (tmp_path / "servers").mkdir()
+    (tmp_path / "servers" / "cluster-name").write_text("first")
+    up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(free_port()), "--json"]
+    up += ["--nodes", "2", "--backend", "file", "--backend", "memory"]
+
+    with subprocess.Popen(up, stdout=subprocess.PIPE, text=True) as cluster:
+        try:
+            events = [json.loads(cluster.stdout.readline()) for _ in range(6)]
+        finally:
+            cluster.terminate()
+
+    assert [one["event"] for one in events] == [*["server"] * 3, "node", "node", "ready"]
+    backends = {one["name"]: one["backend"] for one in events[3:5]}
+    assert backends == {"node-1": "file", "node-2": "memory"}
+    assert (tmp_path / "servers/n0/jetstream/A/streams/dengine").is_dir()
+    assert (tmp_path / "node-1/data/STATE").exists()
 
 
 def test_cluster_up_changes_nothing_of_a_running_cluster(tmp_path: Path) -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._compat.names import old_names
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.plugins import CliCommand, LogBackend, hookimpl
 from dengine_sm_nats.options import NatsLogOptions
 
 
-def _create_log(directory: Path, options: NatsLogOptions) -> CommitLog:
+def _create_log(directory: Path, options: NatsLogOptions | None = None) -> CommitLog:
     from dengine_sm_nats.log import NatsLog
 
     return NatsLog(directory, options)
@@ -34,3 +35,15 @@ def dengine_sm_commands() -> list[CliCommand]:
     """Return the command."""
     summary = "try a cluster on this machine, or begin one with the state of a node"
     return [CliCommand("cluster", _create_command, summary=summary)]
+
+
+old_names(
+    __name__,
+    {
+        "create_nats_log": (f"{__name__}:_create_log", "use dengine_sm_nats.log.NatsLog"),
+        "create_cluster_command": (
+            f"{__name__}:_create_command",
+            "use dengine_sm_nats.cluster.cluster",
+        ),
+    },
+)

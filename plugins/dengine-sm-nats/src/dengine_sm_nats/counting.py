@@ -4,6 +4,7 @@
     <stream>.mark         nothing: all nodes take a snapshot here
     <stream>.state        CBOR [node, index, checksum]: a node has taken it
     <stream>.barrier      nothing: shows a node that it has read everything before
+    <stream>.fence        ends the messages of the first format, see `_migration.py`
 
 The servers number messages, each of which may have many commands, so an entry's index is known only
 by counting on from a `Position`.
@@ -24,6 +25,7 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, StateDivergenceError
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, SnapshotMark
+from dengine_sm_nats._formats import unknown_format
 from dengine_sm_nats.reader import Message
 
 _MAGIC = b"DSM2"
@@ -137,10 +139,12 @@ class Counting:
 
         Raises:
             CorruptionError: a message arrived damaged.
+            CommitLogError: a message has a newer format.
             StateDivergenceError: this node's state is not that of the others.
         """
         items: list[Committed | SnapshotMark] = []
         for message in messages:
+            _refuse_newer(message)
             self.read_bytes += len(message.data) + _STORED_BYTES
             self.position = attrs.evolve(self.position, sequence=message.sequence)
             match message.subject.split(".")[1]:
@@ -153,6 +157,8 @@ class Counting:
                         items.append(SnapshotMark(self.position.index))
                 case "state":
                     self._read_state(message)
+                case kind if kind not in ("log", "barrier", "fence"):
+                    logger.warning(_FOREIGN, message.sequence)
         return items
 
     def _read_commands(self, message: Message) -> Committed | None:
@@ -225,6 +231,14 @@ class Counting:
             "its data directory, delete it, and start again: the node takes over their snapshot",
             log_id=log_id,
         )
+
+
+def _refuse_newer(message: Message) -> None:
+    """Stop at another version: nodes that can read it would apply what this one skips."""
+    magic = message.data[:4]
+    if magic != _MAGIC and magic[:3] == _MAGIC[:3] and magic[3:].isdigit():
+        what = f"message {message.sequence} of the log, on {message.subject!r},"
+        raise unknown_format(what, magic.decode(), _MAGIC.decode())
 
 
 def _add(items: list[Committed | SnapshotMark], new: Committed) -> None:

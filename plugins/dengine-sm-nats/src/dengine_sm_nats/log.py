@@ -14,10 +14,11 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nats.aio.msg import Msg
 from nats.js.api import ConsumerInfo, StreamInfo
+from nats.js.errors import NotFoundError
 
 from dengine_sm.clock import LogClock
 from dengine_sm.codec import decode, encode
@@ -32,11 +33,15 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import make_directory, read_file, write_file
 from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark
+from dengine_sm_nats._formats import LOG, is_from_first_release, unknown_format
 from dengine_sm_nats.counting import Counting, Position, pack_commands, pack_state
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.reader import Reader
 from dengine_sm_nats.servers import FAILURES, InDoubtError, Servers
 from dengine_sm_nats.snapshots import Published, SnapshotBoard
+
+if TYPE_CHECKING:
+    from dengine_sm.node.host import MachineSource
 
 _OVERHEAD_BYTES = 16 << 10
 """More than what a message has beside its commands."""
@@ -61,6 +66,7 @@ class NatsLog:
         self._fetched: SnapshotMetadata | None = None
         self._reader: Reader | None = None
         self._address = ""
+        self._source: MachineSource | None = None
         self._sent: dict[int, Batch] = {}
         """Batches that were sent and not read back, by number."""
         self._room_until = -math.inf
@@ -71,10 +77,13 @@ class NatsLog:
 
     # Life
 
+    def use_machine(self, source: MachineSource) -> None:
+        """Take the node's state machine, which a migration replays the old entries into."""
+        self._source = source
+
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Connect, and find or make the stream."""
         self._clock = clock
-        self._node = await asyncio.to_thread(_node_name, self._directory / "NODE")
         self._progress = asyncio.Condition()
         self._turn = asyncio.Lock()
         self._servers = Servers(self._options)
@@ -82,30 +91,58 @@ class NatsLog:
         self._is_open = True
         try:
             await self._servers.open()
+            self._board = SnapshotBoard(self._servers, self._options)
+            await self._board.refuse_unknown()
             created, read = await asyncio.to_thread(self._known_stream)
+            await self._migrate(created)
             self._stream = await self._servers.open_stream(
                 self._name, self._options.max_bytes, created=created, read=read
             )
+            self._node = await asyncio.to_thread(_node_name, self._directory / "NODE")
             if not created:
                 await asyncio.to_thread(self._note_stream, 0)
             elif created != str(self._stream.created):
                 raise self._foreign("this node's data")
-            self._board = SnapshotBoard(self._servers, self._options)
             await self._board.open()
             self._published = await self._board.published()
+            if is_from_first_release(self._stream.config) and not self._published:
+                raise CommitLogError(  # servers that had just started did not know the stream yet
+                    f"the stream {self._name!r} of release d706cf8 is not migrated; start again"
+                )
             await self._share_time()
         except BaseException:
             await self.close()
             raise
         self._count_from(self._starts()[0], 0)
 
+    async def _migrate(self, created: str) -> None:
+        """Migrate a stream of the first release, and refuse its directories on any other."""
+        is_old = (self._directory / "IDENTITY").exists()
+        with suppress(NotFoundError):
+            info = await self._info()
+            is_old |= is_from_first_release(info.config) and created in ("", str(info.created))
+        if is_old:
+            from dengine_sm_nats._migration import Migration
+
+            await Migration(
+                self._servers,
+                self._board,
+                self._options,
+                self._directory,
+                self._clock,
+                self._source,
+            ).run()
+
     def _known_stream(self) -> tuple[str, int]:
         """Return when the stream was made, and what was read: a state in memory does not tell."""
         path = self._directory / "STREAM"
         if not path.exists():
             return "", 0
-        created, read = decode(read_file(path))
-        return created, read
+        match decode(read_file(path)):
+            case [str(created), int(read)]:
+                return created, read
+            case other:
+                raise unknown_format(str(path), other, LOG.name)
 
     def _note_stream(self, read: int) -> None:
         write_file(self._directory / "STREAM", encode([str(self._stream.created), read]))
@@ -139,7 +176,8 @@ class NatsLog:
         await self._servers.close()
 
     @property
-    def _term(self) -> int:
+    def term(self) -> int:
+        """The term of all entries."""
         assert self._stream.created is not None
         return int(self._stream.created.timestamp())
 
@@ -168,7 +206,7 @@ class NatsLog:
     def last_log_id(self) -> LogId:
         """Id of the newest entry that was read."""
         index = self._counting.position.index
-        return LogId(self._term, index) if index else LogId.ZERO
+        return LogId(self.term, index) if index else LogId.ZERO
 
     def bytes_since(self, index: int) -> int:
         """Return about how many bytes the messages behind an index take."""
@@ -302,7 +340,7 @@ class NatsLog:
     def _count_from(self, start: Position, first_index: int) -> None:
         self._clock.observe(start.time_ms, start.elapsed_ms)
         self._counting = Counting(
-            start, first_index, self._term, self._node, self._clock, self._sent
+            start, first_index, self.term, self._node, self._clock, self._sent
         )
         if self._fetched and self._fetched.last_included.index == start.index == first_index - 1:
             self._counting.marks[start.index].checksum = _comparable(self._fetched)
@@ -332,13 +370,13 @@ class NatsLog:
     async def check_state(self, last_applied: LogId) -> None:
         """Refuse a state of another log."""
         origins = [one.origin for one in self._published]
-        if last_applied.term != self._term and last_applied not in origins:
+        if last_applied.term != self.term and last_applied not in origins:
             raise self._foreign(f"the state at {last_applied}")
 
     def _foreign(self, what: str) -> CommitLogError:
         return CommitLogError(
             f"{what} is not from the stream {self._name!r}, whose entries have the term "
-            f"{self._term}. To join it, start with an empty data directory; to begin a new stream "
+            f"{self.term}. To join it, start with an empty data directory; to begin a new stream "
             "with this state, see 'dengine-sm cluster seed'"
         )
 
@@ -417,9 +455,7 @@ class NatsLog:
     # Health
 
     async def _info(self) -> StreamInfo:
-        return await self._servers.ask(
-            "ask about the stream", lambda: self._servers.js.stream_info(self._name)
-        )
+        return await self._servers.info(self._name)
 
     async def describe(self) -> Mapping[str, Any]:
         """Return the stream's leader and copies, and the nodes that read it."""

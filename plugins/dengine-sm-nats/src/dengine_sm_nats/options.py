@@ -8,6 +8,8 @@ from typing import Any
 
 import attrs
 
+from dengine_sm.structuring import Retired, retired
+
 
 def _stream_name(_: Any, attribute: attrs.Attribute[str], value: str) -> None:
     if not re.fullmatch(r"[A-Za-z0-9_-]+", value):
@@ -21,6 +23,22 @@ def _stream_name(_: Any, attribute: attrs.Attribute[str], value: str) -> None:
         )
 
 
+def _is_verified(sync: object) -> bool:
+    if sync not in ("verified", "unverified"):
+        raise ValueError(f"expected 'verified' or 'unverified', observed {sync!r}")
+    return sync == "verified"
+
+
+@retired(
+    sync=Retired("verified", to="require_sync", convert=_is_verified),
+    outcome_timeout_s=Retired(30.0, to="timeout_s"),
+    connect_timeout_s=Retired(10.0, "timeout_s also limits connecting"),
+    publish_timeout_s=Retired(2.0, "a message is retried every 2 s"),
+    silence_s=Retired(3.0, "a silent consumer is replaced after 3 s"),
+    appends_in_flight=Retired(16, "a node sends one batch at a time"),
+    forget_node_s=Retired(300.0, "a lagging node does not delay a purge; it installs a snapshot"),
+    node=Retired("", "a node is named after its host and data directory"),
+)
 @attrs.frozen
 class NatsLogOptions:
     """`[log.options]` of the log `nats`."""

@@ -39,6 +39,8 @@ class Message:
     data: bytes
     stored_ms: int = 0
     """When, by the wall clock of the server that led then; the same on every server."""
+    reply: str = ""
+    """The reply subject of its delivery, which has that time in nanoseconds."""
 
 
 class _RestartError(Exception):
@@ -177,7 +179,7 @@ class Reader:
                 self._ahead = sequence
                 break
             stored_ms = int(metadata.timestamp.timestamp() * 1000)
-            messages.append(Message(sequence, msg.subject, msg.data, stored_ms))
+            messages.append(Message(sequence, msg.subject, msg.data, stored_ms, msg.reply))
             self._next += 1
             self._wanted -= 1
             self._holes, self._is_stuck = 0, False

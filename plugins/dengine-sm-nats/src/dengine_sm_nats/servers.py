@@ -8,7 +8,9 @@ import json
 import ssl
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from nats.aio.client import Client
@@ -18,6 +20,14 @@ from nats.js.api import DiscardPolicy, Header, StreamConfig, StreamInfo
 from nats.js.errors import APIError, BadRequestError, NoStreamResponseError, NotFoundError
 
 from dengine_sm.errors import CommitLogError
+from dengine_sm_nats._formats import (
+    FORMAT_KEY,
+    LOG,
+    StreamFormat,
+    declared_format,
+    is_from_first_release,
+    unknown_format,
+)
 from dengine_sm_nats.options import NatsLogOptions
 
 FAILURES = (NatsError, TimeoutError, OSError)
@@ -30,6 +40,9 @@ _PAUSE_S = 0.05
 _CLOSE_S = 10.0
 _TOO_FEW_SERVERS = 10005
 """Some may just have been started."""
+_NAME_IN_USE = 10058
+"""A node of another release may just have created the stream."""
+_TRANSIENT = (_TOO_FEW_SERVERS, _NAME_IN_USE)
 _WRONG_LAST_SEQUENCE = 10071
 _FULL_OR_TOO_LARGE = (10047, 10054, 10077)
 _LOST = "the servers have lost what was acknowledged, or are others"
@@ -141,13 +154,45 @@ class Servers:
             except NotFoundError:
                 raise
             except FAILURES as exc:
-                is_final = isinstance(exc, BadRequestError) and exc.err_code != _TOO_FEW_SERVERS
+                is_final = isinstance(exc, BadRequestError) and exc.err_code not in _TRANSIENT
                 if is_final or time.monotonic() > deadline_s:
                     raise CommitLogError(f"cannot {what}: {exc}") from exc
             await asyncio.sleep(_PAUSE_S)
 
+    async def info(self, name: str, subjects: str | None = None) -> StreamInfo:
+        """Return a stream's configuration and state, with the matching subjects in use."""
+        return await self.ask(
+            f"ask about the stream {name!r}", lambda: self.js.stream_info(name, subjects)
+        )
+
+    async def refuse_unknown(self, name: str, expected: StreamFormat) -> None:
+        """Refuse a stream of another format, if there is one under this name."""
+        with suppress(NotFoundError):
+            await self._check_format(await self.info(name), expected)
+
+    async def _check_format(self, info: StreamInfo, expected: StreamFormat) -> None:
+        name, declared = str(info.config.name), declared_format(info.config)
+        if declared not in (None, expected.name):
+            raise unknown_format(f"the stream {name!r}", declared, expected.name)
+        if declared or (expected is LOG and is_from_first_release(info.config)):
+            return
+        used = (await self.info(name, ">")).state.subjects or {}
+        known = expected.subjects_of(name)
+        if used and not any(fnmatchcase(one, pattern) for one in used for pattern in known):
+            raise CommitLogError(
+                f"the stream {name!r} belongs to another program: it has messages on "
+                f"{min(used)!r}, and none of the format {expected.name!r}; it was left unchanged. "
+                "Choose another name in log.options.stream"
+            )
+
     async def open_stream(
-        self, name: str, max_bytes: int, *, created: str = "", read: int = 0
+        self,
+        name: str,
+        max_bytes: int,
+        *,
+        created: str = "",
+        read: int = 0,
+        format: StreamFormat = LOG,
     ) -> StreamInfo:
         """Find a stream, or make it.
 
@@ -156,9 +201,10 @@ class Servers:
             max_bytes: of a new one; -1 for no limit.
             created: when the stream was made that this node has data of, if there is one.
             read: sequence of the last message that this node has read there.
+            format: of its messages.
 
         Raises:
-            CommitLogError: it has a shape in which messages get lost, or the servers refused.
+            CommitLogError: it has another format, could lose messages, or the servers refused.
         """
         config = StreamConfig(
             name=name,
@@ -167,6 +213,7 @@ class Servers:
             max_bytes=max_bytes,
             discard=DiscardPolicy.NEW,  # the default drops the oldest messages of a full stream
             deny_delete=True,
+            metadata={FORMAT_KEY: format.name},
         )
 
         async def find_or_make() -> StreamInfo:
@@ -185,11 +232,17 @@ class Servers:
             return info
 
         info = await self.ask(f"open the stream {name!r}", find_or_make)
+        await self._check_format(info, format)
+        free = {"max_bytes", "duplicate_window", "metadata"}
+        if is_from_first_release(info.config):
+            free.add("allow_direct")
+            is_fenced = declared_format(info.config) is not None
+            config.subjects = format.subjects_of(name) if is_fenced else info.config.subjects
         observed = info.config.as_dict()
         wrong = [
             f"{field} is {observed.get(field)!r}, expected {value!r}"
             for field, value in config.as_dict().items()
-            if field not in ("max_bytes", "duplicate_window") and observed.get(field) != value
+            if field not in free and observed.get(field) != value
         ]
         if wrong:
             raise CommitLogError(f"the stream {name!r} cannot hold the log: {'; '.join(wrong)}")
@@ -259,11 +312,17 @@ def _tls(options: NatsLogOptions) -> ssl.SSLContext | None:
 
 def _syncs(address: str) -> bool | None:
     """Return whether a server syncs before it acknowledges; None if it does not tell."""
+    config = monitor(address, "/jsz").get("config")
+    return bool(config.get("sync_always")) if isinstance(config, dict) else None
+
+
+def monitor(address: str, path: str) -> dict[str, Any]:
+    """Return the answer of a monitoring endpoint; empty if there is none."""
     connection = http.client.HTTPConnection(urlsplit(address).netloc, timeout=_ATTEMPT_S)
     try:
-        connection.request("GET", "/jsz")
-        return bool(json.load(connection.getresponse())["config"].get("sync_always"))
-    except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError):
-        return None
+        connection.request("GET", path)
+        return dict(json.load(connection.getresponse()))
+    except (OSError, http.client.HTTPException, ValueError, TypeError):
+        return {}
     finally:
         connection.close()

@@ -22,6 +22,7 @@ from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError
 from dengine_sm.files import storage_errors
 from dengine_sm.snapshots import receive_files, send_files
+from dengine_sm_nats._formats import SNAPSHOTS, unknown_format
 from dengine_sm_nats.counting import Position
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.reader import Reader
@@ -59,9 +60,13 @@ class SnapshotBoard:
         self._servers = servers
         self._name = f"{options.stream}-snapshots"
 
+    async def refuse_unknown(self) -> None:
+        """Refuse a stream of another format, without creating one."""
+        await self._servers.refuse_unknown(self._name, SNAPSHOTS)
+
     async def open(self) -> None:
         """Find the stream of snapshots, or make it."""
-        self._stream = await self._servers.open_stream(self._name, -1)
+        self._stream = await self._servers.open_stream(self._name, -1, format=SNAPSHOTS)
 
     async def published(self) -> list[Published]:
         """Return what is published, the newest first.
@@ -89,6 +94,12 @@ class SnapshotBoard:
         Raises:
             CommitLogError: nobody sees it; its chunks go with later ones.
         """
+        await self.commit(await self.upload(metadata, directory, position))
+
+    async def upload(
+        self, metadata: SnapshotMetadata, directory: Path, position: Position
+    ) -> Published:
+        """Store the files of a snapshot; other nodes see it after `commit`."""
         upload = f"{self._name}.chunk.{secrets.token_hex(8)}"
         first = last = 0
         pieces = send_files(directory)
@@ -98,12 +109,18 @@ class SnapshotBoard:
                 last = await self._servers.store(upload, chunk, after=last)
                 first = first or last
         last = await self._servers.store(upload, b"", after=last)  # there may be no files
+        return Published(metadata, position, metadata.last_included, upload, first or last, last)
+
+    async def commit(self, new: Published, *, only_as_first: bool = False) -> None:
+        """Make an uploaded snapshot the newest one, unless another is at least as new."""
         while True:
             published, sequence = await self._read()
-            if published and published[0].position.sequence >= position.sequence:
+            if published and (
+                only_as_first or published[0].position.sequence >= new.position.sequence
+            ):
                 break  # it is there now, or another node was faster with a newer one
-            origin = published[0].origin if published else metadata.last_included
-            new = Published(metadata, position, origin, upload, first or last, last)
+            if published:
+                new = attrs.evolve(new, origin=published[0].origin)
             published = [new, *published][:_KEPT]
             await self._servers.store(f"{self._name}.newest", _pack(published), after=sequence)
         await self._servers.ask(
@@ -152,11 +169,15 @@ def _pack(published: list[Published]) -> bytes:
 
 def _unpack(record: bytes) -> list[Published]:
     try:
+        fields = decode(record)
+        match fields:
+            case [str(format), *_]:
+                raise unknown_format("the record of published snapshots", format, SNAPSHOTS.name)
         return [
             Published(
                 SnapshotMetadata(LogId(*last), *rest), Position(*position), LogId(*origin), *upload
             )
-            for last, rest, position, origin, upload in decode(record)
+            for last, rest, position, origin, upload in fields
         ]
     except (ValueError, TypeError) as exc:
         raise CommitLogError(f"the record of published snapshots is not readable: {exc}") from exc

@@ -1,0 +1,209 @@
+"""Reads `nats-log/1`, the format of release d706cf8.
+
+    dengine.<stream>.log          "DSML", CRC-32C, CBOR [1, kind, ...]
+    KV_<stream>-snapshot-record   CBOR [1, stream id, [[log id, position, object, size, node], ...]]
+    OBJ_<stream>-snapshots        the `.dsnap` files
+    log/POSITIONS                 in a data directory: the stream's id, and what the node has read
+
+An entry has the time at which the servers stored its message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import aclosing, suppress
+from pathlib import Path
+from typing import IO, Any
+
+import attrs
+import google_crc32c
+from nats.js.api import StreamInfo
+from nats.js.errors import NotFoundError
+
+from dengine_sm._compat.stored.log import read_checked
+from dengine_sm.codec import decode, decode_prefix, encode
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError, SnapshotError
+from dengine_sm.snapshots import read_blocks
+from dengine_sm_nats._formats import FIRST_ID_KEY, unknown_format
+from dengine_sm_nats.counting import Position
+from dengine_sm_nats.reader import Message, Reader
+from dengine_sm_nats.servers import FAILURES, Servers
+
+_MAGIC = b"DSML"
+_REJECTED = b"\xff"
+"""The one command that a foreign or late message counts as."""
+_LATEST_ARRIVAL_MS = 60_000
+
+
+def frame(body: bytes) -> bytes:
+    """Return the message with a CBOR body."""
+    return _MAGIC + int(google_crc32c.value(body)).to_bytes(4, "big") + body
+
+
+def commands_of(message: Message) -> list[bytes]:
+    """Return the commands that the first release applied for a message.
+
+    Raises:
+        CorruptionError: it is damaged.
+        CommitLogError: it has another version.
+    """
+    what, body = f"message {message.sequence} of the log", message.data[8:]
+    if message.data[:4] == b"DSM2":
+        raise two_histories(what)
+    if message.data[:4] != _MAGIC:
+        return [_REJECTED]
+    if message.data != frame(body):
+        raise CorruptionError(f"{what} is damaged: its CRC-32C does not match")
+    with suppress(ValueError):
+        match decode_prefix(body):
+            case [1, 1, bytes(), int(), int(sent_ms), list(commands)]:
+                is_late = _stored_ms(message) - sent_ms > _LATEST_ARRIVAL_MS
+                if not is_late and set(map(type, commands)) == {bytes}:
+                    return commands
+            case (
+                [1, 2, bytes(), int()]
+                | [1, 3, bytes(), int(), int()]
+                | [1, 4, str(), bytes(), int(), int(), str(), bytes()]
+            ):
+                return []  # a barrier, a mark, a checksum
+            case [version, *_] if version != 1:
+                raise unknown_format(what, f"DSML/{version}", "DSML/1")
+    return [_REJECTED]
+
+
+def two_histories(what: str) -> CommitLogError:
+    """Return the error for a stream with edited subjects, which 6286cdb opened as empty."""
+    return CommitLogError(
+        f"{what} was written by release 6286cdb, but the stream by d706cf8: it holds two unrelated "
+        "histories, and was left unchanged. Take a snapshot with the release whose data you need, "
+        "and start another stream from it with 'dengine-sm cluster seed'"
+    )
+
+
+def _stored_ms(message: Message) -> int:
+    """Truncate the nanoseconds, as the first release did; `stored_ms` is rounded first."""
+    tokens = message.reply.split(".")
+    return int(tokens[7 if len(tokens) < 11 else 9]) // 1_000_000
+
+
+def known_stream(directory: Path) -> tuple[str | None, int]:
+    """Return the id of the stream that a node followed, if it noted that, and what it has read."""
+    path = directory / "POSITIONS"
+    if not path.exists():
+        return None, 0
+    match decode(read_checked(path)):
+        case ["dengine-sm-nats-positions", 1, str(stream_id), [*_, [int(sequence), *_]]]:
+            return stream_id, sequence
+        case other:
+            raise unknown_format(str(path), other, "dengine-sm-nats-positions/1")
+
+
+@attrs.frozen
+class Base:
+    """Where a replay can begin."""
+
+    position: Position
+    archive: str | None = None
+    """The object with a snapshot at or after the position."""
+
+
+class FirstStream:
+    """A stream of the first release, with its snapshots."""
+
+    def __init__(self, servers: Servers, info: StreamInfo) -> None:
+        self._servers = servers
+        self._info = info
+        self._name = str(info.config.name)
+        self._metadata = info.config.metadata or {}
+
+    async def bases(self) -> list[Base]:
+        """Return the published snapshots, newest first, and then the beginning of the stream."""
+        bases = await self._archives()
+        last = (await self._servers.info(self._name)).state.last_seq
+        if bases and bases[0].position.sequence > last:
+            raise DataLossError(f"the stream {self._name!r} ends before its newest snapshot")
+        if self._metadata.get("dengine-sm-base", "0") == "0":
+            bases.append(Base(Position(time_ms=int(self._metadata.get("dengine-sm-base-time", 0)))))
+        if not bases:
+            raise DataLossError(f"the stream {self._name!r} has lost the snapshot that seeded it")
+        return bases
+
+    async def _archives(self) -> list[Base]:
+        bucket = f"{self._name}-snapshot-record"
+        try:
+            message = await self._servers.ask(
+                f"read the bucket {bucket!r}",
+                lambda: self._servers.js.get_last_msg(f"KV_{bucket}", f"$KV.{bucket}.snapshot"),
+            )
+        except NotFoundError:
+            return []
+        record: object = message.data
+        with suppress(ValueError, TypeError):
+            match record := decode(message.data or b""):
+                case [1, str(stream_id), list(archives)]:
+                    if stream_id != self._metadata[FIRST_ID_KEY]:
+                        return []  # of a deleted stream with the same name
+                    return [Base(Position(*at[:3]), name) for _, at, name, _, _ in archives]
+        raise unknown_format(f"the record in the bucket {bucket!r}", record, "nats-snapshots/1")
+
+    async def download(self, archive: str, path: Path, timeout_s: float) -> None:
+        """Download a snapshot, as long as it makes progress.
+
+        Raises:
+            SnapshotError: it is missing or damaged, or the servers stopped delivering it.
+        """
+        with path.open("wb") as file:
+            try:
+                store = await self._servers.ask(
+                    "open the snapshots",
+                    lambda: self._servers.js.object_store(f"{self._name}-snapshots"),
+                )
+                getting = asyncio.ensure_future(store.get(archive, writeinto=file))
+                await _while_growing(file, getting, timeout_s)
+            except FAILURES as exc:
+                raise SnapshotError(f"cannot download the snapshot {archive!r}: {exc!r}") from exc
+
+    async def entries(self, start: Position, end: int, spool: Path) -> Iterator[EntryBlock]:
+        """Copy the entries of the messages `(start.sequence, end]` to a file, and read them there.
+
+        Raises:
+            PurgedError, CorruptionError: a message is missing or damaged.
+        """
+        with spool.open("wb") as file:
+            if start.sequence < end:
+                await self._copy(start.sequence + 1, end, file)
+        return _count(spool, start, int(self._metadata["dengine-sm-term"]))
+
+    async def _copy(self, first: int, last: int, file: IO[bytes]) -> None:
+        reader = Reader(self._servers, self._info, first, "a migration")
+        async with aclosing(reader.batches()) as batches:
+            async for messages in batches:
+                for message in messages:
+                    block = encode([_stored_ms(message), commands_of(message)])
+                    file.write(len(block).to_bytes(4, "big") + block)
+                    if message.sequence == last:
+                        return
+
+
+def _count(spool: Path, start: Position, term: int) -> Iterator[EntryBlock]:
+    index, time_ms = start.index, start.time_ms
+    for stored_ms, commands in map(decode, read_blocks(spool)):
+        time_ms = max(time_ms, stored_ms)
+        if commands:
+            yield EntryBlock(index + 1, term, [(time_ms, 0)] * len(commands), commands)
+            index += len(commands)
+
+
+async def _while_growing(file: IO[bytes], writing: asyncio.Future[Any], timeout_s: float) -> None:
+    try:
+        size_bytes = -1
+        while not writing.done():
+            if size_bytes == file.tell():
+                raise TimeoutError(f"nothing arrived for {timeout_s:g} s")
+            size_bytes = file.tell()
+            await asyncio.wait([writing], timeout=timeout_s)
+        await writing
+    finally:
+        writing.cancel()

@@ -1,0 +1,166 @@
+"""Migrates a stream from `nats-log/1` in place; its state becomes the first published snapshot.
+
+1. Convert the state locally. Data that cannot be converted is refused before any change.
+2. Fence the old nodes: take their subject from the stream, and store a message that stops them.
+   They acknowledge only what they have read back, so every acknowledged write precedes it.
+3. Convert again if they have written meanwhile.
+4. Upload the snapshot, download it, and compare its checksum.
+5. Publish it by compare-and-swap. This is the commit point.
+
+Every step may be repeated, and by several nodes at once, so there is no lock that a killed node
+could leave. Nothing is deleted: the old messages go with the ordinary purge after later snapshots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+
+import attrs
+from nats.js.api import StreamInfo
+
+from dengine_sm._compat.stored.convert import convert
+from dengine_sm.clock import LogClock
+from dengine_sm.codec import encode
+from dengine_sm.errors import (
+    CommitLogError,
+    DataLossError,
+    DEngineError,
+    SnapshotError,
+)
+from dengine_sm.files import make_directory, remove_directory, storage_errors
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.node.host import MachineSource
+from dengine_sm.snapshots import PublishedSnapshot
+from dengine_sm_nats._first_format import Base, FirstStream, frame, known_stream, two_histories
+from dengine_sm_nats._formats import FIRST_ID_KEY, FORMAT_KEY, LOG, declared_format
+from dengine_sm_nats.counting import Position
+from dengine_sm_nats.options import NatsLogOptions
+from dengine_sm_nats.servers import Servers
+from dengine_sm_nats.snapshots import SnapshotBoard
+
+logger = logging.getLogger("dengine_sm.nats")
+
+
+@attrs.frozen
+class Migration:
+    """What one node does for the migration of a stream."""
+
+    servers: Servers
+    board: SnapshotBoard
+    options: NatsLogOptions
+    directory: Path
+    """Of the node's log."""
+    clock: LogClock
+    source: MachineSource | None
+
+    @property
+    def _name(self) -> str:
+        return self.options.stream
+
+    @property
+    def _work(self) -> Path:
+        return self.directory.with_name("migration.new")
+
+    async def run(self) -> None:
+        """Do what is left to do.
+
+        Raises:
+            DEngineError: the data is damaged, or belongs to another stream or state machine.
+        """
+        # In this order: another node may finish between the two.
+        is_published = bool(await self.board.published())
+        info = await self.servers.open_stream(self._name, -1, created="by the first release")
+        if (self.directory / "IDENTITY").exists():
+            await self._refuse_other_stream(info)
+        if is_published and not declared_format(info.config):
+            raise two_histories(f"a snapshot of the stream {self._name!r}")
+        try:
+            if not is_published:
+                with storage_errors(self._work, "migrate the stream"):
+                    await self._migrate(info)
+        except DEngineError:
+            if not await self.board.published():  # the winner purges what the others still use
+                raise
+        finally:
+            await asyncio.to_thread(remove_directory, self._work)
+
+    async def _refuse_other_stream(self, info: StreamInfo) -> None:
+        known, read = known_stream(self.directory)
+        observed = (info.config.metadata or {}).get(FIRST_ID_KEY)
+        if observed is None or known not in (None, observed):
+            raise CommitLogError(
+                f"{self.directory.parent}: release d706cf8 wrote it for another stream than "
+                f"{self._name!r}; nothing was changed. Check log.options, or start with an empty "
+                "data directory to join this stream"
+            )
+        await self.servers.open_stream(self._name, -1, created=str(info.created), read=read)
+
+    async def _migrate(self, info: StreamInfo) -> None:
+        if self.source is None:
+            raise CommitLogError(
+                f"the stream {self._name!r} has the format 'nats-log/1' of release d706cf8; start "
+                "a node to migrate it, or choose another name in log.options.stream"
+            )
+        logger.warning("migrating the stream %r from 'nats-log/1' to %r", self._name, LOG.name)
+        old, end = FirstStream(self.servers, info), info.state.last_seq
+        converted = None if declared_format(info.config) else await self._convert(old, end)
+        await self.board.open()
+        fence = await self._fence()
+        if converted is None or fence != end + 1:
+            converted = await self._convert(old, fence - 1)
+        snapshot, time_ms = converted
+        index = snapshot.metadata.last_included.index
+        await self._publish(snapshot, Position(fence, index, time_ms))
+        logger.warning("the stream %r is migrated, up to entry %d", self._name, index)
+
+    async def _convert(self, old: FirstStream, end: int) -> tuple[PublishedSnapshot, int]:
+        problems = []
+        for base in await old.bases():
+            try:
+                return await self._convert_from(old, base, end)
+            except (SnapshotError, PurgedError) as exc:
+                logger.warning("cannot migrate from %s: %s", base.archive or "message 1", exc)
+                problems.append(str(exc))
+        raise DataLossError(
+            f"cannot migrate the stream {self._name!r}: {'; '.join(problems)}; nothing was deleted"
+        )
+
+    async def _convert_from(
+        self, old: FirstStream, base: Base, end: int
+    ) -> tuple[PublishedSnapshot, int]:
+        assert self.source is not None
+        await asyncio.to_thread(remove_directory, self._work)
+        make_directory(self._work)
+        archive = None
+        if base.archive is not None:
+            logger.info("migrating: downloading the snapshot %s", base.archive)
+            archive = self._work / "snapshot.dsnap"
+            await old.download(base.archive, archive, self.options.timeout_s)
+        logger.info("migrating: reading messages %d to %d", base.position.sequence + 1, end)
+        entries = await old.entries(base.position, end, self._work / "entries")
+        return await convert(self.source, archive, entries, self._work, self.clock.stamp()[0])
+
+    async def _fence(self) -> int:
+        """Shut the old nodes out; return the sequence of the message that ends their log."""
+        config = (await self.servers.info(self._name)).config
+        if not declared_format(config):
+            # Not `<stream>.>`: for the default name, that includes the old subject of every stream.
+            config.subjects = LOG.subjects_of(self._name)
+            config.metadata = {**(config.metadata or {}), FORMAT_KEY: LOG.name}
+            await self.servers.ask(
+                f"update the stream {self._name!r}", lambda: self.servers.js.update_stream(config)
+            )
+        return await self.servers.store(f"{self._name}.fence", frame(encode([2])), after=0)
+
+    async def _publish(self, snapshot: PublishedSnapshot, position: Position) -> None:
+        if await self.board.published():
+            return
+        logger.info("migrating: uploading and verifying %d bytes", snapshot.size_bytes)
+        uploaded = await self.board.upload(snapshot.metadata, snapshot.directory, position)
+        copy = attrs.evolve(snapshot, directory=self._work / "downloaded")
+        make_directory(copy.directory)
+        await self.board.fetch(uploaded, copy.directory)
+        await asyncio.to_thread(copy.verify)
+        await self.board.commit(uploaded, only_as_first=True)
