@@ -179,7 +179,7 @@ class DirectoryLock:
         except BlockingIOError:
             holder = "unknown"
             with suppress(OSError):
-                holder = self._path.read_text(errors="replace")[:20] or holder
+                holder = self._path.read_text(errors="replace")[:20].strip() or holder
             raise StorageLockedError(
                 f"{self._path.parent}: in use by another node (process {holder}); nothing changed",
                 path=self._path.parent,

@@ -16,15 +16,18 @@ from pathlib import Path
 import attrs
 import pytest
 from click.testing import CliRunner
+from hypothesis import strategies as st
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Rejected, Timer, command
 from dengine_sm.application import Application
 from dengine_sm.cli import main
+from dengine_sm.codec import encode
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.conformance import MachineTests, StateMachineTests
 from dengine_sm.conformance.history import changes
 from dengine_sm.conformance.machine import machine_workload
 from dengine_sm.conformance.subject import subject_of_class
+from dengine_sm.conformance.suite import CHECKS
 from dengine_sm.conformance.trial import Trial
 
 
@@ -345,3 +348,14 @@ def test_a_history_shows_changed_results(findings, tmp_path: Path, snapshots: in
     changed.machine = RenamedShop
     message = findings(changed, MachineTests.test_recorded_results_stay)
     assert re.search(r"tests.py:\d+: RenamedShop has no command 'add'", message)
+
+
+def test_the_kit_applies_no_call_that_a_node_would_refuse_to_propose(tmp_path: Path) -> None:
+    subject = subject_of_class(TestApplication, partial(Application, Inventory))
+    trial = Trial(subject, "quick", tmp_path)
+    unreadable = st.just(encode([Inventory.version, "price", ["no item", "1"]]))
+    trial.workload = attrs.evolve(trial.workload, commands=unreadable)
+
+    CHECKS["APPLY-5"](None, trial)
+
+    assert trial.findings == {}

@@ -132,6 +132,7 @@ class Tripwire:
                         what, f"{file}:{line or frame.f_lineno} in {frame.f_code.co_qualname}"
                     )
                 return
+            file = file.replace("<frozen ", os.sep)
             if any(f"{os.sep}{part}" in file for part in _MACHINERY):
                 return
             frame = frame.f_back

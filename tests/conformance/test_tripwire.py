@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 from support.nodes import JournalEngine
@@ -28,3 +29,15 @@ def test_a_storage_engine_may_look_at_the_clock(tmp_path: Path) -> None:
 
     assert tripwire.found == {}
     machine.stop()
+
+
+def test_a_lazy_import_is_no_look_at_files(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "imported_late.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("sys.meta_path", [PathFinder])  # without pytest's, as in the kit's process
+    tripwire = Tripwire(tmp_path / "state")
+
+    with tripwire:
+        __import__("imported_late")
+
+    assert tripwire.found == {}
