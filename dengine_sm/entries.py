@@ -12,7 +12,8 @@ from itertools import count, repeat
 from types import MappingProxyType
 from typing import Generic, Protocol, TypeVar, overload
 
-from dengine_sm._compat.names import old_members, old_names
+from dengine_sm._compat import arguments
+from dengine_sm._compat.names import old_arguments, old_members, old_names
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome
 
 T = TypeVar("T")
@@ -168,6 +169,7 @@ old_names(
         "payloads_of": "use EntryBlock.of(entries).payloads",
     },
 )
+old_arguments(EntryBlock, arguments.of_block)
 old_members(
     EntryBlock,
     removed={

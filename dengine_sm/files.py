@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from dengine_sm._compat import tables
-from dengine_sm._compat.names import old_names
+from dengine_sm._compat import arguments, tables
+from dengine_sm._compat.names import old_arguments, old_members, old_names, warn
 from dengine_sm.errors import CorruptionError, StorageError, StorageLockedError
 from dengine_sm.platform import lock, sync
 
@@ -23,12 +23,18 @@ _KEPT_FREE_BYTES = 16 << 20
 
 
 @contextmanager
-def storage_errors(path: Path, action: str) -> Iterator[None]:
-    """Turn an OSError of the block into a StorageError: "`path`: cannot `action`: ..."."""
+def storage_errors(path: Path, action: str, state: str = "") -> Iterator[None]:
+    """Turn an OSError of the block into a StorageError: "`path`: cannot `action`: ...".
+
+    `state` is deprecated; it is appended to the message.
+    """
+    if state:
+        warn("storage_errors(state=...)", "leave it out")
     try:
         yield
     except OSError as exc:
-        raise StorageError(f"{path}: cannot {action}: {exc.strerror or exc}", path=path) from exc
+        text = f"{path}: cannot {action}: {exc.strerror or exc}"
+        raise StorageError(f"{text}; {state}" if state else text, path=path) from exc
 
 
 def is_full_disk(error: BaseException | None) -> bool:
@@ -192,3 +198,11 @@ class DirectoryLock:
 
 
 old_names(__name__, removed=tables.FILES_REMOVED)
+old_arguments(DirectoryLock, arguments.of_lock)
+old_members(
+    DirectoryLock,
+    removed={
+        "is_held": "the lock is held from acquire() until release()",
+        "path": "use directory / 'LOCK'",
+    },
+)

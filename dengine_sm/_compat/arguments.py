@@ -60,6 +60,23 @@ def of_node(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
     return args, keywords
 
 
+def of_lock(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
+    """Refuse `DirectoryLock(directory, name, fs)`."""
+    if len(args) > 1 or "name" in keywords or "fs" in keywords:
+        advice = "use DirectoryLock(directory), which locks its file LOCK"
+        raise TypeError(removal("DirectoryLock(directory, name, fs)", advice))
+    return args, keywords
+
+
+def of_block(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
+    """Refuse an `EntryBlock` without its columns, or with one timestamp for each entry."""
+    times = args[2] if len(args) > 2 else keywords.get("times")
+    if times is None or (type(times) is list and times and isinstance(times[0], int)):
+        advice = "use EntryBlock.of(entries), or pass times, a list of (time_ms, elapsed_ms)"
+        raise TypeError(removal("EntryBlock(first_index, term, timestamps_ms, payloads)", advice))
+    return args, keywords
+
+
 def lacks_max_bytes(scan_prefix: object) -> bool:
     """Tell whether a method has the signature of `SupportsScanPrefix`."""
     code = getattr(scan_prefix, "__code__", None)  # `inspect.signature` is too slow for every read

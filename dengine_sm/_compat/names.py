@@ -23,7 +23,8 @@ GUIDE = "docs/howto/upgrade.md"
 def warn(what: str, advice: str) -> None:
     """Warn that `what` is deprecated, at the nearest caller outside this package."""
     frame, level = sys._getframe(), 1
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] == "dengine_sm":
+    inner = ("dengine_sm", "contextlib")  # the latter calls our context managers
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in inner:
         frame, level = frame.f_back, level + 1
     warnings.warn(f"{what} is deprecated; {advice}", DeprecationWarning, stacklevel=level)
 

@@ -12,6 +12,8 @@ import dengine_sm
 from dengine_sm import Backend, Entry, Node, NodeBuilder, NoOptions, ScanResult, Survives, errors
 from dengine_sm._compat import puts, tables
 from dengine_sm.codec import encode
+from dengine_sm.entries import EntryBlock
+from dengine_sm.files import DirectoryLock, storage_errors
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
 from dengine_sm.node.builder import backend_source
 
@@ -60,6 +62,34 @@ def test_a_removed_name_names_its_replacement():
         NodeBuilder().build().install_snapshot("file")
     with pytest.raises(TypeError, match="use NodeBuilder"):
         Node(machine=None, log=None, config=None)
+
+
+@pytest.mark.parametrize(
+    ("use", "replacement"),
+    [
+        (lambda _: EntryBlock(1, 1), "EntryBlock.of"),
+        (lambda _: EntryBlock(1, 1, [5], [b""]), "EntryBlock.of"),
+        (lambda _: EntryBlock(1, 1, timestamps_ms=[5], payloads=[b""]), "EntryBlock.of"),
+        (lambda path: DirectoryLock(path, "MINE"), "use DirectoryLock"),
+        (lambda path: DirectoryLock(path, fs=None), "use DirectoryLock"),
+        (lambda path: DirectoryLock(path).path, "'LOCK'"),
+        (lambda path: DirectoryLock(path).is_held, "acquire"),
+    ],
+)
+def test_an_old_use_of_a_kept_name_names_its_replacement(use, replacement, tmp_path):
+    with pytest.raises((TypeError, AttributeError), match=f"was removed; .*{replacement}"):
+        use(tmp_path)
+
+
+def test_storage_errors_takes_the_state_that_is_left(tmp_path):
+    with (
+        pytest.warns(DeprecationWarning, match="state") as caught,
+        pytest.raises(errors.StorageError, match=r"cannot read: .*; nothing was changed"),
+        storage_errors(tmp_path, "read", "nothing was changed"),
+    ):
+        (tmp_path / "missing").read_bytes()
+
+    assert [one.filename for one in caught] == [__file__]
 
 
 def test_an_unknown_outcome_is_never_caught_as_a_refusal():
