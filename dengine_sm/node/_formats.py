@@ -39,7 +39,7 @@ def _has(data_dir: Path, *patterns: str) -> bool:
 
 def is_first_release(data_dir: Path) -> bool:
     """Tell whether release d706cf8 wrote a directory, and its migration is not finished."""
-    if _has(data_dir, UPGRADING):
+    if _has(data_dir, f"{UPGRADING}/log"):
         return True
     with suppress(OSError):  # a cluster's node has new files before the old ones are moved
         if (data_dir / "log" / "IDENTITY").read_bytes().startswith(b"DSMC"):

@@ -384,7 +384,10 @@ async def test_a_newer_header_is_refused(stored, case, file, version_at, crc_at)
     await assert_refused("format version 9", without="LOCK" if "small" in case else "")
 
 
-@pytest.mark.parametrize("file", ["notes.txt", "log/app.log", "snapshots/monday/a", "member/wal/0"])
+@pytest.mark.parametrize(
+    "file",
+    ["notes.txt", "log/app.log", "snapshots/monday/a", "member/wal/0", "upgrade-in-progress/mine"],
+)
 @pytest.mark.usefixtures("stored")
 async def test_a_foreign_directory_is_refused(file):
     damage.lay_out(DATA, {file: b"content"})
