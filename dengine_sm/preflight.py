@@ -17,8 +17,9 @@ from typing import Any
 
 from dengine_sm.contract import Entry, LogId, SnapshotMetadata, StateMachine, Survives
 from dengine_sm.errors import ContractViolationError, NotRunningError
-from dengine_sm.kv.engine import Engine, StoredEngine
 from dengine_sm.snapshots import checksum_of
+from dengine_sm.storage.engine import Engine
+from dengine_sm.storage.memory import MemoryEngine
 
 _TIMEOUT_S = 20.0
 
@@ -97,9 +98,9 @@ def _findings_of(run: _EngineRun | _Run) -> list[str]:
 
 
 def _engine_of(machine: Any) -> Any:
-    """Return the storage engine of a key-value machine; None if it has none."""
-    stored = getattr(machine, "_engine", None)
-    return stored._engine if isinstance(stored, StoredEngine) else None
+    """Return the storage engine of a machine, unless it is the built-in one; else None."""
+    engine = getattr(machine, "storage_engine", None)
+    return None if isinstance(engine, MemoryEngine) else engine
 
 
 class _EngineRun:

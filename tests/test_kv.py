@@ -227,7 +227,7 @@ def test_every_cut_of_a_log_gives_what_the_model_says(
 def test_puts_know_what_their_keys_were_wherever_the_rows_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.kv.engine._RECENT_BYTES", 800)  # some 10 rows in each half
+    monkeypatch.setattr("dengine_sm.storage.store._RECENT_BYTES", 800)  # some 10 rows in each half
     puts = [Put(b"key %d" % (n * n * 7 % 31 + n % 3), b"%d" % n) for n in range(200)]
     commands = [Delete(put.key) if n % 9 == 8 else put for n, put in enumerate(puts)]
     log = [(encode_command(command), 0) for command in commands]
@@ -273,7 +273,7 @@ def test_no_read_beside_a_write_is_older_than_another(tmp_path: Path) -> None:
 def test_a_deleted_key_is_absent_though_its_row_was_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.kv.engine._RECENT_BYTES", 1000)  # the put fills a half
+    monkeypatch.setattr("dengine_sm.storage.store._RECENT_BYTES", 1000)  # the put fills a half
     machine = KeyValueStateMachine(tmp_path, JournalEngine(tmp_path))
     machine.start()
 

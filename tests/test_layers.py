@@ -16,6 +16,7 @@ LAYERS = [
     {"entries", "snapshots", "config"},
     {"log"},
     {"plugins"},
+    {"storage"},
     {"kv", "preflight"},
     {"application"},
     {"session", "users", "builtin"},

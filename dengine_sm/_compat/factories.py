@@ -17,8 +17,8 @@ from dengine_sm._compat.stores import _StoreEngine
 from dengine_sm.errors import StorageLockedError
 from dengine_sm.files import make_directory, remove_directory
 from dengine_sm.kv import Engine, KeyValueStateMachine, MemoryEngine, View
-from dengine_sm.kv.engine import ExternalEngine
 from dengine_sm.platform import lock
+from dengine_sm.storage.engine import ExternalEngine
 
 
 class _FileEngine(Engine):

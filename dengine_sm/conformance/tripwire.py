@@ -29,7 +29,7 @@ from dengine_sm.application import Machine
 from dengine_sm.conformance.findings import is_stdlib
 from dengine_sm.conformance.subject import Subject
 from dengine_sm.entries import EntryBlock
-from dengine_sm.kv.engine import StoredEngine
+from dengine_sm.storage.store import StoredEngine
 
 _KIT = str(Path(__file__).parent)
 _ENGINE = StoredEngine.write.__code__.co_filename

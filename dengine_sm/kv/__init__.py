@@ -43,14 +43,12 @@ from dengine_sm.kv.commands import (
     decode_command,
     encode_command,
 )
-from dengine_sm.kv.engine import Engine, View
 from dengine_sm.kv.machine import (
     KeyValueOptions,
     KeyValueStateMachine,
     key_value_backend,
     read_snapshot,
 )
-from dengine_sm.kv.memory import MemoryEngine
 from dengine_sm.kv.results import (
     SEQUENCE_PASSED,
     SESSION_UNKNOWN,
@@ -65,6 +63,8 @@ from dengine_sm.kv.results import (
     decode_answer,
     revision_of,
 )
+from dengine_sm.storage.engine import Engine, View
+from dengine_sm.storage.memory import MemoryEngine
 
 __all__ = [
     "COMMAND_SET",

@@ -39,8 +39,6 @@ from dengine_sm.kv.commands import (
     follows,
     plain_puts,
 )
-from dengine_sm.kv.engine import StoredEngine, View
-from dengine_sm.kv.memory import MemoryEngine
 from dengine_sm.kv.results import (
     COMPACTED,
     DUPLICATE_KEY,
@@ -59,19 +57,15 @@ from dengine_sm.kv.results import (
     encode_answer,
 )
 from dengine_sm.kv.state import (
-    AFTER_DUE,
     ATTACHED,
-    DUE,
+    DEADLINES,
     HEADER,
     HEADER_BYTES,
     HISTORY_ROW_BYTES,
     LEASE,
-    NEVER,
     PLAIN,
-    STATE,
     USERS,
     HistoryRow,
-    Patched,
     Refused,
     State,
     after,
@@ -84,6 +78,12 @@ from dengine_sm.kv.state import (
     rows_in,
     stored_key,
 )
+from dengine_sm.storage.deadlines import NEVER
+from dengine_sm.storage.engine import View
+from dengine_sm.storage.memory import MemoryEngine
+from dengine_sm.storage.overlay import Patched
+from dengine_sm.storage.rows import STATE
+from dengine_sm.storage.store import StoredEngine
 
 _SESSION_MS = 3_600_000
 """Time without a command after which a session expires."""
@@ -589,7 +589,7 @@ class Execution:
     def _begin_lease(self, lease: bytes, ttl_ms: int, *newest: Any) -> None:
         deadline = min(self.state.elapsed_ms + ttl_ms, NEVER - 1)
         self.rows[LEASE + lease] = encode([ttl_ms, deadline, *newest])
-        self.rows[DUE + deadline.to_bytes(8, "big") + lease] = b""
+        self.rows[DEADLINES.key(deadline, lease)] = b""
         self.state.leases += 1
         heapq.heappush(self._new_due, (deadline, lease))
         self.next_due = min(self.next_due, (deadline, lease))
@@ -599,7 +599,7 @@ class Execution:
         row = self._get(LEASE + lease)
         if row is not None:
             self.rows[LEASE + lease] = None
-            self.rows[DUE + decode_prefix(row)[1].to_bytes(8, "big") + lease] = None
+            self.rows[DEADLINES.key(decode_prefix(row)[1], lease)] = None
             self.state.leases -= 1
 
     def _detach(self, lease: int, stored: bytes) -> None:
@@ -628,7 +628,7 @@ class Execution:
             if self.state.keys + self.state.leases <= least:
                 break
             deadline, lease = self._pop_due(due)
-            if self._get(DUE + deadline.to_bytes(8, "big") + lease) is not None:
+            if self._get(DEADLINES.key(deadline, lease)) is not None:
                 self._expire_lease(lease)  # the chunk has not renewed it
         self.next_due = due
 
@@ -658,10 +658,7 @@ class Execution:
     def _peek_due(self) -> tuple[int, bytes]:
         """Return the earliest deadline that was not popped: of this chunk, or of the engine."""
         if self._stored_due is None:
-            deadline, lease = self.next_due
-            # Not from `DUE` on: engines may take long to pass over rows that were deleted.
-            rows = self._start.scan(DUE + deadline.to_bytes(8, "big") + lease, AFTER_DUE)
-            self._stored_due = ((int.from_bytes(row[2:10], "big"), row[10:]) for row, _ in rows)
+            self._stored_due = DEADLINES.scan(self._start, *self.next_due)
         if self._next_stored is None:
             self._next_stored = next(self._stored_due, (NEVER, b""))
         new = self._new_due[0] if self._new_due else (NEVER, b"")

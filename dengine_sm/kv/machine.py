@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import islice
@@ -27,19 +26,14 @@ from dengine_sm.contract import (
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     ConfigError,
-    CorruptionError,
     DEngineError,
     RevisionError,
-    SnapshotCorruptionError,
     SnapshotError,
     StorageError,
     StorageFormatError,
 )
-from dengine_sm.files import is_full_disk
 from dengine_sm.kv.commands import NO_USERS, Configure, Limits, Range, encode_command
-from dengine_sm.kv.engine import Engine, ExternalEngine, StoredEngine, View, refuse
 from dengine_sm.kv.execution import Execution
-from dengine_sm.kv.memory import MemoryEngine
 from dengine_sm.kv.results import Event, KeyValue, Lease, RangeAnswer
 from dengine_sm.kv.state import (
     ATTACHED,
@@ -47,14 +41,11 @@ from dengine_sm.kv.state import (
     HEADER_BYTES,
     HISTORY,
     LEASE,
-    NEVER,
     PLAIN,
     ROW_OVERHEAD_BYTES,
-    STATE,
     USER,
     USERS,
     Refused,
-    Rows,
     State,
     Unexpired,
     after,
@@ -68,13 +59,22 @@ from dengine_sm.kv.state import (
     user_key,
 )
 from dengine_sm.plugins import Backend
-from dengine_sm.snapshots import read_blocks, write_blocks
+from dengine_sm.snapshots import write_blocks
+from dengine_sm.storage.deadlines import NEVER
+from dengine_sm.storage.engine import Engine, ExternalEngine, View
+from dengine_sm.storage.rows import (
+    SNAPSHOT_FILE,
+    STATE,
+    Rows,
+    blocks_of,
+    install_rows,
+    look_up_all,
+    read_rows,
+)
+from dengine_sm.storage.store import engine_errors, refuse, store_of
 
-_FILE = "rows.cbor"
 _FEW = 16
 """Results that are made while the log syncs; more would take longer than that."""
-_BLOCK_ROWS = 1024
-_BLOCK_BYTES = 1 << 20
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
 
 
@@ -112,13 +112,14 @@ class KeyValueStateMachine(BaseStateMachine):
         self, directory: Path, engine: Engine, options: KeyValueOptions | None = None
     ) -> None:
         super().__init__(directory)
-        is_stored = not isinstance(engine, MemoryEngine)
-        self._engine: Any = StoredEngine(engine) if is_stored else engine
+        self.storage_engine = engine
+        """As it was given; see `SupportsEngine`."""
+        self._engine: Any = store_of(engine)
         self._external = engine if isinstance(engine, ExternalEngine) else None
         self._has_checksums = engine.has_checksums
         self._options = options or KeyValueOptions()
         self._get: Callable[[bytes], bytes | None] = refuse
-        self._value: Callable[[bytes], bytes | None] = refuse
+        self._value: Callable[[bytes, int], bytes | None] = refuse
         self._failure: BaseException | None = None
         self._state = State()
         self._state_row: tuple[bytes | None, State] = (None, State())
@@ -160,7 +161,7 @@ class KeyValueStateMachine(BaseStateMachine):
             "changed. Start the machine in its node, which rebuilds it from snapshots and log"
         )
 
-        def fail(_: bytes) -> NoReturn:
+        def fail(*_: object) -> NoReturn:
             raise StorageFormatError(text, path=self.directory)
 
         self._get = self._value = fail
@@ -180,14 +181,8 @@ class KeyValueStateMachine(BaseStateMachine):
         self.start()
 
     def _verify(self) -> None:
-        """Read every row, and look up its key: a read could not tell a lost row from none."""
         with closing(self._engine.view()) as view:
-            for keys, _ in _blocks(complete_rows(view)):
-                first = bisect_left(keys, USER)
-                if keys[first:] and not self._engine.has_all(keys[first:]):
-                    raise CorruptionError(
-                        f"{self.directory}: a key near {keys[first]!r:.80} is not found"
-                    )
+            look_up_all(complete_rows(view), self._engine.has_all, self.directory)
 
     def _read_state(self) -> None:
         with closing(self._engine.view()) as view:
@@ -209,7 +204,7 @@ class KeyValueStateMachine(BaseStateMachine):
     def _engine_errors(
         self, action: str, rows: Mapping[bytes, bytes | None] = {}
     ) -> Iterator[None]:
-        """Translate an engine's exceptions: all but a refusing disk count as damage.
+        """Translate an engine's exceptions; see `engine_errors`.
 
         Args:
             action: for the message.
@@ -228,12 +223,8 @@ class KeyValueStateMachine(BaseStateMachine):
                     f"ends with {key[-40:]!r}; delete such keys on the present backend, and then "
                     "run 'dengine-sm snapshot'; or choose another"
                 ) from exc
-            refused = isinstance(exc, (OSError, MemoryError)) or is_full_disk(exc)
-            error = StorageError if refused else CorruptionError
-            raise error(
-                f"{self.directory}: cannot {action}: {type(exc).__name__}: {exc}",
-                path=self.directory,
-            ) from exc
+            with engine_errors(self.directory, action):
+                raise
 
     # Applying
 
@@ -321,7 +312,7 @@ class KeyValueStateMachine(BaseStateMachine):
             return self.get_many([key])[0]
         try:
             # What `stored_key` does, without the cost of a call.
-            return self._value(key if key >= PLAIN else USER + key)
+            return self._value(key if key >= PLAIN else USER + key, HEADER_BYTES)
         except Exception:
             with self._engine_errors("read"):
                 raise
@@ -478,11 +469,11 @@ class KeyValueStateMachine(BaseStateMachine):
             view = self._engine.view()
         # Stopping waits for the view, perhaps on the event loop: the thread has to close it.
         blocks = self._snapshot_blocks(view)
-        return await write_blocks(new_snapshot_dir / _FILE, blocks, release=view.close)
+        return await write_blocks(new_snapshot_dir / SNAPSHOT_FILE, blocks, release=view.close)
 
     def _snapshot_blocks(self, view: View) -> Iterator[bytes]:
         with self._engine_errors("write a snapshot"):
-            for block in _blocks(complete_rows(view)):
+            for block in blocks_of(complete_rows(view)):
                 if self._get is refuse:
                     raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
                 yield encode(block)
@@ -492,30 +483,19 @@ class KeyValueStateMachine(BaseStateMachine):
     ) -> None:
         """Write the rows of a snapshot into the empty engine."""
         self.last_applied()
-        await asyncio.to_thread(self._install, metadata, snapshot_path / _FILE)
+        await asyncio.to_thread(self._install, metadata, snapshot_path / SNAPSHOT_FILE)
         with self._engine_errors("read"):
             self._read_state()
 
     def _install(self, metadata: SnapshotMetadata, path: Path) -> None:
-        bookkeeping: dict[bytes, bytes | None] = {}
+        def write(rows: Mapping[bytes, bytes | None]) -> None:
+            with self._engine_errors("install a snapshot", rows):
+                self._engine.write(rows)
+
         with self._engine_errors("install a snapshot"):
-            for keys, values in _read_blocks(path):
-                rows = dict(zip(keys, values, strict=True))
-                if STATE in rows:
-                    # Written last: a state that was filled in part says that it is empty.
-                    bookkeeping[STATE] = rows.pop(STATE)
-                with self._engine_errors("install a snapshot", rows):
-                    self._engine.write(rows)
-            try:
-                observed = State.unpack(bookkeeping.get(STATE)).last_applied
-            except ValueError as exc:
-                raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
-            if observed != metadata.last_included:
-                raise SnapshotCorruptionError(
-                    f"{path}: holds the state at {observed}, expected {metadata.last_included}",
-                    path=path,
-                )
-            self._engine.write(bookkeeping)
+            install_rows(
+                path, write, lambda row: State.unpack(row).last_applied, metadata.last_included
+            )
 
 
 old_members(KeyValueStateMachine, {"get_multi": ("get_many", "use get_many")})
@@ -543,37 +523,6 @@ def _up_to(size: int, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[
             return
 
 
-def _blocks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[list[bytes]]]:
-    """Cut rows into blocks, at places that depend on the rows alone."""
-    keys: list[bytes] = []
-    values: list[bytes] = []
-    size = 0
-    for key, value in rows:
-        keys.append(key)
-        values.append(value)
-        size += len(key) + len(value)
-        if len(keys) == _BLOCK_ROWS or size >= _BLOCK_BYTES:
-            yield [keys, values]
-            keys, values, size = [], [], 0
-    if keys:
-        yield [keys, values]
-
-
-def _read_blocks(path: Path) -> Iterator[tuple[list[bytes], list[bytes]]]:
-    for data in read_blocks(path):
-        try:
-            match decode(data):
-                case [list(keys), list(values)] if len(keys) == len(values) and {
-                    *map(type, keys),
-                    *map(type, values),
-                } == {bytes}:
-                    yield keys, values
-                    continue
-        except ValueError as exc:
-            raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
-        raise SnapshotCorruptionError(f"{path}: not a block of rows", path=path)
-
-
 def read_snapshot(directory: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
     """Yield keys, values and remaining times to live, in milliseconds, of a key-value snapshot.
 
@@ -581,7 +530,7 @@ def read_snapshot(directory: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
         SnapshotError: it is damaged.
     """
     state, deadlines = State(), {}
-    for rows in _read_blocks(directory / _FILE):
+    for rows in read_rows(directory / SNAPSHOT_FILE):
         for stored, row in zip(*rows, strict=True):
             if stored == STATE:
                 state = State.unpack(row)

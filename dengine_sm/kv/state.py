@@ -25,13 +25,11 @@ from array import array
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from heapq import merge
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 import attrs
-from sortedcontainers import SortedList
 
 from dengine_sm.codec import decode, decode_prefix, encode
 from dengine_sm.contract import LogId
@@ -44,8 +42,10 @@ from dengine_sm.kv.results import (
     KeyValue,
     RangeAnswer,
 )
+from dengine_sm.storage.deadlines import NEVER, Deadlines
+from dengine_sm.storage.overlay import Patched
+from dengine_sm.storage.rows import DATA, STATE, Rows
 
-STATE = b"\x00S"
 USERS = b"\x00U"
 ATTACHED = b"\x00a"
 HISTORY = b"\x00h"
@@ -53,16 +53,13 @@ AFTER_HISTORY = b"\x00i"
 LEASE = b"\x00l"
 FIRST_PRIVATE_LEASE = LEASE + b"\x80"
 DUE = b"\x00t"
-AFTER_DUE = b"\x00u"
-USER = b"\x01"
+DEADLINES = Deadlines(DUE)
+USER = DATA
 PLAIN = b"\x02"
 """User keys from here on are stored as they are."""
 
 ROW_OVERHEAD_BYTES = len(ATTACHED) + 8
 """What the longest bookkeeping row adds to a stored key."""
-
-NEVER = (1 << 64) - 1
-_ABSENT: Any = object()
 
 HEADER = struct.Struct(">QQQq")
 """Before a value: the key's revision, how many earlier it was created, its version and lease.
@@ -77,18 +74,6 @@ _HISTORY_ROW_RECORDS = 1024
 
 Record: TypeAlias = tuple[int, bytes, bytes | None]
 """Of the history: revision, stored key, and its row before."""
-
-
-class Rows(Protocol):
-    """Reads rows of one point in time."""
-
-    def get(self, key: bytes, /) -> bytes | None:
-        """Return the value of a row, or None."""
-        ...
-
-    def scan(self, start: bytes, stop: bytes | None, /) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows with `start <= key < stop` in key order; None: to the end."""
-        ...
 
 
 class Refused(Exception):  # noqa: N818  # no error of the machine
@@ -213,36 +198,6 @@ _fields_of = attrgetter(*(field.name for field in attrs.fields(State)))
 _limits_of = attrgetter(*(field.name for field in attrs.fields(Limits)))
 
 
-class Patched:
-    """Rows with changes on top; None stands for a deleted row."""
-
-    def __init__(self, rows: Rows, changes: dict[bytes, bytes | None]) -> None:
-        self._rows = rows
-        self._changes = changes
-        self._order: SortedList[bytes] | None = None
-
-    def get(self, key: bytes) -> bytes | None:
-        """Return the value of a row, or None."""
-        value = self._changes.get(key, _ABSENT)
-        return self._rows.get(key) if value is _ABSENT else value
-
-    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a range, in key order; nothing may change meanwhile."""
-        changes = self._changes
-        if self._order is None:
-            self._order = SortedList()
-        order = self._order
-        # A dict keeps its order: what was added since the last scan is at its end.
-        order.update(islice(reversed(changes), len(changes) - len(order)))
-        changed = list(order.irange(start, stop, (True, False)))
-        rows = self._rows.scan(start, stop)
-        if not changed:
-            return rows
-        unchanged = (row for row in rows if row[0] not in changes)
-        new = ((key, value) for key in changed if (value := changes[key]) is not None)
-        return merge(unchanged, new)
-
-
 class Unexpired:
     """Rows without the keys whose lease is due; it ends with one of the next entries."""
 
@@ -268,10 +223,7 @@ class Unexpired:
 
 def first_due(rows: Rows, state: State) -> tuple[int, bytes]:
     """Return the earliest deadline in a state, and its lease; `NEVER` if there is none."""
-    if state.leases:
-        for row, _ in rows.scan(DUE, AFTER_DUE):
-            return int.from_bytes(row[2:10], "big"), row[10:]
-    return NEVER, b""
+    return next(DEADLINES.scan(rows), (NEVER, b"")) if state.leases else (NEVER, b"")
 
 
 def rows_in(rows: Rows, key: bytes, end: bytes) -> Iterable[tuple[bytes, bytes]]:

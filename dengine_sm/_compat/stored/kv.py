@@ -20,10 +20,11 @@ from dengine_sm.codec import decode, encode
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DataLossError, SnapshotError, StorageError
-from dengine_sm.kv.machine import _blocks, read_snapshot
-from dengine_sm.kv.state import ATTACHED, DUE, HEADER, LEASE, STATE, State, lease_bytes, stored_key
+from dengine_sm.kv.machine import read_snapshot
+from dengine_sm.kv.state import ATTACHED, DUE, HEADER, LEASE, State, lease_bytes, stored_key
 from dengine_sm.log.worker import in_thread
 from dengine_sm.snapshots import write_blocks
+from dengine_sm.storage.rows import STATE, blocks_of
 
 OLD_FORMAT = "kv-portable/1"
 NEW_FORMAT = "kv/3"
@@ -208,7 +209,7 @@ class KeyValueReplay:
         """
         now_ms = max(now_ms, self.clock_ms)
         with self._errors():
-            blocks = map(encode, _blocks(self._rows(now_ms)))
+            blocks = map(encode, blocks_of(self._rows(now_ms)))
             checksum = await write_blocks(directory / "rows.cbor", blocks)
             await in_thread(self._compare, directory, now_ms)
         return SnapshotMetadata(self.last, checksum, NEW_FORMAT)

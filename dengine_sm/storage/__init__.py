@@ -1,0 +1,8 @@
+"""The storage layer under the key-value machine and applications. Not public.
+
+engine.py     what a storage plugin implements; `memory.py` is the built-in engine
+store.py      an engine with checksums, a cache, and translated errors
+rows.py       the key space, and snapshots of rows
+overlay.py    changes that are not written yet, with savepoints
+deadlines.py  rows ordered by the time at which they are due
+"""

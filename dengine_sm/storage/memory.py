@@ -1,0 +1,165 @@
+"""The engine in memory: a dict, and views that keep what is overwritten."""
+
+from __future__ import annotations
+
+import heapq
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from pathlib import Path
+
+from sortedcontainers import SortedList
+
+from dengine_sm.garbage import untracked
+from dengine_sm.storage.engine import Engine
+from dengine_sm.storage.rows import DATA
+
+_PAGE = 1024
+_RUN = 8192
+"""Keys sorted in one go: `sorted` holds the interpreter lock, this many for about 2 ms."""
+
+
+class MemoryView:
+    """A pinned state: what was overwritten since, and the live rows for all else."""
+
+    def __init__(self, engine: MemoryEngine, rows: dict[bytes, bytes | None]) -> None:
+        self._engine = engine
+        self._rows = rows
+        self.overwritten: dict[bytes, bytes | None] = {}
+        """Value at the time of the view of every key that was written since."""
+        self.deleted: SortedList[bytes] = SortedList()
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value that the key had."""
+        # The live value is read first: the writer saves it before it changes it.
+        live = self._rows.get(key)
+        return self.overwritten.get(key, live)
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range, in key order."""
+        while True:
+            keys, is_last = self._engine.page(start, stop, self.deleted)
+            for key in keys:
+                value = self.get(key)
+                if value is not None:
+                    yield key, value
+            if is_last:
+                return
+            start = keys[-1] + b"\0"
+
+    def close(self) -> None:
+        """Stop keeping what is overwritten."""
+        self._engine.forget(self)
+
+
+class MemoryEngine(Engine):
+    """Rows in a dict; key order is kept once a range was read."""
+
+    has_checksums = True
+    pack = staticmethod(untracked)
+    """Keeps a row of the history as it is: what changed keys were is in memory already."""
+
+    def __init__(self, directory: Path) -> None:
+        self._lock = threading.Lock()
+        self._ordering = threading.Lock()
+        self.open()
+
+    def open(self) -> None:
+        """Begin empty."""
+        self._rows: dict[bytes, bytes | None] = {}
+        self._views: tuple[MemoryView, ...] = ()
+        self._bookkeeping: SortedList[bytes] = SortedList()
+        """The keys before `DATA`. Applying reads them, and cannot wait for `_order`."""
+        self._order: SortedList[bytes] | None = None
+        self._unordered: set[bytes] | None = None
+        # The dict's own method: a call between them costs as much as the read.
+        self.get = self._rows.get  # type: ignore[method-assign, assignment]
+
+    def close(self) -> None:
+        """Forget everything."""
+        self.open()
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key."""
+        return self._rows.get(key)
+
+    def value(self, key: bytes, start: int = 32) -> bytes | None:
+        """Return the value of a key from an offset on; by default after a key-value header."""
+        row = self._rows.get(key)
+        return None if row is None else row[start:]
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of several keys."""
+        return [*map(self._rows.get, keys)]
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set rows, for every reader at once."""
+        live = self._rows
+        with self._lock:
+            absent = () if all(rows.values()) else [key for key in rows if rows[key] is None]
+            for view in self._views:
+                overwritten = view.overwritten
+                for key in rows:
+                    if key not in overwritten:
+                        overwritten[key] = live.get(key)
+                view.deleted.update([key for key in absent if key in live])
+            for key in rows:
+                if key >= DATA:
+                    continue
+                if rows[key] is None:
+                    self._bookkeeping.discard(key)
+                elif key not in live:
+                    self._bookkeeping.add(key)
+            if self._unordered is not None:
+                self._unordered.update(rows)
+            live.update(rows)  # one step for readers in other threads; None reads as absent
+            untracked(live)  # Python 3.14 tracks every dict
+            for key in absent:
+                del live[key]
+
+    def flush(self) -> None:
+        """Do nothing: the node's log and snapshots keep this state."""
+
+    def view(self) -> MemoryView:
+        """Pin the present state."""
+        with self._lock:
+            view = MemoryView(self, self._rows)
+            self._views = (*self._views, view)
+            return view
+
+    def forget(self, view: MemoryView) -> None:
+        """Drop a view."""
+        with self._lock:
+            self._views = tuple(other for other in self._views if other is not view)
+
+    def page(
+        self, start: bytes, stop: bytes | None, deleted: SortedList[bytes]
+    ) -> tuple[list[bytes], bool]:
+        """Return the next keys of a range, also deleted ones, and whether they are the last."""
+        if stop is not None and stop <= DATA:
+            with self._lock:
+                keys = list(islice(self._bookkeeping.irange(start, stop, (True, False)), _PAGE))
+        else:
+            with self._ordering:
+                order = self._order if self._order is not None else self._build_order()
+                with self._lock:
+                    changed, self._unordered = self._unordered or (), set()
+                for key in changed:
+                    if key not in self._rows:
+                        order.discard(key)
+                    elif key not in order:
+                        order.add(key)
+                keys = list(islice(order.irange(start, stop, (True, False)), _PAGE))
+        is_last = len(keys) < _PAGE
+        with self._lock:
+            gone = list(deleted.irange(start, stop if is_last else keys[-1], (True, False)))
+        return (sorted({*keys, *gone}) if gone else keys), is_last
+
+    def _build_order(self) -> SortedList[bytes]:
+        """Sort all keys while writes go on; those written meanwhile are sorted in later."""
+        with self._lock:
+            self._unordered = set()
+            keys = iter(list(self._rows))
+        runs = iter(lambda: sorted(islice(keys, _RUN)), [])
+        self._order = order = SortedList(heapq.merge(*runs))
+        return order

@@ -1,0 +1,108 @@
+"""The key space that machines share, and snapshots as blocks of rows.
+
+Keys before `DATA` are bookkeeping: applying may scan them, so the memory engine keeps them sorted.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from dengine_sm.codec import decode
+from dengine_sm.contract import LogId
+from dengine_sm.errors import CorruptionError, SnapshotCorruptionError
+from dengine_sm.snapshots import read_blocks
+
+STATE = b"\x00S"
+"""The row with the applied id, written with every chunk."""
+DATA = b"\x01"
+SNAPSHOT_FILE = "rows.cbor"
+
+_BLOCK_ROWS = 1024
+_BLOCK_BYTES = 1 << 20
+
+
+class Rows(Protocol):
+    """Reads rows of one point in time."""
+
+    def get(self, key: bytes, /) -> bytes | None:
+        """Return the value of a row, or None."""
+        ...
+
+    def scan(self, start: bytes, stop: bytes | None, /) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows with `start <= key < stop` in key order; None: to the end."""
+        ...
+
+
+def blocks_of(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[list[bytes]]]:
+    """Cut rows into blocks, at places that depend on the rows alone."""
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    size = 0
+    for key, value in rows:
+        keys.append(key)
+        values.append(value)
+        size += len(key) + len(value)
+        if len(keys) == _BLOCK_ROWS or size >= _BLOCK_BYTES:
+            yield [keys, values]
+            keys, values, size = [], [], 0
+    if keys:
+        yield [keys, values]
+
+
+def read_rows(path: Path) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    """Yield keys and values of each block of a snapshot."""
+    for data in read_blocks(path):
+        try:
+            match decode(data):
+                case [list(keys), list(values)] if len(keys) == len(values) and {
+                    *map(type, keys),
+                    *map(type, values),
+                } == {bytes}:
+                    yield keys, values
+                    continue
+        except ValueError as exc:
+            raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
+        raise SnapshotCorruptionError(f"{path}: not a block of rows", path=path)
+
+
+def install_rows(
+    path: Path,
+    write: Callable[[Mapping[bytes, bytes | None]], None],
+    applied_in: Callable[[bytes | None], LogId],
+    expected: LogId,
+) -> None:
+    """Write the rows of a snapshot into an empty engine.
+
+    Args:
+        path: the snapshot's file.
+        write: of the engine.
+        applied_in: reads the id from the row `STATE`, or raises ValueError.
+        expected: what the snapshot must end with.
+    """
+    last: dict[bytes, bytes | None] = {}
+    for keys, values in read_rows(path):
+        rows = dict(zip(keys, values, strict=True))
+        if STATE in rows:  # written last: a state that was filled in part says that it is empty
+            last[STATE] = rows.pop(STATE)
+        write(rows)
+    try:
+        observed = applied_in(last.get(STATE))
+    except ValueError as exc:
+        raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
+    if observed != expected:
+        text = f"{path}: holds the state at {observed}, expected {expected}"
+        raise SnapshotCorruptionError(text, path=path)
+    write(last)
+
+
+def look_up_all(
+    rows: Iterator[tuple[bytes, bytes]], has_all: Callable[[Sequence[bytes]], bool], directory: Path
+) -> None:
+    """Look up the key of every scanned row: a read could not tell a lost row from none."""
+    for keys, _ in blocks_of(rows):
+        first = bisect_left(keys, DATA)
+        if keys[first:] and not has_all(keys[first:]):
+            raise CorruptionError(f"{directory}: a key near {keys[first]!r:.80} is not found")

@@ -1,0 +1,256 @@
+"""An engine as machines use it: with checksums, a cache of recent rows, and our own errors."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from struct import Struct
+from typing import NoReturn, TypeAlias
+
+from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as that of `zlib`
+
+from dengine_sm.codec import encode
+from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
+from dengine_sm.files import is_full_disk
+from dengine_sm.storage.engine import Engine, View
+from dengine_sm.storage.memory import MemoryEngine
+from dengine_sm.storage.rows import DATA, STATE
+
+_RECENT_BYTES = 64 << 20
+_OVERHEAD_BYTES = 128
+"""What Python needs for each row in a dict, roughly."""
+_CRC_BYTES, _pack_crc = 4, Struct("<I").pack
+_CRC_RESIDUE = 0x2144DF1C
+"""CRC-32 of everything that ends with its own CRC-32, little-endian."""
+
+
+_Halves: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
+
+
+class _RecentRows:
+    """The data rows that were written last, and the state's; changed by the thread that writes.
+
+    Args:
+        is_complete: there are no others, so that a missing key is absent.
+    """
+
+    def __init__(self, *, is_complete: bool = False) -> None:
+        self.is_complete = is_complete
+        self._rows: dict[bytes, bytes | None] = {}
+        self._older: dict[bytes, bytes | None] = {}
+        self._bytes = 0
+
+    @property
+    def halves(self) -> _Halves:
+        """Rows for readers: the newer ones, and the older ones."""
+        return self._rows, self._older
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of keys; None where a key is absent, or not among these rows."""
+        if not self._older:
+            return [*map(self._rows.get, keys)]
+        return [*map(self._rows.get, keys, map(self._older.get, keys))]
+
+    def add(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Add rows; the older half goes when there are too many."""
+        added = {**rows}  # a copy without a few is faster than a new dict
+        for key in [key for key in rows if key < DATA and key != STATE]:
+            del added[key]
+        self._rows.update(added)
+        self._bytes += _OVERHEAD_BYTES * len(added) + len(b"".join(added))
+        self._bytes += sum(map(len, filter(None, added.values())))
+        if self._bytes > _RECENT_BYTES // 2:
+            self.is_complete = self.is_complete and not self._older
+            self._older, self._rows, self._bytes = self._rows, {}, 0
+
+
+class StoredEngine:
+    """An engine on disk, with what all of them need.
+
+    `close` waits for reads that are under way. Each row gets a checksum, unless the engine has its
+    own. 64 MiB of the rows that were written last stay in memory, where
+    reads look first: a put has to know what its key was.
+    """
+
+    pack = staticmethod(encode)
+    """Makes a row of several values."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._recent = _RecentRows()
+        self._readable: _Halves | None = None
+        """Recent rows, where reads look first. None while the engine writes: readers of other
+        threads could see a new row, and then an old one.
+        """
+        self._adds_checksums = not engine.has_checksums
+        self._get: Callable[[bytes], bytes | None] = refuse
+        """The engine's own `get` while it is open."""
+        self._users: list[None] = []
+        """An item for each call and each view; `append` and `pop` are atomic."""
+        self.max_key_bytes = engine.max_key_bytes
+
+    def open(self) -> None:
+        """Open the engine."""
+        self._engine.open()
+        try:
+            with closing(self._engine.view()) as view:
+                self._recent = _RecentRows(is_complete=not any(view.scan(DATA, None)))
+        except BaseException:
+            self._engine.close()
+            raise
+        self._get = self._engine.get
+
+    def close(self) -> None:
+        """Close the engine when nothing uses it any more."""
+        self._get = refuse
+        self._readable = None
+        while self._users:
+            time.sleep(0.001)
+        self._recent = _RecentRows()
+        self._engine.close()
+
+    def _enter(self) -> None:
+        self._users.append(None)
+        if self._get is refuse:
+            self._users.pop()
+            refuse()
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        return self.value(key, 0)
+
+    def value(self, key: bytes, start: int) -> bytes | None:
+        """Return the value of a key from an offset on."""
+        if readable := self._readable:
+            newer, older = readable
+            row = newer.get(key, older.get(key))
+            if row is not None:
+                return row[start:]
+        # What `_enter` and `_checked` do, without the cost of two calls.
+        users = self._users
+        users.append(None)
+        try:
+            stored = self._get(key)
+        finally:
+            users.pop()
+        if stored is None:
+            return None
+        if not self._adds_checksums:
+            return stored[start:]
+        if crc32(stored, crc32(key)) != _CRC_RESIDUE:
+            raise _damaged(key)
+        return stored[start:-_CRC_BYTES]
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of several data keys; called by the thread that writes."""
+        rows = self._recent.get_many(keys)
+        if self._recent.is_complete or all(rows):
+            return rows
+        missing = [at for at, row in enumerate(rows) if row is None]
+        self._enter()
+        try:
+            found = self._engine.get_many([keys[at] for at in missing])
+        finally:
+            self._users.pop()
+        for at, stored in zip(missing, found, strict=True):
+            if stored is not None:
+                rows[at] = _checked(keys[at], stored) if self._adds_checksums else stored
+        return rows
+
+    def has_all(self, keys: Sequence[bytes]) -> bool:
+        """Tell whether the engine itself finds keys; called by the thread that writes."""
+        return all(self._engine.get_many(keys))
+
+    def view(self) -> View:
+        """Pin the present state."""
+        self._enter()
+        try:
+            return _StoredView(self._engine.view(), self._adds_checksums, self._users)
+        except BaseException:
+            self._users.pop()
+            raise
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set rows, with their checksums."""
+        stored = rows
+        if self._adds_checksums:
+            stored = {
+                key: None if value is None else value + _pack_crc(crc32(value, crc32(key)))
+                for key, value in rows.items()
+            }
+        self._readable = None
+        self._engine.write(stored)
+        self._recent.add(rows)
+        self._readable = self._recent.halves
+
+    def flush(self) -> None:
+        """Make everything written durable."""
+        self._enter()
+        try:
+            self._engine.flush()
+        finally:
+            self._users.pop()
+
+
+class _StoredView:
+    """Verifies the checksum of each row that a view returns."""
+
+    def __init__(self, view: View, has_added_checksums: bool, users: list[None]) -> None:
+        self._view = view
+        self._has_added_checksums = has_added_checksums
+        self._users = users
+
+    def get(self, key: bytes) -> bytes | None:
+        stored = self._view.get(key)
+        return _checked(key, stored) if stored is not None and self._has_added_checksums else stored
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        rows = self._view.scan(start, stop)
+        if self._has_added_checksums:
+            return ((key, _checked(key, stored)) for key, stored in rows)
+        return rows
+
+    def close(self) -> None:
+        try:
+            self._view.close()
+        finally:
+            self._users.pop()
+
+
+def _damaged(key: bytes) -> CorruptionError:
+    return CorruptionError(f"the row {key!r:.80} does not match its checksum")
+
+
+def refuse(*_: object) -> NoReturn:
+    """Stand in for the `get` of a closed engine."""
+    raise NotRunningError("the state machine is stopped; nothing was read or changed")
+
+
+def _checked(key: bytes, stored: bytes) -> bytes:
+    if crc32(stored, crc32(key)) != _CRC_RESIDUE:
+        raise _damaged(key)
+    return stored[:-_CRC_BYTES]
+
+
+Store: TypeAlias = StoredEngine | MemoryEngine
+
+
+def store_of(engine: Engine) -> Store:
+    """Wrap an engine, unless it is in memory."""
+    return engine if isinstance(engine, MemoryEngine) else StoredEngine(engine)
+
+
+@contextmanager
+def engine_errors(directory: Path, action: str) -> Iterator[None]:
+    """Translate an engine's exceptions: all but a refusing disk count as damage."""
+    try:
+        yield
+    except DEngineError:
+        raise
+    except Exception as exc:
+        refused = isinstance(exc, (OSError, MemoryError)) or is_full_disk(exc)
+        error = StorageError if refused else CorruptionError
+        text = f"{directory}: cannot {action}: {type(exc).__name__}: {exc}"
+        raise error(text, path=directory) from exc
