@@ -47,7 +47,9 @@ class StateMachineSection:
     backend: str = "file"
     """Name of an installed backend; `dengine-sm backends` lists them."""
     options: dict[str, Any] = attrs.field(factory=dict)
-    """The backend's own options."""
+    """The backend's own options; with `storage`, those of that one."""
+    storage: str = ""
+    """If `backend` names a `Machine`: the backend that stores its state."""
 
 
 @attrs.frozen

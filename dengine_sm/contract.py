@@ -75,15 +75,15 @@ from __future__ import annotations
 import asyncio
 import enum
 import shutil
-from collections.abc import Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import attrs
 
 from dengine_sm._compat import arguments, tables
 from dengine_sm._compat.names import old_arguments, old_members, old_names
-from dengine_sm.errors import NotRunningError
+from dengine_sm.errors import CorruptionError, NotRunningError
 from dengine_sm.files import storage_errors, sync_tree
 
 CONTRACT_VERSION = 2
@@ -390,6 +390,108 @@ class SupportsUsers(Protocol):
 
     def users(self) -> bytes:
         """Return the command that was executed last; the same object until there is another."""
+        ...
+
+
+class SupportsEngine(Protocol):
+    """A machine on a storage engine; a `Machine` can use the engine of such a backend."""
+
+    @property
+    def storage_engine(self) -> Any:
+        """The `dengine_sm.kv.Engine`; before `start`, it is not open."""
+        ...
+
+
+class EvaluationHost(Protocol):
+    """What a node offers to an `Evaluator`."""
+
+    node: str
+    """Name of this node among those of its log; empty if there are no others."""
+    directory: Path
+    """The node's data directory, which outlasts a rebuilt state."""
+    max_entry_bytes: int
+
+    def machine(self) -> Any:
+        """Return the state machine in use; a rebuild replaces it."""
+        ...
+
+    def stamp(self) -> tuple[int, int]:
+        """Return `time_ms` and `elapsed_ms` of an entry that is appended now."""
+        ...
+
+    def append(self, entry: bytes) -> Awaitable[ApplyResult]:
+        """Commit and apply an entry; raises as `Node.propose` does."""
+        ...
+
+    def is_rebuilding(self) -> bool:
+        """Tell whether `machine` is about to be replaced."""
+        ...
+
+    async def wait_applied(self, index: int) -> None:
+        """Return when `machine` has applied an index, and is not being replaced."""
+        ...
+
+    async def repair(self, damage: CorruptionError, machine: Any) -> None:
+        """Return when a damaged machine was replaced."""
+        ...
+
+
+class Evaluator(Protocol):
+    """Turns clients' commands into log entries, on the node's event loop."""
+
+    async def start(self) -> int:
+        """Get ready, after the node has caught up; return an index that needs a snapshot, or 0."""
+        ...
+
+    def parse(self, command: bytes) -> Any:
+        """Return a command as a request; raise TypeError to refuse it."""
+        ...
+
+    async def commit(self, requests: Sequence[Any]) -> Sequence[Any]:
+        """Commit the first requests, at least one; never called twice at a time.
+
+        Returns:
+            An outcome for each: the `ApplyResult` of a parsed command, or an exception to raise.
+
+        Raises:
+            DEngineError: for all requests; none was committed.
+        """
+        ...
+
+    def idle_s(self) -> float:
+        """Return the seconds after which `commit` should be called even without requests."""
+        ...
+
+    def close(self) -> None:
+        """Release everything."""
+        ...
+
+
+class SupportsEvaluation(Protocol):
+    """A machine that logs the effects of commands: no client's bytes become a log entry."""
+
+    def open_evaluator(self, host: EvaluationHost) -> Evaluator:
+        """Return the evaluator for one run of a node."""
+        ...
+
+
+class SupportsOperations(SupportsEvaluation, Protocol):
+    """A machine with typed commands and queries, for `Node.execute` and `Node.query`."""
+
+    def machine_class(self) -> Any:
+        """Return the `Machine` class in force."""
+        ...
+
+    def request_for(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Return a request for the evaluator, whose outcome is the command's result."""
+        ...
+
+    def run_query(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run a query on one state; called in any thread."""
+        ...
+
+    def describe_machine(self) -> Mapping[str, Any]:
+        """Return JSON values for the node's status; called in any thread."""
         ...
 
 

@@ -68,6 +68,8 @@ class Backend:
     """One line for `dengine-sm backends`."""
     workload: Callable[[], Any] | None = None
     """Returns the `Workload` of the conformance kit; None for a key-value machine."""
+    on_engine: Callable[[Path, Any, Any], StateMachine] | None = None
+    """For a machine that runs on any storage: takes a directory, an `Engine` and its options."""
 
     def create(self, directory: Path, options: Any) -> StateMachine:
         """Construct a machine."""

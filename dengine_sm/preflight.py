@@ -15,6 +15,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._capabilities import CALLED_BY_THE_NODE
 from dengine_sm.contract import Entry, LogId, SnapshotMetadata, StateMachine, Survives
 from dengine_sm.errors import ContractViolationError, NotRunningError
 from dengine_sm.snapshots import checksum_of
@@ -67,10 +68,15 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
 def check_structure(machine: Any) -> list[str]:
     """Compare a machine's methods with the contract's; return what differs."""
     findings = []
-    for name, expected in vars(StateMachine).items():
+    declared = {
+        name: one for of in (*CALLED_BY_THE_NODE, StateMachine) for name, one in vars(of).items()
+    }
+    for name, expected in declared.items():
         if name.startswith("_") or not inspect.isfunction(expected):
             continue
         method = getattr(machine, name, None)
+        if not callable(method) and name not in vars(StateMachine):
+            continue
         if not callable(method):
             findings.append(f"{name}: {'missing' if method is None else 'not a method'}")
             continue

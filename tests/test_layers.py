@@ -17,7 +17,7 @@ LAYERS = [
     {"log"},
     {"plugins"},
     {"storage"},
-    {"kv", "preflight"},
+    {"kv", "_capabilities", "preflight"},
     {"application"},
     {"session", "users", "builtin"},
     {"node"},

@@ -11,7 +11,7 @@ from dengine_sm.errors import ClientError
 
 async def close(self: Client) -> None:
     """Close the connections; calls under way fail."""
-    await self.servers.close()
+    await self.__aexit__()
 
 
 async def wait_ready(self: Client, timeout_s: float | None = None) -> None:

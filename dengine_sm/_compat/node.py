@@ -17,7 +17,7 @@ async def query(
 ) -> Any:
     """Pass a request to the machine's own `query`."""
     warn("Node.query(bytes)", "use a @query method of a Machine")
-    return await node._read(consistency, "query", request)
+    return await node._reads.run(consistency, lambda can: can.query(request))
 
 
 async def run_until_signal(

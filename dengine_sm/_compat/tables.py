@@ -30,6 +30,16 @@ CONTRACT = _kept(
     },
 )
 APPLICATION = _kept("_compat.application", {"ApplicationStateMachine": "subclass Machine"})
+MACHINE = _kept(
+    "_compat.machine",
+    {
+        "run": "call the command or query itself",
+        "commit": "changes are final when the outermost command returns",
+        "seed set_times": "test with a node and a ManualClock",
+        "pinned unpin": "use copy.deepcopy",
+        "upgraded settle": "a node converts the state",
+    },
+)
 BACKEND = _kept(
     "_compat.plugins",
     {

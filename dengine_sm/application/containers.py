@@ -1,333 +1,339 @@
-"""The containers of a machine's state: a dict, a set and a list, whose changes can be undone.
+"""The containers of a machine's state: a dict, a set and a list, as rows of an overlay.
 
-A command's changes wait in a buffer until they are committed. Views show the committed content as
-it was when they were pinned; any thread may read them. Dicts and sets keep insertion order.
+They need point reads only. A header has the length and the range of positions `[first, end)`. In a
+dict, a run of deleted positions is a gap, and each end of a gap holds the position of the other, so
+that a walk in either direction passes it in one step.
+
+Every change is one `Overlay.update`, so that a command which catches an error finds no half of it.
 """
 
 from __future__ import annotations
 
-from collections import UserDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence
+from collections.abc import (
+    Callable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    Mapping,
+    MutableMapping,
+    MutableSequence,
+    ValuesView,
+)
 from collections.abc import MutableSet as AbstractMutableSet
-from gc import is_tracked
-from itertools import chain, islice
-from typing import Any, TypeVar, cast
+from itertools import chain
+from operator import index as as_index
+from struct import Struct
+from typing import Any, TypeAlias, TypeVar
 
-from dengine_sm.garbage import untracked
+from dengine_sm.application import layout
+from dengine_sm.application.layout import GARBAGE, GENERATION, ITEMS, PLAIN, Column
+from dengine_sm.application.values import NotInForceError
+from dengine_sm.codec import encode
+from dengine_sm.errors import CorruptionError
+from dengine_sm.storage.overlay import Overlay, Pinned
 
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
 
-_KEYS_AT_ONCE = 20_000
-_PARTS = 1024
-PAUSE_S = 0.0001
-"""Between parts of long work: a thread that computes gives way to others only every 5 ms."""
-_UNCHANGED: Any = object()
-_DELETED: Any = object()
+Changes: TypeAlias = dict[bytes, bytes | None]
+Header: TypeAlias = tuple[int, int, int, bytes]
+"""Length, first position, end, and the prefix of the rows."""
 
-Check = Callable[[Any], Any]
-"""Raises TypeError for a value that cannot be stored."""
+_NUMBERS, _POSITION = Struct(">qqq"), Struct(">q")
+_pack_numbers, _place = _NUMBERS.pack, _POSITION.pack
+_EMPTY: Header = (0, 0, 0, b"")
+_GAP = b"\0"
+"""Begins an order row at the end of a gap; others begin with the length of an identity."""
 
 
 def _borrowing(kind: type, *names: str) -> Callable[[type[T]], type[T]]:
-    """Add methods of Python's own container that change nothing; a copy executes them."""
+    """Add methods of Python's own container that read everything anyway; a copy executes them."""
 
     def method(name: str) -> Callable[..., Any]:
         def run(self: Any, *others: Any) -> Any:
-            return getattr(kind(self), name)(*map(copied, others))
+            return getattr(copied(self), name)(*map(copied, others))
 
         return run
 
-    def decorate(cls: type[T]) -> type[T]:
+    def decorate(cls: Any) -> Any:
         for name in names:
             setattr(cls, name, method(name))
+        cls.__copy__ = cls.__deepcopy__ = lambda self, *_: copied(self)
+        cls.__reduce__ = lambda self: (kind, (copied(self),))
         return cls
 
     return decorate
 
 
-@_borrowing(dict, "copy", "__or__", "__ror__")
-class StateDict(MutableMapping[K, V]):
-    """A dict of immutable values.
+def _parse(row: bytes | None) -> Header:
+    return _EMPTY if row is None else (*_NUMBERS.unpack_from(row), row[24:])
+
+
+class _Container:
+    """Rows under a header.
 
     Args:
-        check_key: for every key that is set.
-        check_value: for every value that is set.
-        touched: gets this dict when it has changes to commit.
+        rows: of the whole state.
+        key: of the header.
+        values: turns values into rows.
+        pending: names the field if it is not in force yet; then it cannot be changed.
     """
 
-    __slots__ = (
-        "_changes",
-        "_check_key",
-        "_check_value",
-        "_data",
-        "_removed",
-        "_touched",
-        "_views",
-    )
+    __slots__ = ("_key", "_pending", "_rows", "_values")
 
-    def __init__(self, check_key: Check, check_value: Check, touched: list[Any]) -> None:
-        self._check_key, self._check_value = check_key, check_value
-        self._touched = touched
-        self._data: dict[K, V] = {}
-        """The committed entries."""
-        self._changes: dict[K, V] = {}
-        self._removed: set[K] = set()
-        """Committed keys that were deleted; those that were set again come last."""
-        self._views: tuple[DictView[K, V], ...] = ()
+    def __init__(
+        self, rows: Overlay, key: bytes, values: Column = PLAIN, pending: str = ""
+    ) -> None:
+        self._rows, self._key, self._values, self._pending = rows, key, values, pending
+
+    def _header(self) -> Header:
+        return _parse(self._rows.get(self._key))
+
+    def _new_prefix(self, changes: Changes) -> bytes:
+        if self._pending:
+            raise NotInForceError(self._pending)
+        changes[GENERATION] = generation = encode(layout.read(self._rows, GENERATION, 0) + 1)
+        return ITEMS + generation
+
+    def _present(self, row: bytes | None) -> bytes:
+        if row is None:
+            raise self._rows.fail(CorruptionError(f"a row of {self._key[1:]!r} is missing"))
+        return row
+
+    def __len__(self) -> int:
+        return self._header()[0]
+
+    def clear(self) -> None:
+        """Remove everything, in constant time."""
+        discard(self._rows, self._key, is_list=isinstance(self, StateList))
+
+
+@_borrowing(dict, "copy", "__or__", "__ror__", "__repr__")
+class StateDict(_Container, MutableMapping[K, V]):
+    """A dict of immutable values. A loop sees the keys that it had when the loop began.
+
+    Args:
+        keys: turns keys into rows.
+        compares: keys have an `__eq__` of their own, so that a lookup has to try each.
+    """
+
+    __slots__ = ("_compares", "_keys")
+
+    def __init__(
+        self,
+        rows: Overlay,
+        key: bytes,
+        values: Column = PLAIN,
+        pending: str = "",
+        keys: Column = PLAIN,
+        compares: bool = False,
+    ) -> None:
+        super().__init__(rows, key, values, pending)
+        self._keys, self._compares = keys, compares
+
+    fromkeys = dict.fromkeys
+
+    def _identity(self, key: Any) -> bytes:
+        """Return what names a key's row; nothing for a key that cannot be there."""
+        if self._compares:
+            key = next((one for one in self if one == key), key)
+        try:
+            return layout.shortened(encode(self._keys.codec.identify(key)))
+        except TypeError:
+            hash(key)
+            return b""
+
+    def _item(self, key: Any) -> bytes | None:
+        identity, header = self._identity(key), self._rows.get(self._key)
+        return None if header is None else self._rows.get(header[24:] + b"k" + identity)
 
     def __getitem__(self, key: K) -> V:
-        value = self._changes.get(key, _UNCHANGED) if self._changes else _UNCHANGED
-        if value is _DELETED:
+        row = self._item(key)
+        if row is None:
             raise KeyError(key)
-        return self._data[key] if value is _UNCHANGED else value
+        value: V = self._values.unpack(row[8:])
+        return value
 
     def get(self, key: K, default: Any = None) -> Any:
         """Return the value of a key, or the default."""
-        value = self._changes.get(key, _UNCHANGED) if self._changes else _UNCHANGED
-        if value is _UNCHANGED:
-            return self._data.get(key, default)
-        return default if value is _DELETED else value
+        row = self._item(key)
+        return default if row is None else self._values.unpack(row[8:])
 
     def __contains__(self, key: object) -> bool:
-        return self.get(key, _DELETED) is not _DELETED  # type: ignore[arg-type]  # any object may be asked for
+        return self._item(key) is not None
 
     def __setitem__(self, key: K, value: V) -> None:
-        self._check_key(key)
-        self._check_value(value)
-        changes = self._changes
-        if not changes:
-            self._touched.append(self)
-        elif self._removed and changes.get(key) is _DELETED:
-            del changes[key]
-        changes[key] = value
+        self._rows.update(self._setting(key, value))
+
+    def _setting(self, key: K, value: V) -> Changes:
+        """Return the rows that set a key."""
+        encoded, row = self._keys.pack(key), self._values.pack(value)
+        identity, changes = self._identity(key), Changes()
+        length, first, end, prefix = self._header()
+        prefix = prefix or self._new_prefix(changes)
+        item = prefix + b"k" + identity
+        if old := self._rows.get(item):
+            changes[item] = old[:8] + row
+            return changes
+        place = _place(end)
+        changes[item] = place + row
+        # Most keys are their own identity, and are stored once.
+        rest = b"" if encoded[1:] == identity else encoded
+        changes[prefix + b"o" + place] = bytes([len(identity)]) + identity + rest
+        changes[self._key] = _pack_numbers(length + 1, first, end + 1) + prefix
+        return changes
 
     def __delitem__(self, key: K) -> None:
-        self[key]
-        if not self._changes:
-            self._touched.append(self)
-        if key in self._data:
-            self._changes[key] = _DELETED
-            self._removed.add(key)
+        self._rows.update(self._deleting(key))
+
+    def _deleting(self, key: K) -> Changes:
+        """Return the rows that delete a key, and join the gaps beside it."""
+        length, first, end, prefix = self._header()
+        item, order = prefix + b"k" + self._identity(key), prefix + b"o"
+        row = self._rows.get(item) if prefix else None
+        if row is None:
+            raise KeyError(key)
+        (position,) = _POSITION.unpack_from(row)
+        changes: Changes = {item: None, order + row[:8]: None}
+        ends = []
+        for beside in (position - 1, position + 1):
+            other = position
+            if first <= beside < end:
+                neighbour = self._present(self._rows.get(order + _place(beside)))
+                if neighbour[:1] == _GAP:
+                    (other,) = _POSITION.unpack_from(neighbour, 1)
+                    changes[order + _place(beside)] = changes[order + _place(other)] = None
+            ends.append(other)
+        low, high = ends
+        if low == first:
+            first = high + 1
+        elif high == end - 1:
+            end = low
         else:
-            del self._changes[key]
+            changes[order + _place(low)] = _GAP + _place(high)
+            changes[order + _place(high)] = _GAP + _place(low)
+        changes[self._key] = _pack_numbers(length - 1, first, end) + prefix
+        return changes
+
+    def _walk(self, pinned: Pinned, step: int) -> Iterator[tuple[K, bytes]]:
+        """Yield each key with the key of its item's row."""
+        _, first, end, prefix = _parse(pinned.get(self._key))
+        position, order, items = first if step > 0 else end - 1, prefix + b"o", prefix + b"k"
+        while first <= position < end:
+            row = self._present(pinned.get(order + _place(position)))
+            if size := row[0]:
+                identity = row[1 : size + 1]
+                yield self._keys.unpack(row[size + 1 :] or b"\0" + identity), items + identity
+            else:
+                (position,) = _POSITION.unpack_from(row, 1)
+            position += step
+
+    def _iter_keys(self, step: int) -> Iterator[K]:
+        return (key for key, _ in self._walk(self._rows.pin(), step))
+
+    def _iter_items(self, step: int) -> Iterator[tuple[K, V]]:
+        pinned, get, unpack = self._rows.pin(), self._rows.get, self._values.unpack
+        return (
+            (key, self[key] if pinned.overwritten else unpack(self._present(get(item))[8:]))
+            for key, item in self._walk(pinned, step)
+        )
 
     def __iter__(self) -> Iterator[K]:
-        if not self._changes:
-            return iter(list(self._data))
-        last = [
-            key
-            for key, value in self._changes.items()
-            if value is not _DELETED and (key not in self._data or key in self._removed)
-        ]
-        return iter([key for key in self._data if key not in self._removed] + last)
+        return self._iter_keys(1)
 
     def __reversed__(self) -> Iterator[K]:
-        return reversed(list(self))
+        return self._iter_keys(-1)
 
-    def __len__(self) -> int:
-        new = sum(key not in self._data for key in self._changes)
-        return len(self._data) + new - sum(value is _DELETED for value in self._changes.values())
+    def keys(self) -> _Keys[K]:
+        """Return a view of the keys."""
+        return _Keys(self)
+
+    def values(self) -> _Values[V]:
+        """Return a view of the values."""
+        return _Values(self)
+
+    def items(self) -> _Items[K, V]:
+        """Return a view of the items."""
+        return _Items(self)
 
     def popitem(self) -> tuple[K, V]:
         """Remove and return the newest entry."""
-        key = next(reversed(self._data), _DELETED) if not self._changes else _DELETED
-        if key is _DELETED:
-            keys = list(self)
-            if not keys:
-                raise KeyError("popitem(): dictionary is empty")
-            key = keys[-1]
-        return key, self.pop(key)
+        item = next(self._iter_items(-1), None)
+        if item is None:
+            raise KeyError("popitem(): dictionary is empty")
+        del self[item[0]]
+        return item
 
     def __ior__(self, entries: Any) -> StateDict[K, V]:
         self.update(entries)
         return self
 
-    def __repr__(self) -> str:
-        return repr(dict(self))
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Mapping):
+            return NotImplemented
+        return len(self) == len(other) and dict(self.items()) == dict(other.items())
 
-    # For the machine
+    __hash__ = None  # type: ignore[assignment]  # as a dict
 
-    def save(self) -> Any:
-        """Return the changes so far, for `restore`."""
-        return dict(self._changes), set(self._removed)
-
-    def restore(self, saved: Any) -> None:
-        """Return to the changes of `save`; None forgets all."""
-        self._changes, self._removed = saved or ({}, set())
-
-    def commit(self) -> None:
-        """Carry out the changes."""
-        changes, removed = self._changes, self._removed
-        for view in self._views:
-            for key in changes:
-                view.keep(key, key in removed)
-        if removed:
-            for key in removed:
-                del self._data[key]
-            changes = {key: value for key, value in changes.items() if value is not _DELETED}
-            self._removed = set()
-        data = self._data
-        for key in changes:  # most commands change few, for which `update` takes longer
-            data[key] = changes[key]
-        if is_tracked(data):
-            untracked(data)
-        self._changes = {}
-
-    def fill(self, entries: Any) -> None:
-        """Add entries that were checked before, from a dict or pairs."""
-        self._data.update(entries)
-        untracked(self._data)
-
-    def pin(self) -> DictView[K, V]:
-        """Return the committed entries as they are now, in constant time."""
-        view = DictView(self._data)
-        self._views = (*self._views, view)
-        return view
-
-    def unpin(self, view: DictView[K, V]) -> None:
-        """Stop keeping what a view shows."""
-        self._views = tuple(other for other in self._views if other is not view)
-
-    def convert(self, convert: Callable[[Any], Any], check_value: Check) -> None:
-        """Show converted values from now on, except in the views that exist; see `settle`."""
-        self._data = cast("Any", _Converting(self._data, convert))
-        self._check_value = check_value
-
-    def settle(self) -> Iterator[None]:
-        """Store converted values in place of the old ones, one with each step."""
-        while isinstance(entries := cast("Any", self._data), _Converting):
-            while any(view.data is not entries for view in self._views):
-                yield  # it needs the old ones
-            keys = self.pin()
-            try:
-                for key in keys:
-                    if key in entries:
-                        entries[key] = entries[key]
-                    yield
-            finally:
-                self.unpin(keys)
-            entries.convert = _same  # there are only new ones, for the views that are left
-            self._data = entries.data
-            while any(view.data is entries for view in self._views):
-                yield
-            yield from entries.free()
+    def _convert(self, start: int, stop: int, most: int) -> int | None:
+        """Store converted values for some positions; return where to resume, None when done."""
+        _, first, end, prefix = self._header()
+        position, stop, column = max(start, first), min(stop, end), self._values
+        for _ in range(most):
+            if position >= stop:
+                return None
+            row = self._rows.get(prefix + b"o" + _place(position))  # none inside a gap
+            if row and row[0]:
+                key = prefix + b"k" + row[1 : row[0] + 1]
+                item = self._present(self._rows.get(key))
+                if item[8] != column.stamp:
+                    self._rows.update({key: item[:8] + column.pack(column.unpack(item[8:]))})
+            elif row:
+                position = max(position, _POSITION.unpack_from(row, 1)[0])
+            position += 1
+        return position if position < stop else None
 
 
-def _same(value: V) -> V:
-    return value
-
-
-class _Converting(UserDict[K, Any]):
-    """Entries whose values are converted when they are read, unless that was done before.
-
-    Any thread may read while one writes.
-    """
-
-    def __init__(self, data: Any, convert: Callable[[Any], Any]) -> None:
-        self.data = data
-        self.convert = convert
-        self._converted: list[dict[K, Any]] = [{} for _ in range(_PARTS)]
-        """What `data` has of converted values, by hash: a large dict would pause as it grows."""
-
-    def _part(self, key: K) -> dict[K, Any]:
-        return self._converted[hash(key) % _PARTS]
-
-    def get(self, key: K, default: Any = None) -> Any:
-        """Return the converted value of a key, or the default."""
-        # In this order: the writer may convert the value, or the last one, in between.
-        old = self.data.get(key, _DELETED)
-        convert = self.convert
-        value = self._part(key).get(key, _UNCHANGED)
-        if value is _UNCHANGED:
-            value = old if old is _DELETED else convert(old)
-        return default if value is _DELETED else value
-
-    def __getitem__(self, key: K) -> Any:
-        value = self.get(key, _DELETED)
-        if value is _DELETED:
-            raise KeyError(key)
-        return value
-
-    def __setitem__(self, key: K, value: Any) -> None:
-        part = self._part(key)
-        part[key] = value
-        self.data[key] = value
-        untracked(part)
-        untracked(self.data)
-
-    def __delitem__(self, key: K) -> None:
-        self._part(key)[key] = _DELETED
-        del self.data[key]
-
-    def __reversed__(self) -> Iterator[K]:
-        return reversed(self.data)
-
-    def free(self) -> Iterator[None]:
-        """Free the memory, one value with each step; do not read any more."""
-        for part in self._converted:
-            while part:
-                part.popitem()
-                yield
-
-
-@_borrowing(dict, "copy", "__or__", "__ror__", "__reversed__", "__repr__")
-class DictView(Mapping[K, V]):
-    """A dict as it was. The writer keeps an old value here before it changes it."""
-
-    def __init__(self, data: dict[K, V]) -> None:
-        self.data = data
-        self._length = len(data)
-        self._old: dict[K, V] = {}
-        self._keys: list[K] | None = None
-
-    def keep(self, key: K, removes: bool) -> None:
-        """Keep an entry that is about to change, and the order of keys before one is removed."""
-        if removes and self._keys is None:
-            self._keys = list(self.data)
-        if key not in self._old:
-            self._old[key] = self.data.get(key, _DELETED)
-
-    def __getitem__(self, key: K) -> V:
-        value: V = self.data.get(key, _DELETED)  # first: it may change right after
-        value = self._old.get(key, value)
-        if value is _DELETED:
-            raise KeyError(key)
-        return value
+class _Keys(KeysView[K]):
+    _mapping: StateDict[K, Any]
 
     def __iter__(self) -> Iterator[K]:
-        place, size, keys = 0, _KEYS_AT_ONCE, iter(self.data)
-        while True:
-            # To list a million keys at once would stop every thread meanwhile.
-            try:
-                part = list(islice(keys, size))
-            except RuntimeError:  # the writer has added one
-                # Skipping keys takes as long as listing them: do it rarely.
-                size, keys = max(place, _KEYS_AT_ONCE), islice(self.data, place, None)
-                continue
-            if self._keys is not None:
-                part = self._keys[place : place + _KEYS_AT_ONCE]
-            if not part:
-                return
-            place, size = place + len(part), _KEYS_AT_ONCE
-            yield from (key for key in part if self._old.get(key) is not _DELETED)
+        return iter(self._mapping)
 
-    def __len__(self) -> int:
-        return self._length
+    def __reversed__(self) -> Iterator[K]:
+        return reversed(self._mapping)
 
 
-@_borrowing(
-    set, "copy", "union", "intersection", "difference", "symmetric_difference", "issubset",
-    "issuperset",
-)  # fmt: skip
+class _Values(ValuesView[V]):
+    _mapping: StateDict[Any, V]
+
+    def __iter__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping._iter_items(1))
+
+    def __reversed__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping._iter_items(-1))
+
+
+class _Items(ItemsView[K, V]):
+    _mapping: StateDict[K, V]
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping._iter_items(1)
+
+    def __reversed__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping._iter_items(-1)
+
+
+@_borrowing(set, "copy", "union", "difference", "symmetric_difference", "issubset")
 class StateSet(AbstractMutableSet[K]):
     """A set of immutable values, in insertion order."""
 
     __slots__ = ("_items",)
 
-    def __init__(self, items: Mapping[K, None]) -> None:
-        self._items: Any = items
+    def __init__(self, items: MutableMapping[K, None]) -> None:
+        self._items = items
 
     @classmethod
     def _from_iterable(cls, items: Iterable[Any]) -> Any:
@@ -337,8 +343,7 @@ class StateSet(AbstractMutableSet[K]):
         return item in self._items
 
     def __iter__(self) -> Iterator[K]:
-        items: Iterable[K] = self._items
-        return iter(items)
+        return iter(self._items)
 
     def __len__(self) -> int:
         return len(self._items)
@@ -352,6 +357,20 @@ class StateSet(AbstractMutableSet[K]):
         """Remove an item if it is there."""
         self._items.pop(item, None)
 
+    def clear(self) -> None:
+        """Remove everything, in constant time."""
+        self._items.clear()
+
+    def issuperset(self, other: Iterable[Any]) -> bool:
+        """Tell whether every item of another collection is here."""
+        return all(item in self for item in other)
+
+    def intersection(self, *others: Iterable[Any]) -> set[K]:
+        """Return what all have; looks only at the items of a smaller first one."""
+        if not others or (isinstance(others[0], set) and len(others[0]) > len(self)):
+            return set(self).intersection(*others)
+        return {item for item in others[0] if item in self}.intersection(*others[1:])
+
     def update(self, *others: Iterable[K]) -> None:
         """Add items."""
         for item in chain(*others):
@@ -364,7 +383,7 @@ class StateSet(AbstractMutableSet[K]):
 
     def intersection_update(self, *others: Iterable[K]) -> None:
         """Remove what is not in all others."""
-        self &= set(self).intersection(*others)
+        self &= self.intersection(*others)
 
     def symmetric_difference_update(self, other: Iterable[K]) -> None:
         """Remove what both have, and add what only the other one has."""
@@ -373,134 +392,181 @@ class StateSet(AbstractMutableSet[K]):
     def __repr__(self) -> str:
         return f"{{{repr(list(self))[1:-1]}}}" if self else "set()"
 
-    # For the machine; the dict commits by itself
 
-    def load(self, items: Iterable[K]) -> None:
-        """Add items that were checked before."""
-        self._items.fill(dict.fromkeys(items))
+@_borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
+@_borrowing(list, "__lt__", "__le__", "__gt__", "__ge__")
+class StateList(_Container, MutableSequence[V]):
+    """A list of immutable values; both ends change in constant time.
 
-    def pin(self) -> StateSet[K]:
-        """Return the committed items as they are now."""
-        return StateSet(self._items.pin())
-
-    def unpin(self, view: Any) -> None:
-        """Stop keeping what a view shows."""
-        self._items.unpin(view._items)
-
-
-@_borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__lt__", "__le__", "__gt__", "__ge__")
-class StateList(MutableSequence[V]):
-    """A list of immutable values.
-
-    A command that changes it works on a copy: for very many items, a dict is better.
+    A loop that begins before a command changes the list sees the items that it had then.
     """
 
-    __slots__ = ("_check", "_data", "_draft", "_touched")
+    __slots__ = ()
 
-    def __init__(self, check: Check, touched: list[Any]) -> None:
-        self._check = check
-        self._touched = touched
-        self._data: list[V] = []
-        self._draft: list[V] | None = None
+    def _row(self, header: Header, at: int) -> bytes:
+        return self._present(self._rows.get(header[3] + b"o" + _place(header[1] + at)))
 
-    def _drafted(self) -> list[V]:
-        if self._draft is None:
-            self._touched.append(self)
-            self._draft = list(self._data)
-        return self._draft
+    def _all_rows(self) -> list[bytes]:
+        header = self._header()
+        return [self._row(header, at) for at in range(header[0])]
 
-    def _shown(self) -> list[V]:
-        return self._data if self._draft is None else self._draft
+    def _index(self, place: Any, what: str = "list") -> int:
+        at, length = as_index(place), len(self)
+        if not -length <= at < length:
+            raise IndexError(f"{what} index out of range")
+        return at % length
+
+    def _splice(self, start: int, stop: int, new: list[bytes]) -> None:
+        """Replace `[start, stop)` by rows, and move the shorter side."""
+        length, first, end, prefix = header = self._header()
+        if start == stop and not new:
+            return
+        changes: Changes = {}
+        order, growth = (prefix or self._new_prefix(changes)) + b"o", len(new) - (stop - start)
+        if growth and start < length - stop:
+            rows = [self._row(header, at) for at in range(start)] + new
+            freed, first = range(first, first - growth), first - growth
+            position = first
+        else:
+            rows = new + [self._row(header, at) for at in range(stop, length if growth else stop)]
+            freed, end = range(end + growth, end), end + growth
+            position = first + start
+        changes |= {order + _place(at): None for at in freed}
+        changes |= {order + _place(at): row for at, row in enumerate(rows, position)}
+        changes[self._key] = _pack_numbers(length + growth, first, end) + order[:-1]
+        self._rows.update(changes)
 
     def __getitem__(self, place: Any) -> Any:
-        return self._shown()[place]
-
-    def __len__(self) -> int:
-        return len(self._shown())
+        header, unpack = self._header(), self._values.unpack
+        if isinstance(place, slice):
+            return [unpack(self._row(header, at)) for at in range(header[0])[place]]
+        return unpack(self._row(header, self._index(place)))
 
     def __iter__(self) -> Iterator[V]:
-        return iter(self._shown())
+        return self._walk(self._rows if self._rows.has_changed(self._key) else self._rows.pin())
+
+    def _walk(self, rows: Overlay | Pinned) -> Iterator[V]:
+        at = 0
+        while at < (header := _parse(rows.get(self._key)))[0]:
+            row = rows.get(header[3] + b"o" + _place(header[1] + at))
+            yield self._values.unpack(self._present(row))
+            at += 1
 
     def __setitem__(self, place: Any, value: Any) -> None:
-        if isinstance(place, slice):
-            value = list(value)
-            for item in value:
-                self._check(item)
+        if not isinstance(place, slice):
+            row = self._values.pack(value)
+            at = self._index(place, "list assignment")
+            self._splice(at, at + 1, [row])
+            return
+        new = [*map(self._values.pack, value)]
+        start, stop, step = place.indices(len(self))
+        if step == 1:
+            self._splice(start, max(start, stop), new)
         else:
-            self._check(value)
-        self._drafted()[place] = value
+            rows = self._all_rows()
+            rows[place] = new
+            self._splice(0, len(self), rows)
 
     def __delitem__(self, place: Any) -> None:
-        del self._drafted()[place]
+        if not isinstance(place, slice):
+            at = self._index(place, "list assignment")
+            self._splice(at, at + 1, [])
+        elif place.step in (None, 1):
+            self[place] = []
+        else:
+            rows = self._all_rows()
+            del rows[place]
+            self._splice(0, len(self), rows)
 
     def insert(self, index: int, value: V) -> None:
         """Insert an item before an index."""
-        self._check(value)
-        self._drafted().insert(index, value)
+        self[as_index(index) : index] = [value]
+
+    def append(self, value: V) -> None:
+        """Add an item at the end."""
+        length = len(self)
+        self._splice(length, length, [self._values.pack(value)])
+
+    def reverse(self) -> None:
+        """Reverse the items in place."""
+        self._splice(0, len(self), self._all_rows()[::-1])
 
     def sort(self, *, key: Callable[[V], Any] | None = None, reverse: bool = False) -> None:
         """Sort the items in place."""
-        self._drafted().sort(key=key, reverse=reverse)
+        items: list[Any] = [*self]
+        items.sort(key=key, reverse=reverse)
+        self[:] = items
+
+    def __imul__(self, count: int) -> StateList[V]:
+        self._splice(0, len(self), self._all_rows() * count)
+        return self
 
     def __eq__(self, other: object) -> bool:
-        return self._shown() == (other._shown() if isinstance(other, StateList) else other)
+        if not isinstance(other, list | StateList):
+            return NotImplemented
+        return len(self) == len(other) and [*self] == [*other]
 
     __hash__ = None  # type: ignore[assignment]  # as a list
 
     def __radd__(self, other: list[V]) -> list[V]:
-        return other + self._shown()
-
-    def __repr__(self) -> str:
-        return repr(self._shown())
-
-    # For the machine
-
-    def save(self) -> Any:
-        """Return the changes so far, for `restore`."""
-        return None if self._draft is None else list(self._draft)
-
-    def restore(self, saved: Any) -> None:
-        """Return to the changes of `save`; None forgets all."""
-        self._draft = saved
-
-    def commit(self) -> None:
-        """Carry out the changes."""
-        if self._draft is not None:
-            self._data, self._draft = self._draft, None
-
-    def load(self, items: Iterable[V]) -> None:
-        """Add items that were checked before."""
-        self._data.extend(items)
-
-    def pin(self) -> ListView[V]:
-        """Return the committed items as they are now."""
-        view = ListView[V](self._check, [])
-        view._data = self._data
-        return view
-
-    def unpin(self, view: Any) -> None:
-        """Do nothing: a commit replaces the items, and leaves those of views alone."""
+        return other + [*self]  # noqa: RUF005 - refuses what a list refuses
 
 
-class ListView(StateList[V]):
-    """A list as it was."""
+def discard(rows: Overlay, key: bytes, *, is_list: bool) -> None:
+    """Empty the container under a key, and leave its rows to `collect`."""
+    length, first, end, prefix = _parse(rows.get(key))
+    if length:
+        rows.update({key: None})
+        StateList[Any](rows, GARBAGE).append([prefix, first, end, is_list])
 
-    def _drafted(self) -> list[V]:
-        raise TypeError("a query changed the state: expected a command for that")
+
+def collect(rows: Overlay, most: int) -> bool:
+    """Delete the rows of some discarded items; return whether more are left."""
+    garbage = StateList[Any](rows, GARBAGE)
+    while most > 0 and garbage:
+        prefix, position, end, is_list = garbage[0]
+        changes: Changes = {}
+        while position < end and most > 0:
+            key = prefix + b"o" + _place(position)
+            changes[key] = None
+            row = None if is_list else rows.get(key)
+            if row and row[0]:
+                changes[prefix + b"k" + row[1 : row[0] + 1]] = None
+            elif row:
+                (position,) = _POSITION.unpack_from(row, 1)
+                changes[prefix + b"o" + _place(position)] = None
+            position, most = position + 1, most - 1
+        rows.update(changes)
+        if position < end:
+            garbage[0] = [prefix, position, end, is_list]
+        else:
+            del garbage[0]
+    return bool(garbage)
+
+
+def length_in(header: bytes | None) -> int:
+    """Return the length of a container, given the row of its header."""
+    return _parse(header)[0]
+
+
+def span(header: bytes | None) -> list[int]:
+    """Return the range of a container's positions, given the row of its header."""
+    return [*_parse(header)[1:3]]
 
 
 def copied(value: Any) -> Any:
     """Return a value without containers of the state, which go on changing."""
-    copy = _COPIES.get(type(value))
+    copy = COPIES.get(type(value))
     return value if copy is None else copy(value)
 
 
-_COPIES: Mapping[type, Callable[[Any], Any]] = {
-    StateDict: dict,
-    DictView: dict,
+COPIES: dict[type, Callable[[Any], Any]] = {
+    StateDict: lambda items: dict(items.items()),
     StateSet: set,
     StateList: list,
-    ListView: list,
+    _Keys: lambda view: dict.fromkeys(view).keys(),
+    _Values: lambda view: dict(enumerate(view)).values(),
+    _Items: lambda view: dict(view).items(),
     dict: lambda items: {key: copied(value) for key, value in items.items()},
     list: lambda items: [*map(copied, items)],
     tuple: lambda items: tuple(map(copied, items)),

@@ -1,439 +1,192 @@
-"""Runs a `Machine` as the state machine of a node.
-
-An entry is one CBOR array:
-
-    [version, command, [argument, ...]]                      a call
-    [version, command, [argument, ...], session, sequence]   a call that is executed once
-    [4]                                                      opens a session
-    [14, revision, users]                                    replaces the users of the server
-    ["node", name, version, oldest]                          a node tells which versions it has
-
-Nodes repeat the last one every minute. When all that did lately have a newer version, it is in
-force from the next entry on. Old entries are always run by the class that ran them first. Calls of
-a version that one node has deleted are rejected by all. `oldest` may be left out.
-"""
+"""`Application`: the state machine that runs a `Machine` class on a storage engine."""
 
 from __future__ import annotations
 
 import asyncio
-import heapq
 import logging
-import threading
-import time
-import traceback
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from itertools import count, islice
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
-import attrs
-
-from dengine_sm.application.containers import PAUSE_S
-from dengine_sm.application.machine import (
-    TIMERS,
-    CommandFailed,
-    ConversionFailed,
-    Machine,
-    Operation,
-    Query,
-    Rejected,
-    require,
-)
-from dengine_sm.codec import decode_any, decode_prefix, encode
+from dengine_sm.application import calls, effects, layout, timers
+from dengine_sm.application.calls import Call
+from dengine_sm.application.containers import length_in
+from dengine_sm.application.definition import MachineClass
+from dengine_sm.application.effects import Applying, Progress
+from dengine_sm.application.evaluation import SESSION_MS
+from dengine_sm.application.evaluator import Evaluator
+from dengine_sm.application.failures import SchemaError, answer_of, error_of
+from dengine_sm.application.layout import NEXT_DUE, OLD_CALLS, SCHEMA, USERS
+from dengine_sm.application.operations import Command, Operation, Query, require, result_of
+from dengine_sm.application.schema import Limits
+from dengine_sm.application.state import ApplicationState, complete_rows
+from dengine_sm.codec import decode_prefix, encode
 from dengine_sm.contract import (
     ApplyResult,
     BaseStateMachine,
     Entry,
+    EvaluationHost,
     LogId,
     SnapshotMetadata,
 )
 from dengine_sm.entries import EntryBlock, Results
-from dengine_sm.errors import DEngineError, NotRunningError, SnapshotError
-from dengine_sm.kv.commands import (
-    NO_USERS,
-    OpenSession,
-    SetUsers,
-    decode_command,
-    encode_command,
-    follows,
-)
-from dengine_sm.kv.results import SEQUENCE_PASSED, SESSION_UNKNOWN
-from dengine_sm.snapshots import read_blocks, write_blocks
+from dengine_sm.errors import ConfigError, NotRunningError, SnapshotError
+from dengine_sm.kv import KeyValueOptions
+from dengine_sm.kv.commands import NO_USERS
+from dengine_sm.snapshots import write_blocks
+from dengine_sm.storage.engine import Engine, View
+from dengine_sm.storage.memory import MemoryEngine
+from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage.rows import SNAPSHOT_FILE, blocks_of, install_rows
+from dengine_sm.storage.store import engine_errors
 
-_TIMERS_PER_ENTRY = 64
-_CONVERTED_PER_CHUNK = 250
-"""Takes 2 to 4 ms."""
-_BLOCK_PARTS = 1000
-_FILE = "machine.cbor"
-_CALL_ONCE = [int, str, list, int, int]
-_VERSIONS_OF_NODE = ([str, str, int], [str, str, int, int])
-_OPEN_SESSION = encode_command(OpenSession())
-_SESSION_MS = 3_600_000
-_MAX_SESSIONS = 65_536
-_ANNOUNCE_MS = 60_000
-_NODE_MS = 3 * _ANNOUNCE_MS
-"""Time after which a node that is silent does not hold up a new version any more."""
+__all__ = ["Application", "answer_of", "error_of", "logger", "result_of"]
 
 logger = logging.getLogger("dengine_sm.application")
 
 
-@attrs.define
-class _State:
-    """What is replicated beside the machine; it begins every snapshot."""
-
-    term: int = 0
-    index: int = 0
-    time_ms: int = 0
-    elapsed_ms: int = 0
-    version: int = 0
-    """In force; 0 before the first."""
-    nodes: dict[str, list[int]] = attrs.field(factory=dict)
-    """Name of a node: newest version that it has, when it said so, and its oldest version."""
-    sessions: dict[int, list[Any]] = attrs.field(factory=dict)
-    """Id: time of last use, sequence, whether it succeeded, answer. By last use."""
-    users: bytes = NO_USERS
-    """The latest `SetUsers`."""
-    old_calls: dict[int, int] = attrs.field(factory=dict)
-    """Earlier version: index of the last entry with a call that it had encoded."""
-
-
 class Application(BaseStateMachine):
-    """A `StateMachine` around a `Machine`, in memory.
+    """A `StateMachine` around a `Machine`.
+
+    A node evaluates calls and logs their effects, so applying runs no user code. Only the entries
+    before the log's switch to effects are calls, which release 6286cdb wrote.
 
     Args:
         machine: the newest version of the class.
-        directory: left alone.
+        directory: private to the engine.
+        engine: the storage, not open; in memory unless given.
+        options: of the engine's backend, for their limits.
     """
 
-    def __init__(self, machine: type[Machine], directory: Path) -> None:
+    def __init__(
+        self,
+        machine: MachineClass,
+        directory: Path,
+        engine: Engine | None = None,
+        options: object = None,
+    ) -> None:
         super().__init__(directory)
-        self.snapshot_format = f"machine {machine.data_name}/1"
+        self.snapshot_format = f"machine {machine.data_name}/2"
+        self.readable_formats = (f"machine {machine.data_name}/1",)
         self.versions = machine.versions
         """The class of each version that this program knows."""
+        self.storage_engine = engine = MemoryEngine(directory) if engine is None else engine
+        if (engine.max_key_bytes or layout.LONGEST_KEY) < layout.LONGEST_KEY:
+            raise ConfigError(
+                f"{type(engine).__name__} stores keys of {engine.max_key_bytes} bytes, a Machine "
+                f"needs {layout.LONGEST_KEY}; choose another backend"
+            )
+        self.state = ApplicationState(self, machine, directory, engine, _limits_in(options))
         self._newest = machine
-        self._machine: Machine | None = None
-        self._state = _State()
-        self._settling: Iterator[None] = iter(())
-        """Converts what earlier versions stored, one value with each step."""
-        self._due: tuple[list[Any], list[Any]] = ([], [])
-        """Heaps of `(due in ms, timer)`, by elapsed time and by the wall clock."""
-        self._known_timers = 0
         self._prepared: tuple[Sequence[Entry], list[Any]] = ((), [])
-        self._lock = threading.RLock()
-        """Held for a whole chunk, so that readers in other threads see whole ones (READ-1)."""
-
-    # Starting and stopping
 
     def start(self) -> None:
-        """Begin empty."""
-        if self._machine is None:
-            self._machine = self._newest.versions[min(self._newest.versions)]()
-            self._state, self._settling = _State(), iter(())
-            self._due, self._known_timers = ([], []), 0
+        """Open the engine."""
+        if not self.state.is_open:
+            self.state.open()
 
     def stop(self) -> None:
-        """Forget everything."""
-        self._machine = None
+        """Close the engine."""
+        if self.state.is_open:
+            self.state.close()
 
-    @property
-    def machine(self) -> Machine:
-        """The machine, as it is after the last entry applied."""
-        if self._machine is None:
-            raise NotRunningError("the state machine is stopped; nothing was read or changed")
-        return self._machine
+    def flush(self) -> None:
+        """Make everything applied durable."""
+        self.state.present()
+        with engine_errors(self.directory, "flush"):
+            self.state.store.flush()
 
     def last_applied(self) -> LogId:
         """Return the id of the last entry applied."""
-        with self._lock:
-            self.machine  # noqa: B018 - raises while stopped
-            return LogId(self._state.term, self._state.index)
+        return self.state.present().last_applied
 
     def times(self) -> tuple[int, int]:
         """Return the times after the last entry applied."""
-        return self._state.time_ms, self._state.elapsed_ms
+        return self.state.progress.time_ms, self.state.progress.elapsed_ms
+
+    def next_deadline(self) -> int | None:
+        """Return the elapsed time before which no timer is due."""
+        row = self.state.watched[NEXT_DUE]
+        return None if row is None else timers.next_deadline(row, *self.times())
+
+    def users(self) -> bytes:
+        """Return the latest `SetUsers`."""
+        return self.state.watched[USERS] or NO_USERS
 
     # Applying
 
     def prepare(self, chunk: Sequence[Entry]) -> None:
         """Decode entries that may be applied next."""
-        self._prepared = chunk, [*map(_decoded, EntryBlock.of(chunk).payloads)]
+        self._prepared = chunk, [*map(effects.read_entry, EntryBlock.of(chunk).payloads)]
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
-        """Run the commands of entries."""
-        block = EntryBlock.of(chunk)
-        (prepared, calls), self._prepared = self._prepared, ((), [])
-        with self._lock:
-            return self._apply(block, calls if prepared is chunk else map(_decoded, block.payloads))
-
-    def _apply(self, block: EntryBlock, calls: Iterable[Any]) -> Results:
-        state, due, latest = self._state, self._due, (0, 0)
-        rejected: set[int] = set()
+        """Write the rows of the effects whose base is current."""
+        state, block = self.state, EntryBlock.of(chunk)
+        state.require_sound()
+        if self._prepared[0] is not chunk:
+            self.prepare(block)
+        entries, self._prepared = self._prepared[1], ((), [])
+        progress, changes = state.progress.copy(), dict[bytes, bytes | None]()
+        applying, rejected = Applying(state.rows, progress, changes), set[int]()
         values: dict[int, bytes] = {}
-        first = block.first_index
-        for index, times, data, call in zip(count(first), block.times, block.payloads, calls):
-            if times is not latest:
-                latest = times
-                state.time_ms = max(state.time_ms, times[0])
-                state.elapsed_ms = max(state.elapsed_ms, times[1])
-                self.machine.set_times(state.time_ms, state.elapsed_ms)
-            if due[0] or due[1] or state.sessions:
-                self._run_due(index)
-            if data:
-                succeeded, answer = self._execute(call, data, index)
-                if not succeeded:
-                    rejected.add(index - first)
-                if answer is not None:
-                    values[index - first] = answer
-        for _ in islice(self._settling, _CONVERTED_PER_CHUNK):
-            pass
-        state.term, state.index = block.term, block.first_index + len(block) - 1
+        try:
+            start = (
+                0
+                if progress.switched_at
+                else self._replay(block, progress, changes, rejected, values)
+            )
+            for at in range(start, len(block)):
+                progress.advance(block.first_index + at, block.times[at])
+                if block.payloads[at] and not applying.apply(entries[at]):
+                    rejected.add(at)
+        except Exception:
+            with engine_errors(self.directory, "apply"):
+                raise
+        progress.term = block.term
+        state.write(changes, progress)
         return Results(block.first_index, len(block), rejected, values)
 
+    def _replay(
+        self,
+        block: EntryBlock,
+        progress: Progress,
+        changes: dict[bytes, bytes | None],
+        rejected: set[int],
+        values: dict[int, bytes],
+    ) -> int:
+        """Apply entries up to and including the switch; return how many that were."""
+        is_new, start = self.state.rows.get(SCHEMA) is None, 0
+        while is_new and start < len(block) and block.payloads[start] in (b"", _FIRST_SWITCH):
+            progress.advance(block.first_index + start, block.times[start])
+            start += 1
+            if block.payloads[start - 1]:
+                progress.switched_at = progress.index
+                return start
+        if start == len(block):
+            return start
+        from dengine_sm._compat.machine_log import Replay
+
+        return Replay(self.state).apply(block, start, progress, changes, rejected, values)
+
+    # Commands and queries
+
+    def open_evaluator(self, host: EvaluationHost) -> Evaluator:
+        """Return what evaluates a node's commands."""
+        return Evaluator(host)
+
     def check(self, data: bytes) -> None:
-        """Refuse a call that this code could not read, before it is proposed.
+        """Raise TypeError for a command that a node refuses to evaluate."""
+        calls.parse(self._newest, data)
 
-        So this cannot be the reason why a call in the log does not fit.
-        """
-        with suppress(ValueError):  # no call at all: it is rejected when it is applied
-            match decode_any(data):
-                case ["node", _, int(version), *_] if version not in self.versions:
-                    raise TypeError(f"this program lacks version {version}; nothing was proposed")
-                case [int(version), str(name), list(arguments), *_] if (
-                    version <= self._newest.version
-                ):
-                    try:
-                        self._caller(version, name).decode(arguments)
-                    except Exception as exc:
-                        raise TypeError(f"{name}: {exc}; nothing was proposed") from exc
+    @property
+    def machine(self) -> Any:
+        """The machine as it is now, for the thread that applies; changing it changes no state."""
+        self.state.present()
+        return self.state.scope_on(Overlay(self.state.rows)).machine
 
-    def _caller(self, version: int, name: str) -> Operation[Any, Any, Any]:
-        """Return the method that encoded a call; raise TypeError if this code lacks it."""
-        machine = self.versions.get(version)
-        if machine is None:
-            raise TypeError(f"this program lacks version {version} of {self._newest.__name__}")
-        if name not in machine.operations:
-            raise TypeError(f"{machine.defined_at}: {machine.__name__} has no command {name!r}")
-        return machine.operations[name]
-
-    def _execute(self, call: Any, data: bytes, index: int) -> tuple[bool, bytes | None]:
-        if type(call) is not list:
-            return False, None
-        if len(call) == 3:  # the class patterns of a `match` would take longer than the command
-            version, name, arguments = call
-            if type(version) is int and type(name) is str and type(arguments) is list:
-                return self._call(call, (index,))
-        classes = [*map(type, call)]
-        if classes == _CALL_ONCE:
-            return self._call_once(call, index)
-        if classes in _VERSIONS_OF_NODE and call[0] == "node":
-            self._hear(*call[1:])
-            self._choose_version()
-            return True, None
-        return self._open_session(index) if data == _OPEN_SESSION else self._set_users(data)
-
-    def _open_session(self, index: int) -> tuple[bool, bytes | None]:
-        if len(self._state.sessions) >= _MAX_SESSIONS:
-            return False, None
-        self._state.sessions[index] = [self._state.elapsed_ms, 0, False, None]
-        return True, index.to_bytes(8, "big")
-
-    def _set_users(self, data: bytes) -> tuple[bool, bytes | None]:
-        try:
-            command = decode_command(data)
-        except ValueError:
-            return False, None
-        if not isinstance(command, SetUsers):
-            return False, f"this node runs {self._newest.__name__}, not a key-value store".encode()
-        if not follows(command, self._state.users):
-            return False, self._state.users
-        self._state.users = data
-        return True, None
-
-    def users(self) -> bytes:
-        """Return the latest `SetUsers`."""
-        return self._state.users
-
-    def _call(self, call: list[Any], seed: tuple[int, ...]) -> tuple[bool, bytes | None]:
-        """Run a command; return whether it succeeded, and its result or error.
-
-        Args:
-            call: version of the class that encoded it, name of the command, and arguments.
-            seed: of its random numbers; begins with the index of the entry.
-        """
-        version, name, arguments = call
-        machine = self.machine
-        machine.seed(seed)
-        operation = caller = machine.operations.get(name)
-        is_known = version == machine.version or self._is_known_to_all(version)
-        if not is_known or type(operation) is Query:
-            error = f"no command {name!r} of version {version}: {machine.version} is in force"
-            return False, encode(["Rejected", {"message": error}])
-        try:
-            if caller is None or version != caller.version:
-                caller = self._caller(version, name)
-                self._state.old_calls[version] = seed[0]
-            values = caller.decode(arguments)
-        except Exception as exc:  # `check` has let it in, so other code has run it, or will
-            raise _unreadable(self._newest, f"call of {name}", exc) from exc
-        assert operation is not None  # a version inherits all commands
-        try:
-            answer = machine.run(
-                operation.function, values, {}, read_only=False, finish=operation.answer
-            )
-        except (KeyboardInterrupt, ConversionFailed):
-            raise
-        except BaseException as exc:  # whatever it is: the next start would meet it again
-            if isinstance(exc, MemoryError | RecursionError) or (
-                isinstance(exc, OSError) and exc.errno
-            ):
-                error, file, line = _place_of(exc, operation.function)
-                text = f"{file}:{line}: {error}; the other nodes may not have met that"
-                raise DEngineError(f"{operation} used what is not in the log: {text}") from exc
-            return False, answer_of(exc, operation.function)
-        if machine.timer_count != self._known_timers:
-            self._note_timers()
-        return True, answer
-
-    def _is_known_to_all(self, version: int) -> bool:
-        """Tell by the log alone whether every node has a version."""
-        oldest = max((oldest for *_, oldest in self._state.nodes.values()), default=0)
-        return oldest <= version <= self.machine.version
-
-    def _call_once(self, call: list[Any], index: int) -> tuple[bool, bytes | None]:
-        session, sequence = call[3:]
-        used = self._state.sessions.pop(session, None)
-        if used is None:
-            return False, SESSION_UNKNOWN
-        self._state.sessions[session] = used  # the last one used comes last
-        if sequence < used[1]:
-            return False, SEQUENCE_PASSED
-        used[0] = self._state.elapsed_ms
-        if sequence > used[1]:
-            succeeded, answer = self._call(call[:3], (index,))
-            kept = answer if succeeded or answer is None else _without_place(answer)
-            used[1:] = sequence, succeeded, kept
-            return succeeded, answer
-        return used[2], used[3]
-
-    # Time
-
-    def _note_timers(self) -> None:
-        """Put new timers into the heaps; cancelled ones are passed over when they are due."""
-        machine = self.machine
-        while self._known_timers < machine.timer_count:
-            self._known_timers += 1
-            if timer := machine.timers.get(self._known_timers):
-                heapq.heappush(self._due[timer[0]], (timer[1], self._known_timers))
-
-    def _run_due(self, index: int) -> None:
-        """Run timers that are due, and at most so many for one entry; forget old sessions."""
-        state, machine = self._state, self.machine
-        left = _TIMERS_PER_ENTRY
-        while left:
-            by_elapsed, by_wall_clock = self._due
-            if by_elapsed and by_elapsed[0][0] <= state.elapsed_ms:
-                _, number = heapq.heappop(by_elapsed)
-            elif by_wall_clock and by_wall_clock[0][0] <= state.time_ms:
-                _, number = heapq.heappop(by_wall_clock)
-            else:
-                break
-            timer = machine.timers.get(number)
-            if timer is None:
-                continue
-            left -= 1
-            machine.cancel(number)
-            call = decode_prefix(timer[2])
-            succeeded, answer = self._call(call, (index, number))
-            if not succeeded:
-                logger.warning("the scheduled command %s failed: %s", call[1], error_of(answer))
-        for session, (used_ms, *_) in [*islice(state.sessions.items(), 1)]:
-            if used_ms + _SESSION_MS <= state.elapsed_ms:
-                del state.sessions[session]
-
-    def next_deadline(self) -> int | None:
-        """Return the elapsed time at which a timer is due next."""
-        state, (by_elapsed, by_wall_clock) = self._state, self._due
-        due = [by_elapsed[0][0]] if by_elapsed else []
-        if by_wall_clock:
-            due.append(by_wall_clock[0][0] - state.time_ms + state.elapsed_ms)
-        return min(due, default=None)
-
-    # Versions
-
-    def settings_command(self, node: str) -> bytes | None:
-        """Return what tells the newest version that this node has; a lone one tells it once."""
-        if (version := self._version_of_timers()) not in self.versions:
-            raise self._lacks(version)
-        if not node and self._state.nodes.get(node, [0])[0] == self._newest.version:
-            return None
-        return encode(["node", node, self._newest.version, min(self.versions) if node else 0])
-
-    def _version_of_timers(self) -> int:
-        """Return the version that scheduled the oldest timer; without one, that in force."""
-        for _, _, call in self.machine.timers.values():
-            return int(decode_prefix(call)[0])
-        return self.machine.version
-
-    def _hear(self, node: str, version: int, oldest: int = 0) -> None:
-        """Note the version of a node, and forget those that are silent while others are not."""
-        state = self._state
-        last_ms = max((told_ms for _, told_ms, _ in state.nodes.values()), default=0)
-        # If no node told its version, the log's servers may have been down.
-        pause_ms = max(0, state.elapsed_ms - last_ms - _ANNOUNCE_MS)
-        state.nodes = {
-            name: [known, told_ms + pause_ms, first]
-            for name, (known, told_ms, first) in state.nodes.items()
-            if told_ms + pause_ms + _NODE_MS >= state.elapsed_ms
-        }
-        state.nodes[node] = [version, state.elapsed_ms, oldest]
-
-    def _choose_version(self) -> None:
-        """Go to the newest version that all nodes have."""
-        state = self._state
-        common = min(version for version, *_ in state.nodes.values())
-        if common <= state.version:
-            return
-        if common not in self.versions:
-            raise self._lacks(common)
-        if not state.version:
-            self._machine = self.versions[common]()
-            self.machine.set_times(state.time_ms, state.elapsed_ms)
-        else:
-            for version in sorted(self.versions):
-                if state.version < version <= common:
-                    self._machine = self.machine.upgraded(self.versions[version])
-            self._settling = self.machine.settle()
-            logger.info("version %d of %s is in force", common, type(self.machine).__name__)
-        state.version = common
-
-    def _lacks(self, version: int) -> DEngineError:
-        known = ", ".join(map(str, sorted(self.versions)))
-        return DEngineError(
-            f"the log needs version {version} of {self._newest.__name__}, this program has "
-            f"{known}: install one that has it; nothing was changed"
-        )
-
-    def describe(self, snapshots: Sequence[Path]) -> dict[str, int]:
-        """Return the version in force, and the oldest one that may have to run again.
-
-        Args:
-            snapshots: that the node keeps; the log goes on from each of them.
-        """
-        states = []
-        for path in snapshots:
-            with suppress(FileNotFoundError):  # a newer one has taken its place
-                states.append(_State(*next(_read(path / _FILE))))
-        oldest = min(self.versions)
-        if len(states) > 1:
-            start = min(states, key=lambda state: state.index)
-            with self._lock:
-                called = [
-                    one for one, index in self._state.old_calls.items() if index > start.index
-                ]
-                oldest = min(start.version, self._version_of_timers(), *called)
-        return {"version": self._state.version, "oldest_needed": oldest}
+    def machine_class(self) -> Any:
+        """Return the class in force; the newest one, if this program lacks that."""
+        return self.versions.get(self.state.version, self._newest)
 
     def operation(
         self, kind: type[Operation[Any, Any, Any]], call: Operation[Any, Any, Any]
@@ -442,181 +195,109 @@ class Application(BaseStateMachine):
         require(kind, call)
         if call.data_name != self._newest.data_name:
             raise TypeError(f"expected a method of {self._newest.__name__}, observed {call!r}")
-        in_force = self.machine.operations.get(call.name)
-        return in_force or self._caller(self._newest.version, call.name)
+        in_force: Operation[Any, Any, Any] | None = self.machine_class().operations.get(call.name)
+        return in_force or calls.caller_of(self._newest, self._newest.version, call.name)
+
+    def request_for(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        """Return a call for the evaluator, whose outcome is the command's result or error."""
+        if type(call) is not Command or self.machine_class().operations.get(call.name) is not call:
+            call = self.operation(Command, call)
+        args = call.bind(args, kwargs)
+        exact = args if call.has_exact_arguments else None
+        return Call(call.version, call.name, call.encode(args), call.data_name, exact, (), True)
+
+    def run_query(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run a query on one state, in any thread."""
+        operation = self.operation(Query, call)
+        try:
+            with self.state.reading() as scope:
+                operation = scope.binding.cls.operations.get(call.name, operation)
+                return scope.run(operation.function, args, kwargs, True)
+        except SchemaError as exc:  # a newer one has taken force; clients fail over
+            raise NotRunningError(f"this node runs outdated code: {exc}") from exc
+
+    def describe_machine(self) -> dict[str, Any]:
+        """Return the version in force, the oldest one in use, and what is unfinished."""
+        with self.state.pinned() as view, engine_errors(self.directory, "read"):
+            rows, version = Overlay(view), self.state.version
+            fields = layout.read(rows, SCHEMA, {}).get("fields", {})
+            scheduled, since_ms = timers.Timers(rows), self.times()[1] - SESSION_MS
+            in_use = [one for one, at in layout.read(rows, OLD_CALLS, {}).items() if at > since_ms]
+            in_use += [one for field in fields.values() for one, _ in field["earlier"].values()]
+            if oldest := next(iter(scheduled.values()), None):
+                in_use.append(decode_prefix(oldest[2])[0])
+            offers = {name: one[1] for name, one in layout.read(rows, layout.NODES, {}).items()}
+            schemas = {name: f"{max(one)}:{one[max(one)].hex()}" for name, one in offers.items()}
+            unfinished = {
+                "converting": [name for name in fields if fields[name]["earlier"]],
+                "parked_timers": [f"{n}: {timers.name_in(scheduled[n])}" for n in scheduled.parked],
+                "schemas": schemas if len({*schemas.values()}) > 1 else {},
+            }
+        described = {"version": version, "oldest_needed": min([version, *in_use])}
+        return described | {name: found for name, found in unfinished.items() if found}
 
     # Reading
 
     def len(self) -> int:
         """Return the number of items in all containers."""
-        with self._lock:
-            fields = self.machine.fields
-            return sum(len(vars(self.machine)[name]) for name in fields if fields[name].container)
+        with self.state.pinned() as rows, engine_errors(self.directory, "read"):
+            fields = layout.read(rows, SCHEMA, {}).get("fields", {})
+            keys = [layout.field_key(name) for name in fields if fields[name]["container"]]
+            return sum(length_in(rows.get(key)) for key in keys)
 
     def get(self, key: bytes) -> bytes | None:
         """Return a field by its name, encoded; a whole container."""
-        name = key.decode(errors="replace")
-        with self._lock:
-            if name not in self.machine.fields:
-                return None
-            return b"".join(_blocks_of(name, self.machine))
+        from dengine_sm._compat.machine_snapshot import encoded_field
+
+        with self.state.reading() as scope:
+            return encoded_field(scope.machine, key.decode(errors="replace"))
 
     # Snapshots
 
     async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
-        """Write the machine as it is now."""
-        with self._lock:
-            machine = self.machine
-            view = machine.pinned()
-        head = encode(list(attrs.astuple(self._state, recurse=False)))
-        try:
-            return await write_blocks(new_snapshot_dir / _FILE, _blocks(head, view))
-        finally:
-            machine.unpin(view)
+        """Write all rows, in key order: equal states give identical bytes on every engine."""
+        self.state.present()
+        with engine_errors(self.directory, "read"):
+            view = self.state.store.view()
+        # Stopping waits for the view, perhaps on the event loop: the thread has to close it.
+        blocks = self._snapshot_blocks(view)
+        return await write_blocks(new_snapshot_dir / SNAPSHOT_FILE, blocks, release=view.close)
+
+    def _snapshot_blocks(self, view: View) -> Iterator[bytes]:
+        with engine_errors(self.directory, "write a snapshot"):
+            for block in blocks_of(complete_rows(view)):
+                if not self.state.is_open:
+                    raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
+                yield encode(block)
 
     async def apply_snapshot_from_file(
         self, metadata: SnapshotMetadata, snapshot_path: Path
     ) -> None:
-        """Fill the empty machine."""
-        self.last_applied()
-        try:
-            await asyncio.to_thread(self._install, snapshot_path / _FILE)
-        except (ValueError, KeyError, IndexError, FileNotFoundError) as exc:
-            raise SnapshotError(f"{snapshot_path}: not a machine's snapshot: {exc!r}") from exc
-        except TypeError as exc:
-            raise _unreadable(self._newest, f"snapshot {snapshot_path}", exc) from exc
+        """Write the rows of a snapshot into the empty engine."""
+        self.state.present()
+        await asyncio.to_thread(self._install, metadata, snapshot_path)
 
-    def _install(self, path: Path) -> None:
-        blocks = _read(path)
-        state = _State(*next(blocks))
-        if state.version and state.version not in self.versions:
-            raise self._lacks(state.version)
-        machine = self._newest.versions[state.version or min(self._newest.versions)]()
-        vars(machine)["timer_count"] = self._known_timers = next(blocks)
-        for name, items in blocks:
-            field, held = machine.fields.get(name, TIMERS), vars(machine)[name]
-            if field.container is dict:
-                key, value = (codec.decode for codec in field.codecs)
-                held.fill(zip(map(key, items[::2]), map(value, items[1::2]), strict=True))
-            elif field.container is None:
-                vars(machine)[name] = field.codecs[0].decode(items)
+    def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        with engine_errors(self.directory, "install a snapshot"):
+            if (directory / SNAPSHOT_FILE).exists():
+                write, last = self.state.store.write, metadata.last_included
+                install_rows(directory / SNAPSHOT_FILE, write, _applied_in, last)
             else:
-                held.load(map(field.codecs[0].decode, items))
-        for number, (by_wall_clock, due_ms, _) in machine.timers.items():
-            self._due[by_wall_clock].append((due_ms, number))
-        for heap in self._due:
-            heapq.heapify(heap)
-        machine.set_times(state.time_ms, state.elapsed_ms)
-        self._machine, self._state = machine, state
+                from dengine_sm._compat.machine_snapshot import install
+
+                install(self.state, directory)
+            self.state.reload()
 
 
-def _decoded(data: bytes) -> Any:
-    try:
-        return decode_any(data) if data else None
-    except ValueError:
-        return None
+_FIRST_SWITCH = effects.switch_entry(0)
 
 
-def _unreadable(machine: type[Machine], what: str, error: Exception) -> DEngineError:
-    return DEngineError(
-        f"{machine.__name__} cannot read the {what}: {error}. Nothing was changed. The code "
-        "is not as it was: go back to the code that wrote this, or keep the old class for the old "
-        "version"
-    )
+def _applied_in(row: bytes | None) -> LogId:
+    return Progress.unpack(row).last_applied
 
 
-def _blocks(head: bytes, view: Machine) -> Iterator[bytes]:
-    """Yield the state, then timers and fields in parts."""
-    yield head
-    yield encode(view.timer_count)
-    for name in ("timers", *sorted(view.fields)):  # not as declared: that may differ on nodes
-        for block in _blocks_of(name, view):
-            yield block
-            time.sleep(PAUSE_S)
-
-
-def _blocks_of(name: str, view: Machine) -> Iterator[bytes]:
-    """Yield a field in parts."""
-    field, held = view.fields.get(name, TIMERS), vars(view)[name]
-    if field.container is None:
-        yield encode([name, field.codecs[0].encode(held)])
-        return
-    if field.container is dict:
-        key, value = (codec.encode for codec in field.codecs)
-        # In one list: small lists would have Python collect garbage, which pauses all threads.
-        parts: Iterator[Any] = (part for k, v in held.items() for part in (key(k), value(v)))
-    else:
-        parts = map(field.codecs[0].encode, held)
-    while block := list(islice(parts, _BLOCK_PARTS)):
-        yield encode([name, block])
-
-
-def _read(path: Path) -> Iterator[Any]:
-    return map(decode_prefix, read_blocks(path))
-
-
-def _without_place(answer: bytes) -> bytes:
-    """Return an error as sessions keep it: the same on nodes with other code and other paths."""
-    kind, fields = decode_prefix(answer)
-    if kind is not None:
-        return answer
-    return encode([None, [fields[0].partition(":")[0], "a command that was sent again", 0]])
-
-
-def answer_of(exc: BaseException, function: Any) -> bytes:
-    """Return an exception of a command for the log's answer."""
-    if isinstance(exc, Rejected):
-        try:
-            return encode([type(exc).__qualname__, exc.encoded()])
-        except TypeError as wrong:  # its fields have other values than it declares
-            exc = TypeError(f"{type(exc).__qualname__}: {wrong}").with_traceback(exc.__traceback__)
-    return encode([None, _place_of(exc, function)])
-
-
-def _place_of(exc: BaseException, function: Any) -> list[Any]:
-    """Return an error, and file and line of the command that raised it."""
-    file = function.__code__.co_filename
-    frames = traceback.walk_tb(exc.__traceback__)  # `extract_tb` reads source files
-    lines = [line for frame, line in frames if frame.f_code.co_filename == file]
-    try:
-        text = str(exc).encode(errors="replace").decode()
-    except Exception:
-        text = "its text cannot be made"
-    return [
-        f"{type(exc).__name__}: {text}",
-        file,
-        lines[-1] if lines else function.__code__.co_firstlineno,
-    ]
-
-
-def result_of(
-    call: Operation[Any, Any, Any],
-    result: ApplyResult,
-    versions: Mapping[int, type[Machine]] = MappingProxyType({}),
-) -> Any:
-    """Return what a command returned, or raise what it raised.
-
-    Args:
-        call: as the caller knows it.
-        result: of its log entry.
-        versions: the classes that are known here; another version may have run the command.
-    """
-    if not result.succeeded:
-        raise error_of(result.value, call.function.__globals__)
-    if result.value is None:
-        return None
-    version, value = decode_prefix(result.value)
-    operation = call
-    if version != call.version and version in versions:
-        operation = versions[version].operations[call.name]
-    return operation.result.decode(value)
-
-
-def error_of(answer: bytes | None, names: Mapping[str, Any] = MappingProxyType({})) -> DEngineError:
-    """Return the exception of a rejected command's answer; `names` has those of its module."""
-    if answer is None:
-        return Rejected("the command was malformed")
-    kind, fields = decode_prefix(answer)
-    if kind is None:
-        return CommandFailed(*fields)
-    return Rejected.decoded(kind, fields, names)
+def _limits_in(options: object) -> Limits:
+    if not isinstance(options, KeyValueOptions):
+        return Limits()
+    sessions = Limits().max_sessions if options.max_sessions is None else options.max_sessions
+    return Limits(options.max_key_bytes, options.max_value_bytes, sessions)

@@ -18,7 +18,7 @@ from uuid import UUID
 import attrs
 
 from dengine_sm.application.machine import Machine, Operation
-from dengine_sm.application.values import fields_of
+from dengine_sm.application.records import fields_of
 
 _UNITS = {
     "d": timedelta(days=1),

@@ -1,43 +1,471 @@
-"""What a machine can store: immutable values, and how each becomes CBOR and back.
+"""The types that a machine can store, and how each may change.
 
-A codec is made from an annotation once, when the class is defined. It checks types exactly, because
-a subclass would come back from the log as something else.
+A `Type` is made from an annotation when its class is defined. Its `shape` describes it as plain
+data, which the schema stores. Rows are encoded by the *stored* shape, which remembers what older
+rows lack: values for record fields that came later, and the union member that has no tag.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import sys
-from collections.abc import Callable, Mapping
-from datetime import datetime, timedelta, timezone
-from decimal import Decimal
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
 from enum import Enum, Flag
+from functools import lru_cache, reduce
+from operator import or_
 from types import NoneType, UnionType
-from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
-from uuid import UUID
+from typing import Any, Literal, TypeAlias, Union, get_args, get_origin
 
 import attrs
 
-from dengine_sm.garbage import untracked
+from dengine_sm.application import records
+from dengine_sm.application.scalars import (
+    ACCEPTED,
+    AWARE,
+    SCALARS,
+    Codec,
+    checker,
+    converted,
+    identity,
+)
 
-T = TypeVar("T")
+Shape: TypeAlias = dict[str, Any]
 
-_MICROSECOND = timedelta(microseconds=1)
+_DERIVES = "+"
+"""Key in the data of a record whose post-init method sets attributes that are no fields."""
+_NONE = NoneType.__name__
 
-
-@attrs.frozen
-class Codec:
-    """How the values of an annotation are encoded and decoded; both raise TypeError."""
-
-    classes: frozenset[type]
-    """The exact classes of its values."""
-    encode: Callable[[Any], Any]
-    """Also the check of a value that is stored."""
-    decode: Callable[[Any], Any]
+array = checker(list)
+"""Refuses a CBOR set, whose order differs between processes."""
 
 
-def codec_of(annotation: Any, names: Mapping[str, Any], *, in_call: bool = False) -> Codec:
-    """Return the codec of an annotation.
+class NotInForceError(Exception):
+    """A command wrote something that some nodes could not read yet."""
+
+
+@attrs.define
+class Merge:
+    """One comparison of types with stored shapes."""
+
+    is_pending: bool = False
+    """Mark what the types add as not in force, so that writing it fails."""
+    is_key: bool = False
+    problems: list[str] = attrs.field(factory=list)
+
+
+class Type:
+    """What an annotation allows."""
+
+    kind = ""
+    parts: Sequence[Type] = ()
+
+    def __init__(self, name: str, *classes: type) -> None:
+        self.name = name
+        """Its tag in a union."""
+        self.classes = frozenset(classes)
+        """The exact classes of its values."""
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether a value is immutable, and as good as its decoded copy."""
+        return all(part.is_exact for part in self.parts)
+
+    @property
+    def has_own_eq(self) -> bool:
+        """Whether `Codec.identify` cannot tell which values are equal."""
+        return any(part.has_own_eq for part in self.parts)
+
+    def shape(self) -> Shape:
+        """Describe the type; the order of fields and members does not show."""
+        return {"kind": self.kind, "name": self.name}
+
+    def codec(self, shape: Shape) -> Codec:
+        """Return the codec for the type's own shape, or for one that `merged` returned."""
+        raise NotImplementedError
+
+    def merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
+        """Return a shape for both stored and new values, or add to the merge's problems."""
+        if stored["kind"] != self.kind:
+            merge.problems.append(f"{place}: is stored as {_text(stored)}, not {self}")
+            return stored
+        return self._extended(stored, place, merge)
+
+    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
+        return stored
+
+    def __str__(self) -> str:
+        return _text(self.shape())
+
+
+def _text(shape: Shape) -> str:
+    if shape["kind"] == "union":
+        return " | ".join(map(_text, shape["members"].values()))
+    if "parts" in shape:
+        return f"{shape['name']}[{', '.join(map(_text, shape['parts']))}]"
+    return "None" if shape["name"] == _NONE else str(shape["name"])
+
+
+def _added(stored: Any, present: Any, what: str, place: str, merge: Merge) -> dict[str, list[str]]:
+    """Refuse names that are gone; return the mark for those that are new."""
+    for name in sorted({*stored} - {*present}):
+        merge.problems.append(f"{place}: the stored {what} {name} is missing")
+    added = sorted({*present} - {*stored})
+    return {"pending": added} if added and merge.is_pending else {}
+
+
+class Scalar(Type):
+    """A number, text, bytes, a time or None."""
+
+    def __init__(self, cls: type, codec: Codec) -> None:
+        super().__init__(cls.__name__, *ACCEPTED.get(cls, [cls]))
+        self.kind, self._codec = self.name, codec
+
+    @property
+    def is_exact(self) -> bool:
+        """A time zone is replaced by its offset."""
+        return self._codec is not AWARE
+
+    def codec(self, shape: Shape) -> Codec:
+        """Return the codec."""
+        return self._codec
+
+
+class Choice(Type):
+    """An enum, a flag or a `Literal`: values are stored by name, never by position or number."""
+
+    def __init__(self, kind: str, name: str, members: Mapping[str, Any], *classes: type) -> None:
+        super().__init__(name, *classes)
+        self.kind, self.members = kind, members
+
+    def shape(self) -> Shape:
+        """Describe the type."""
+        return {**super().shape(), "members": sorted(self.members)}
+
+    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
+        return self.shape() | _added(stored["members"], self.members, "member", place, merge)
+
+    def codec(self, shape: Shape) -> Codec:
+        """Return the codec."""
+        pending = {*shape.get("pending", ())}
+        cls: Any = next(iter(self.classes))
+
+        def in_force(name: str) -> str:
+            if name in pending:
+                raise NotInForceError(f"the member {name} of {self.name}")
+            return name
+
+        if self.kind == "literal":
+            return self._literal_codec(in_force)
+        names: Any = _flag_names if self.kind == "flag" else lambda value: value.name
+
+        def encode(value: Any) -> Any:
+            data = names(value)
+            for name in (data if self.kind == "flag" else [data]) if pending else ():
+                in_force(name)
+            return data
+
+        def decode_flag(data: Any) -> Any:
+            bits = (cls(one) if type(one) is int else cls[one] for one in array(data))
+            return reduce(or_, bits, cls(0))
+
+        def identify(value: Any) -> Any:
+            if type(value) is not cls:  # a member of a `StrEnum` equals its text
+                equal = [one for one in cls if one == value]
+                value = checker(cls)(equal[0] if equal else value)
+            return {"e": names(value)}
+
+        codec = converted(cls, encode, decode_flag if self.kind == "flag" else cls.__getitem__)
+        return attrs.evolve(codec, identify=identify)
+
+    def _literal_codec(self, in_force: Any) -> Codec:
+        choices = tuple(self.members.values())
+        data_of = {
+            name: {"e": name} if isinstance(one, Enum) else one
+            for name, one in self.members.items()
+        }
+
+        def find(given: Any, among: Mapping[str, Any]) -> str:
+            for name, one in among.items():
+                if type(given) is type(one) and given == one:
+                    return name
+            raise TypeError(f"expected one of {choices}, observed {given!r:.80}")
+
+        def identify(value: Any) -> Any:
+            name = next((name for name, one in self.members.items() if one == value), None)
+            return data_of[name] if name and type(data_of[name]) is dict else identity(value)
+
+        return Codec(
+            lambda value: data_of[in_force(find(value, self.members))],
+            lambda data: self.members[find(data, data_of)],
+            identify,
+        )
+
+
+def _flag_names(value: Flag) -> list[Any]:
+    """Return the names of the bits, and as a number those that have none."""
+    members = [one for one in type(value) if one in value]
+    rest = value.value & ~sum(one.value for one in members)
+    return sorted(str(one.name) for one in members) + ([rest] if rest else [])
+
+
+class Collection(Type):
+    """A tuple; in calls also a list, set or dict."""
+
+    def __init__(self, cls: type, parts: Sequence[Type], *, is_open: bool) -> None:
+        super().__init__(cls.__name__, cls)
+        self.cls, self.parts, self._is_open = cls, parts, is_open
+        self.kind = f"{self.name} of {'any' if is_open else len(parts)}"
+
+    @property
+    def is_exact(self) -> bool:
+        """Only a tuple is immutable and ordered."""
+        return self.cls is tuple and super().is_exact
+
+    def shape(self) -> Shape:
+        """Describe the type."""
+        return {**super().shape(), "parts": [part.shape() for part in self.parts]}
+
+    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
+        pairs = enumerate(zip(self.parts, stored["parts"], strict=True))
+        return stored | {
+            "parts": [new.merged(old, f"{place}[{n}]", merge) for n, (new, old) in pairs]
+        }
+
+    def codec(self, shape: Shape) -> Codec:
+        """Return the codec."""
+        pairs = zip(self.parts, shape["parts"], strict=True)
+        return self.codec_of([part.codec(stored) for part, stored in pairs])
+
+    def codec_of(self, parts: list[Codec]) -> Codec:
+        """Return the codec, given those of the parts."""
+        cls, check = self.cls, checker(self.cls)
+        if cls is dict:
+            key, value = parts
+            return Codec(
+                lambda given: [[key.encode(k), value.encode(v)] for k, v in check(given).items()],
+                lambda data: {key.decode(k): value.decode(v) for k, v in map(array, array(data))},
+            )
+
+        def paired(items: Any) -> Any:
+            codecs = parts * len(items) if self._is_open else parts
+            if len(codecs) != len(items):
+                raise TypeError(f"expected {len(codecs)} items, observed {items!r:.80}")
+            return zip(codecs, items, strict=True)
+
+        def encode(given: Any) -> Any:
+            items = [codec.encode(item) for codec, item in paired(check(given))]
+            return items if cls in (list, tuple) else sorted(items, key=repr)
+
+        def identify(given: Any) -> Any:
+            items = given if isinstance(given, tuple) else check(given)
+            return [codec.identify(item) for codec, item in paired(items)]
+
+        return Codec(
+            encode,
+            lambda data: cls(one.decode(item) for one, item in paired(array(data))),
+            identify,
+        )
+
+
+class Record(Type):
+    """A frozen attrs class or dataclass, stored by the names of its fields."""
+
+    kind = "record"
+
+    def __init__(self, cls: type, names: Mapping[str, Any]) -> None:
+        super().__init__(cls.__name__, cls)
+        self.cls = cls
+        declared = records.fields_of(cls, names)
+        self.arguments = {name: argument for name, argument, _ in declared if argument}
+        try:
+            self.fields = {name: type_of(annotation, names) for name, _, annotation in declared}
+        except RecursionError:
+            raise TypeError(f"{cls.__name__} contains itself, and cannot be stored") from None
+        self.parts = [*self.fields.values()]
+
+    @property
+    def has_own_eq(self) -> bool:
+        """Whether it, or a field, compares in its own way."""
+        return records.has_own_eq(self.cls) or super().has_own_eq
+
+    def shape(self) -> Shape:
+        """Describe the type."""
+        fields = {name: self.fields[name].shape() for name in sorted(self.fields)}
+        compared = sorted(records.compared(self.cls))
+        return {**super().shape(), "fields": fields, "compared": compared, "fills": {}}
+
+    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
+        shape = self.shape() | _added(stored["fields"], self.fields, "field", place, merge)
+        shape["fills"] = {**stored["fills"]}
+        for name, field in self.fields.items():
+            if name in stored["fields"]:
+                shape["fields"][name] = field.merged(
+                    stored["fields"][name], f"{place}.{name}", merge
+                )
+                if merge.is_key and (name in stored["compared"]) != (name in shape["compared"]):
+                    merge.problems.append(f"{place}.{name}: changes which stored keys are equal")
+                continue
+            try:
+                default = records.default_of(self.cls, name)
+                shape["fills"][name] = field.codec(field.shape()).encode(default)
+            except TypeError as exc:
+                merge.problems.append(f"{place}.{name}: is new, and stored values lack it: {exc}")
+        return shape
+
+    def codec(self, shape: Shape) -> Codec:
+        """Return the codec."""
+        cls, check, build = self.cls, checker(self.cls), records.builder_of(self.cls)
+        codecs = {name: field.codec(shape["fields"][name]) for name, field in self.fields.items()}
+        encoders = [(name, codec.encode) for name, codec in codecs.items()]
+        decoders = [(name, codec.decode) for name, codec in codecs.items()]
+        fills, pending = shape["fills"], shape.get("pending", ())
+        may_derive = records.post_init_of(cls) is not None
+        compared = sorted(records.compared(cls).items(), key=lambda item: item[0])
+
+        def encode(value: Any) -> Any:
+            if type(value) is not cls:
+                check(value)
+            data = {}
+            for name, encode_field in encoders:
+                data[name] = encode_field(getattr(value, name))
+            for name in pending:
+                if data.pop(name) != fills[name]:
+                    raise NotInForceError(f"the field {self.name}.{name}")
+            if may_derive and getattr(value, "__dict__", {}).keys() - codecs.keys():
+                data[_DERIVES] = 1
+            return data
+
+        def decode(data: Any) -> Any:
+            if type(data) is not dict:
+                raise TypeError(f"expected {self.name}, observed {data!r:.80}")
+            if data.keys() == codecs.keys():
+                return build({name: decode_field(data[name]) for name, decode_field in decoders})
+            if unknown := data.keys() - codecs.keys() - {_DERIVES}:
+                raise TypeError(f"{self.name} has no field {min(unknown)!r}")
+            known = fills | data
+            values = {
+                name: decode_field(known[name]) if name in known else records.default_of(cls, name)
+                for name, decode_field in decoders
+            }
+            record = build(values)
+            if _DERIVES in data:
+                records.derive_attributes(record, values)
+            return record
+
+        def identify_field(name: str, key: Any, value: Any) -> Any:
+            return repr(key(value)) if key else codecs[name].identify(value)
+
+        def identify(value: Any) -> Any:
+            parts = {}
+            check(value)
+            for name, key in compared:
+                parts[name] = identify_field(name, key, getattr(value, name))
+                # Keys that were stored before the field was added have to stay as they are.
+                if name in fills and parts[name] == identify_field(
+                    name, key, codecs[name].decode(fills[name])
+                ):
+                    del parts[name]
+            return {"r": parts}
+
+        return Codec(encode, decode, identify)
+
+
+class OneOf(Type):
+    """A union. A value is stored with the name of its member, except None and the bare member."""
+
+    kind = "union"
+
+    def __init__(self, annotations: Sequence[Any], parts: Sequence[Type]) -> None:
+        super().__init__("union", *(cls for part in parts for cls in part.classes))
+        self.parts = parts
+        counts = Counter(part.name for part in parts)
+        self.members = {
+            part.name if counts[part.name] == 1 else repr(annotation): part
+            for annotation, part in zip(annotations, parts, strict=True)
+        }
+        others = [name for name in self.members if name != _NONE]
+        self.only = others[0] if len(others) == 1 else None
+        """The member of `X | None`."""
+
+    def shape(self) -> Shape:
+        """Describe the type."""
+        members = {name: self.members[name].shape() for name in sorted(self.members)}
+        return {**super().shape(), "members": members, "bare": self.only}
+
+    def merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
+        """Also accept what was stored before the type became a union."""
+        if stored["kind"] != self.kind:
+            name = stored["name"]
+            stored = {"members": {name: stored}, "bare": None if name == _NONE else name}
+        old, bare = stored["members"], stored["bare"]
+        if self.only and bare and old.keys() <= {bare, _NONE}:  # its class may have been renamed
+            old, bare = {self.only if name == bare else name: old[name] for name in old}, self.only
+        shape = self.shape() | _added(old, self.members, "union member", place, merge)
+        for name in old.keys() & self.members.keys():
+            shape["members"][name] = self.members[name].merged(old[name], place, merge)
+        return shape | {"bare": bare}
+
+    def codec(self, shape: Shape) -> Codec:
+        """Return the codec."""
+        codecs = {name: one.codec(shape["members"][name]) for name, one in self.members.items()}
+        bare, pending = shape["bare"], shape.get("pending", ())
+        by_class = {
+            cls: sorted(
+                (name for name, one in self.members.items() if cls in one.classes),
+                key=lambda name: (name in pending, name),
+            )
+            for cls in self.classes
+        }
+
+        def member_of(value: Any) -> tuple[str, Any]:
+            *first, last = by_class.get(type(value)) or [""]
+            for name in first:
+                with suppress(TypeError):
+                    return name, codecs[name].encode(value)
+            if not last:
+                raise TypeError(f"expected {self}, observed {value!r:.80}")
+            return last, codecs[last].encode(value)
+
+        def encode(value: Any) -> Any:
+            name, data = member_of(value)
+            if name in pending:
+                raise NotInForceError(f"the member {name} of {self}")
+            return data if name in (bare, _NONE) else {f"|{name}": data}
+
+        def decode(data: Any) -> Any:
+            if data is None and _NONE in codecs:
+                return None
+            if type(data) is dict and len(data) == 1 and str(tag := [*data][0])[:1] == "|":  # noqa: RUF015 - one key
+                if tag[1:] not in codecs:
+                    raise TypeError(f"expected {self}, observed {tag[1:]!r:.80}")
+                return codecs[tag[1:]].decode(data[tag])
+            return codecs[bare].decode(data) if bare else self._only_fit(codecs, data)
+
+        def identify(value: Any) -> Any:
+            for name in [*by_class.get(type(value), ()), *sorted(codecs)]:
+                with suppress(TypeError):
+                    data = codecs[name].identify(value)
+                    # Only values of a class of their own can equal no other member's.
+                    is_named = self.members[name].kind in ("record", "enum", "flag")
+                    return {f"|{name}": data} if is_named and name != bare else data
+            raise TypeError(f"expected {self}, observed {value!r:.80}")
+
+        return Codec(encode, decode, identify)
+
+    def _only_fit(self, codecs: Mapping[str, Codec], data: Any) -> Any:
+        """Decode an argument from a client for which the parameter is no union yet."""
+        found = []
+        for codec in codecs.values():
+            with suppress(TypeError):
+                found.append(codec.decode(data))
+        if len({*map(type, found)}) != 1:
+            raise TypeError(f"expected {self}, observed {data!r:.80}")
+        return found[0]
+
+
+def type_of(annotation: Any, names: Mapping[str, Any], *, in_call: bool = False) -> Type:
+    """Return the type of an annotation.
 
     Args:
         annotation: resolved, not text.
@@ -47,260 +475,40 @@ def codec_of(annotation: Any, names: Mapping[str, Any], *, in_call: bool = False
     Raises:
         TypeError: its values cannot be stored.
     """
-    origin, parts = get_origin(annotation) or annotation, get_args(annotation)
+    origin, parts = get_origin(annotation) or annotation or NoneType, get_args(annotation)
     if supertype := getattr(annotation, "__supertype__", None):  # a NewType
-        return codec_of(supertype, names, in_call=in_call)
-    if origin is datetime and in_call:
-        return _AWARE
-    if origin in _PLAIN:
-        return _PLAIN[origin]
+        return type_of(supertype, names, in_call=in_call)
+    if origin in SCALARS:
+        return Scalar(origin, AWARE if origin is datetime and in_call else SCALARS[origin])
     if origin in (Union, UnionType):
-        return _union([codec_of(part, names, in_call=in_call) for part in parts])
+        return OneOf(parts, [type_of(part, names, in_call=in_call) for part in parts])
     if origin is Literal:
-        return _literal(parts, codec_of(Union[tuple(map(type, parts))], names))  # noqa: UP007
+        members = {_literal_name(one): one for one in parts}
+        return Choice("literal", "Literal", members, *map(type, parts))
     if origin is tuple and parts:
-        return _tuple([codec_of(part, names) for part in parts if part is not ...], ... in parts)
-    if in_call and origin in (list, set, frozenset) and parts:
-        return _collection(origin, codec_of(parts[0], names, in_call=True))
-    if in_call and origin is dict and parts:
-        return _mapping(*(codec_of(part, names, in_call=True) for part in parts))
-    if isinstance(origin, type):
-        if issubclass(origin, Enum):
-            return _enum(origin)
-        if (attrs.has(origin) and attrs.inspect(origin).is_frozen) or _is_frozen_dataclass(origin):
-            return _record(origin, names)
+        items = [type_of(part, names) for part in parts if part is not ...]
+        return Collection(tuple, items, is_open=... in parts)
+    if in_call and origin in (list, set, frozenset, dict) and parts:
+        items = [type_of(part, names, in_call=True) for part in parts]
+        return Collection(origin, items, is_open=True)
+    if isinstance(origin, type) and issubclass(origin, Enum):
+        members = {name: one for name, one in origin.__members__.items() if one.name == name}
+        kind = "flag" if issubclass(origin, Flag) else "enum"
+        return Choice(kind, origin.__name__, members, origin)
+    if isinstance(origin, type) and records.is_record(origin):
+        return Record(origin, names)
+    name = annotation.__name__ if isinstance(annotation, type) else annotation
     raise TypeError(
-        f"{_name_of(annotation)} cannot be stored: expected numbers, text, bytes, times, enums, "
-        "tuples, or frozen attrs classes or dataclasses of these"
+        f"{name} cannot be stored: expected numbers, text, bytes, times, enums, tuples, or frozen "
+        "attrs classes or dataclasses of these"
     )
 
 
-def _name_of(annotation: Any) -> str:
-    return annotation.__name__ if isinstance(annotation, type) else str(annotation)
+def _literal_name(choice: Any) -> str:
+    return f"{type(choice).__name__}.{choice.name}" if isinstance(choice, Enum) else ascii(choice)
 
 
-def _is_frozen_dataclass(cls: Any) -> bool:
-    parameters = vars(cls).get("__dataclass_params__")  # not those of a base
-    return parameters is not None and bool(parameters.frozen)
-
-
-def _checked(*classes: type) -> Codec:
-    """Return the codec of values that CBOR has."""
-    accepted, name = frozenset(classes), classes[0].__name__
-
-    def check(value: Any) -> Any:
-        if type(value) in accepted:
-            return value
-        raise TypeError(f"expected {name}, observed {value!r:.80}")
-
-    return Codec(accepted, check, check)
-
-
-_array = _checked(list).decode
-"""Refuses a CBOR set, whose order differs between processes."""
-
-
-def _text() -> Codec:
-    check = _checked(str)
-
-    def check_text(value: Any) -> Any:
-        if type(value) is str and (value.isascii() or _has_utf8_form(value)):
-            return value
-        check.encode(value)  # refuses other types
-        raise TypeError(f"expected text that has a UTF-8 form, observed {value!a:.80}")
-
-    return attrs.evolve(check, encode=check_text)
-
-
-def _has_utf8_form(text: str) -> bool:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
-
-
-def _converted(cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any]) -> Codec:
-    check = _checked(cls).encode
-
-    def decoded(data: Any) -> Any:
-        try:
-            return decode(data)
-        except (ValueError, ArithmeticError, AttributeError) as exc:
-            raise TypeError(f"expected {cls.__name__}, observed {data!r:.80}") from exc
-
-    return Codec(frozenset({cls}), lambda value: encode(check(value)), decoded)
-
-
-def _aware(value: datetime) -> str:
-    if value.tzinfo is None:
-        raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
-    return value.isoformat()
-
-
-def _fixed(value: datetime) -> str:
-    """Refuse zones with rules: these differ between systems, and a snapshot has only the offset."""
-    if type(value.tzinfo) is not timezone:
-        raise TypeError(f"expected a datetime in UTC or with a fixed offset, observed {value!r}")
-    return value.isoformat()
-
-
-_PLAIN: dict[Any, Codec] = {
-    int: _checked(int, bool),
-    float: _checked(float, int, bool),
-    None: _checked(NoneType),
-    **{cls: _checked(cls) for cls in (bool, bytes, NoneType)},
-    str: _text(),
-    datetime: _converted(datetime, _fixed, datetime.fromisoformat),
-    timedelta: _converted(timedelta, lambda d: d // _MICROSECOND, lambda n: n * _MICROSECOND),
-    Decimal: _converted(Decimal, str, lambda text: Decimal(_PLAIN[str].decode(text))),
-    UUID: _converted(
-        UUID, lambda value: untracked(value).bytes, lambda b: untracked(UUID(bytes=b))
-    ),
-}
-"""What mypy accepts for each plain annotation, without subclasses."""
-_AWARE = _converted(datetime, _aware, datetime.fromisoformat)
-"""In calls, where the other side gets the offset that a zone had."""
-
-
-def _enum(cls: type[Enum]) -> Codec:
-    if issubclass(cls, Flag):  # combinations have no name of their own
-        return _converted(cls, lambda value: value.value, cls)
-
-    def decode(name: Any) -> Enum:
-        try:
-            return cls[name]
-        except KeyError:
-            raise TypeError(f"expected a member of {cls.__name__}, observed {name!r}") from None
-
-    check = _checked(cls).encode
-    return Codec(frozenset({cls}), lambda value: check(value).name, decode)
-
-
-def _literal(choices: tuple[Any, ...], codec: Codec) -> Codec:
-    def check(value: Any) -> Any:
-        if any(type(value) is type(choice) and value == choice for choice in choices):
-            return value
-        raise TypeError(f"expected one of {choices}, observed {value!r:.80}")
-
-    return Codec(
-        codec.classes,
-        lambda value: codec.encode(check(value)),
-        lambda data: check(codec.decode(data)),
-    )
-
-
-def _union(parts: list[Codec]) -> Codec:
-    """Encode None and a single other part as they are; otherwise number the parts."""
-    others = [part for part in parts if part.classes != {NoneType}]
-    classes = frozenset[type]().union(*(part.classes for part in parts))
-    if len(others) == 1 and len(parts) == 2:
-        one = others[0]
-        return Codec(
-            classes,
-            lambda value: None if value is None else one.encode(value),
-            lambda data: None if data is None else one.decode(data),
-        )
-
-    def encode(value: Any) -> Any:
-        for number, part in enumerate(parts):
-            if type(value) in part.classes:
-                return [number, part.encode(value)]
-        raise TypeError(
-            f"expected one of {sorted(c.__name__ for c in classes)}, observed {value!r}"
-        )
-
-    return Codec(classes, encode, lambda data: parts[data[0]].decode(data[1]))
-
-
-def _tuple(parts: list[Codec], is_open: bool) -> Codec:
-    check = _checked(tuple).encode
-
-    def encode(value: Any) -> Any:
-        check(value)
-        codecs = parts * len(value) if is_open else parts
-        if len(codecs) != len(value):
-            raise TypeError(f"expected {len(codecs)} items, observed {value!r:.80}")
-        return [codec.encode(item) for codec, item in zip(codecs, value, strict=True)]
-
-    def decode(data: Any) -> Any:
-        codecs = parts * len(data) if is_open else parts
-        return tuple(codec.decode(item) for codec, item in zip(codecs, _array(data), strict=True))
-
-    return Codec(frozenset({tuple}), encode, decode)
-
-
-def _collection(cls: type, item: Codec) -> Codec:
-    check = _checked(cls).encode
-
-    def encode(value: Any) -> Any:
-        encoded = [item.encode(one) for one in check(value)]
-        return encoded if cls is list else sorted(encoded, key=repr)  # sets have no order
-
-    return Codec(frozenset({cls}), encode, lambda data: cls(map(item.decode, _array(data))))
-
-
-def _mapping(key: Codec, value: Codec) -> Codec:
-    check = _checked(dict).encode
-    return Codec(
-        frozenset({dict}),
-        lambda given: [[key.encode(k), value.encode(v)] for k, v in check(given).items()],
-        lambda data: {key.decode(k): value.decode(v) for k, v in map(_array, _array(data))},
-    )
-
-
-def fields_of(cls: Any, names: Mapping[str, Any]) -> list[tuple[str, str | None, Any]]:
-    """Return name, name in the constructor, and annotation of each field of a frozen class."""
-    if "<locals>" not in cls.__qualname__:  # the names of its own module come first
-        names = {**names, **vars(sys.modules[cls.__module__])}
-    hints = get_type_hints(cls, None, dict(names))
-    if any(isinstance(hint, dataclasses.InitVar) for hint in hints.values()):
-        raise TypeError(f"{cls.__name__} cannot be stored: its InitVar is no part of the value")
-    fields = attrs.fields(cls) if attrs.has(cls) else dataclasses.fields(cls)
-    return [
-        (one.name, (getattr(one, "alias", None) or one.name) if one.init else None, hints[one.name])
-        for one in fields
-    ]
-
-
-def _record(cls: Any, names: Mapping[str, Any]) -> Codec:
-    """Encode a frozen class by the names of its fields, so that fields may be added later."""
-    fields = fields_of(cls, names)
-    try:
-        codecs = {name: codec_of(annotation, names) for name, _, annotation in fields}
-    except RecursionError:
-        raise TypeError(f"{cls.__name__} contains itself, and cannot be stored") from None
-    arguments = {name: argument for name, argument, _ in fields if argument}
-    converters = [getattr(one, "converter", None) for one in getattr(cls, "__attrs_attrs__", ())]
-    computes = (
-        len(arguments) < len(fields)
-        or any(converters)
-        or hasattr(cls, "__post_init__")
-        or hasattr(cls, "__attrs_post_init__")
-    )
-    check = _checked(cls).encode
-
-    def encode(value: Any) -> Any:
-        untracked(check(value))
-        data = {name: codec.encode(getattr(value, name)) for name, codec in codecs.items()}
-        if computes:
-            try:
-                decode(data)
-            except (MemoryError, RecursionError, OSError):
-                raise  # these may differ between nodes
-            except Exception as exc:
-                text = f"{value!r:.80} could not be read again: {exc}"
-                raise TypeError(f"{text}; expected a class that accepts its own fields") from exc
-        return data
-
-    def decode(data: Any) -> Any:
-        if unknown := data.keys() - codecs.keys():
-            raise TypeError(f"{cls.__name__} has no field {min(unknown)!r}")
-        values = {name: codecs[name].decode(item) for name, item in data.items()}
-        new = cls(**{arguments[name]: values[name] for name in values if name in arguments})
-        if computes:  # what is stored was computed already
-            for name, value in values.items():
-                object.__setattr__(new, name, value)
-        return untracked(new)
-
-    return Codec(frozenset({cls}), encode, decode)
+@lru_cache(4096)
+def call_codec(type_: Type) -> Codec:
+    """Return the codec of an argument or result, for which nothing is stored."""
+    return type_.codec(type_.shape())

@@ -62,8 +62,7 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
 async def _write_stopped(machine: str | None, options: dict[str, Any], path: Path) -> None:
     from dengine_sm.node import NodeBuilder
 
-    config = load_node_config(**options, require_data=True)
-    ran = machine_of_stopped(config, machine)
+    config, ran = machine_of_stopped(load_node_config(**options, require_data=True), machine)
     async with NodeBuilder(config).state_machine(ran).build() as node:
         await write_backup(node.backup(), path)
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     epilog=example(
         "dengine-sm run --data-dir /var/lib/dengine",
         "dengine-sm run --config node.toml --listen 127.0.0.1:0 --json",
-        "dengine-sm run --machine shop.stock:Inventory",
+        "dengine-sm run --machine shop.stock:Inventory --backend sqlite",
     )
 )
 @config_options
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     "--listen", metavar="HOST:PORT", help="Overrides [server] listen; port 0 takes a free one."
 )
 @click.option(
-    "--machine", metavar="MODULE:CLASS", help="Run this Machine class, in place of a backend."
+    "--machine", metavar="MODULE:CLASS", help="Run this Machine class; the backend stores it."
 )
 @click.option(
     "--log-level", type=click.Choice(LEVELS), default="info", show_default=True, help="Log less."
@@ -112,19 +112,25 @@ def import_machine(place: str) -> Any:
         raise ConfigError(f"--machine {place}: {exc}; expected MODULE:CLASS") from exc
 
 
-def machine_of_stopped(config: NodeConfig, machine: str | None) -> Any:
+def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
     """Return what a stopped node ran: `--machine`, or the backend that its state was stored by.
 
     The configured backend may be another one. It would replace the state.
     """
+    import attrs
+
+    from dengine_sm.config import StateMachineSection
+    from dengine_sm.node.builder import ON
     from dengine_sm.node.directory import stored_by
     from dengine_sm.plugins import GROUP
 
+    section, installed = config.state_machine, entry_points(group=GROUP).names
+    backend, _, storage = stored_by(config.node.data_dir).partition(ON)
+    if storage in installed and storage not in (section.backend, section.storage):
+        config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
     if machine is not None:
-        return import_machine(machine)
-    backend = stored_by(config.node.data_dir)
-    is_installed = backend in entry_points(group=GROUP).names
-    return backend if is_installed else config.state_machine.backend
+        return config, import_machine(machine)
+    return config, backend if backend in installed else section.backend
 
 
 async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None:
@@ -218,8 +224,7 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
     """
     from dengine_sm.node.recover import go_on, survey
 
-    config = load_node_config(**options)
-    chosen = machine_of_stopped(config, machine)
+    config, chosen = machine_of_stopped(load_node_config(**options), machine)
     if source is not None:
         last, aside = run_async(go_on(config, chosen, from_state=source == "state"))
         if as_json:

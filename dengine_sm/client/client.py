@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import ssl
 from base64 import b64encode
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
@@ -16,6 +17,7 @@ from google.protobuf.message import Message
 from dengine_sm._compat.names import old_members, old_parameters
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Command, Machine, Query, require, result_of
+from dengine_sm.application.calls import close_sessions
 from dengine_sm.client.batches import Batcher
 from dengine_sm.client.coordination import Election, Lease, Lock
 from dengine_sm.client.servers import Response, Servers
@@ -49,6 +51,7 @@ R = TypeVar("R")
 M = TypeVar("M", bound=Machine)
 
 _SERVICE = "/dengine_sm.v1.NodeService/"
+_CLOSE_S = 1.0
 _LINEARIZABLE = ReadConsistency.LINEARIZABLE
 _CONSISTENCY = {
     ReadConsistency.LINEARIZABLE: node_pb.CONSISTENCY_LINEARIZABLE,
@@ -95,13 +98,26 @@ class Client:
         }
         self._idle: list[Session] = []
         """Sessions for `execute` that no task uses now."""
+        self._opened: set[int] = set()
+        """The ids of all sessions for `execute`."""
 
     async def __aenter__(self) -> Self:
         self.servers.open()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        await self.servers.close()
+        try:
+            await self._close_sessions()
+        finally:
+            await self.servers.close()
+
+    async def _close_sessions(self) -> None:
+        """Release the sessions of `execute`; without an answer, they expire on the server."""
+        sessions, self._opened, self._idle = sorted(self._opened), set(), []
+        if sessions:
+            with suppress(ClientError, TimeoutError):
+                async with asyncio.timeout(_CLOSE_S):
+                    await self._apply([close_sessions(sessions)])
 
     # Keys and values
 
@@ -311,13 +327,17 @@ class Client:
         encode_call = partial(call.to_bytes, args, kwargs)
         while True:
             session = self._idle.pop() if self._idle else await self.open_session()
+            self._opened.add(session.session_id)
             try:
                 result = await session.send(encode_call)
             except (SessionExpiredError, ProposalOutcomeUnknown) as exc:
                 if isinstance(exc, SessionExpiredError) and exc.outcome_known:
-                    continue  # it was idle for an hour
+                    self._opened.discard(session.session_id)
+                    continue  # it was idle for an hour, or others have displaced it
                 raise ClientError(str(exc), code="DEADLINE_EXCEEDED", outcome_known=False) from exc
-            self._idle.append(session)
+            finally:
+                if session.is_settled and session.session_id in self._opened:
+                    self._idle.append(session)
             return cast("R", result_of(call, result))
 
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:

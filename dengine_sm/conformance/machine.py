@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from dengine_sm.application import Application, Command, CommandFailed, Machine, Operation
 from dengine_sm.application.host import error_of, logger
-from dengine_sm.application.values import fields_of
+from dengine_sm.application.records import fields_of
 from dengine_sm.codec import decode_any, encode
 from dengine_sm.conformance.case import Case
 from dengine_sm.conformance.checks.determinism import DeterminismChecks

@@ -69,7 +69,7 @@ _METHODS = {
 _ENVIRON = {
     getattr(type(os.environ), name).__code__ for name in ("__getitem__", "__iter__", "__len__")
 }
-_APPLICATION = Machine.run.__code__.co_filename
+_APPLICATION = Machine.call_later.__code__.co_filename
 _STATS = (os.stat, os.lstat, os.access)
 """Their paths cannot be seen, so they count only for a `Machine`, which has no files."""
 _FILE_EVENTS = ("open", "os.listdir", "os.scandir")

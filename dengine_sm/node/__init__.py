@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dengine_sm.node.builder import NodeBuilder
-from dengine_sm.node.node import Node, NodeStatistics, NodeStatus
+from dengine_sm.node.node import Node
+from dengine_sm.node.status import NodeStatistics, NodeStatus
 
 __all__ = ["Node", "NodeBuilder", "NodeStatistics", "NodeStatus"]

@@ -24,7 +24,7 @@ from dengine_sm.snapshots import describe
 
 UPGRADING = "upgrade-in-progress"
 
-NEWEST = {"kv": 3, "machine": 1}
+NEWEST = {"kv": 3, "machine": 2}
 """Versions of the built-in snapshot formats, for commands that run without a state machine."""
 
 _DIGITS = "[0-9]" * 20

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from dengine_sm._compat.names import old_parameters
-from dengine_sm.application import Application, Machine
+from dengine_sm.application import Machine
 from dengine_sm.clock import Clock, SystemClock
-from dengine_sm.config import NodeConfig
+from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import CONTRACT_VERSION, StateMachine, Survives
-from dengine_sm.errors import ContractViolationError
+from dengine_sm.errors import ConfigError, ContractViolationError
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.node.host import MachineSource
+from dengine_sm.node.host import MachineSource, format_of
 from dengine_sm.node.node import Node
 from dengine_sm.plugins import Backend, LogBackend, find, structure_options
 from dengine_sm.preflight import check_machine
+
+ON = " on "
+"""Joins the names of a `Machine` and its storage, in the status and in the data directory."""
+_DEFAULT_STORAGE = ("file", "memory", "machine")
+
+logger = logging.getLogger("dengine_sm.node")
 
 
 class NodeBuilder:
@@ -46,7 +52,8 @@ class NodeBuilder:
     ) -> NodeBuilder:
         """Use a `Machine` class, a backend by name, or another state machine.
 
-        That is a class or function that takes a directory, or an instance.
+        A `Machine` is stored by the configured backend. Another state machine is a class or
+        function that takes a directory, or an instance.
 
         An instance is reset and refilled at every start.
         """
@@ -81,19 +88,69 @@ class NodeBuilder:
 
     def source(self) -> MachineSource:
         """Find and check the state machine alone."""
-        machine = self._machine
-        if isinstance(machine, str):
-            section = self._config.state_machine
-            return backend_source(machine, section.options if machine == section.backend else {})
-        if hasattr(machine, "apply_chunk") and not isinstance(machine, type):
-            name = type(machine).__name__
-            return MachineSource(name, lambda _: machine, Survives.NOTHING, is_one_instance=True)
-        name = getattr(machine, "__qualname__", repr(machine))
+        machine, section = self._machine, self._config.state_machine
         if isinstance(machine, type) and issubclass(machine, Machine):
-            return MachineSource(name, partial(Application, machine), Survives.NOTHING)
+            return self._hosted(machine.data_name, machine.dengine_sm_backends()[0])
+        if isinstance(machine, str):
+            backend = find(Backend, machine)
+            if backend.on_engine is not None:
+                return self._hosted(machine, backend)
+            if section.storage:
+                raise ConfigError(
+                    f"state_machine.storage: the backend {machine!r} is no Machine, and has a "
+                    "storage of its own; remove this setting"
+                )
+            return backend_source(machine, section.options if machine == section.backend else {})
+        is_instance = hasattr(machine, "apply_chunk") and not isinstance(machine, type)
+        name = (
+            type(machine).__name__
+            if is_instance
+            else getattr(machine, "__qualname__", repr(machine))
+        )
+        if section != StateMachineSection():
+            logger.warning("[state_machine] has no effect: the program has chosen %s", name)
+        if is_instance:
+            return MachineSource(name, lambda _: machine, Survives.NOTHING, is_one_instance=True)
         survives = getattr(machine, "survives", Survives.NOTHING)
         check_machine(name, machine, survives)
         return MachineSource(name, machine, survives)
+
+    def _hosted(self, name: str, guest: Backend) -> MachineSource:
+        """Put a machine on the engine of the configured backend."""
+        section, on_engine = self._config.state_machine, guest.on_engine
+        assert on_engine is not None
+        named = section.backend
+        if named in _DEFAULT_STORAGE:
+            named = ""
+        elif (other := find(Backend, named)).on_engine is not None:  # such as its own entry point
+            if len({format_of(one.factory(Path())) for one in (guest, other)}) > 1:
+                logger.warning("backend %r has no effect: the program has chosen %s", named, name)
+            named = ""
+        if named and section.storage not in ("", named):
+            raise ConfigError(
+                f"state_machine: backend is {named!r} and storage is {section.storage!r}; expected "
+                f"one storage for {name}"
+            )
+        storage = section.storage or named or "file"
+        backend, options, survives = _configured(storage, section.options)
+        if getattr(options, "history_bytes", None) is not None:
+            logger.warning("state_machine.options.history_bytes has no effect on a Machine")
+
+        def create(directory: Path) -> StateMachine:
+            engine = getattr(backend.create(directory, options), "storage_engine", None)
+            if engine is None or backend.on_engine is not None:
+                raise ConfigError(
+                    f"the backend {storage!r} has no storage engine that could hold {name}; "
+                    "'dengine-sm backends' lists others"
+                )
+            return on_engine(directory, engine, options)
+
+        if storage in _DEFAULT_STORAGE:
+            return MachineSource(guest.name, create, survives)
+        source = MachineSource(f"{name}{ON}{storage}", create, survives)
+        source.formats()  # raises what is wrong with the choice, before the plugin is blamed
+        check_machine(source.name, create, survives)
+        return source
 
 
 def backend_source(name: str, table: Any = None) -> MachineSource:
@@ -102,6 +159,17 @@ def backend_source(name: str, table: Any = None) -> MachineSource:
     Raises:
         PluginError, ConfigError: see `NodeBuilder.build`.
     """
+    backend, options, survives = _configured(name, table)
+
+    def create(directory: Path) -> StateMachine:
+        return backend.create(directory, options)
+
+    check_machine(name, create, survives)
+    return MachineSource(name, create, survives)
+
+
+def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
+    """Return a backend, its options, and what its state survives with these."""
     backend = find(Backend, name)
     if backend.contract_version != CONTRACT_VERSION:
         raise ContractViolationError(
@@ -110,11 +178,6 @@ def backend_source(name: str, table: Any = None) -> MachineSource:
             name=name,
         )
     options = structure_options(backend, table)
-
-    def create(directory: Path) -> StateMachine:
-        return backend.create(directory, options)
-
     # In contract 1, this could depend on the options.
     survives = getattr(backend.factory, "survives_with", lambda _: backend.survives)(options)
-    check_machine(name, create, survives)
-    return MachineSource(name, create, survives)
+    return backend, options, survives

@@ -9,10 +9,11 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 import attrs
 
+from dengine_sm._capabilities import Capabilities
 from dengine_sm.contract import ApplyResult, LogId, StateMachine, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
@@ -63,6 +64,7 @@ class MachineSource:
 @attrs.define
 class _Rebuild:
     machine: StateMachine
+    can: Capabilities
     directory: Path
     until: int
     """The old state is deleted when this index is reached."""
@@ -85,6 +87,8 @@ class MachineHost:
         log: CommitLog,
     ) -> None:
         self.machine: StateMachine | None = None
+        self.can: Capabilities | None = None
+        """What `machine` offers."""
         self.turn = asyncio.Lock()
         """Held while the machine is applied to, or pins its state for a snapshot."""
         self._source = source
@@ -101,9 +105,19 @@ class MachineHost:
         return self._rebuild is not None
 
     @property
+    def evaluates(self) -> bool:
+        """Whether the machine logs effects; see `SupportsEvaluation`."""
+        can = self._rebuild.can if self._rebuild else self.can
+        return can is not None and can.open_evaluator is not None
+
+    @property
     def applied(self) -> LogId:
         """Id of the last entry applied to the machine that entries go to."""
         return self._target().last_applied()
+
+    def _use(self, machine: StateMachine | None) -> None:
+        self.machine = machine
+        self.can = None if machine is None else Capabilities.of(machine, self._source.name)
 
     def _target(self) -> StateMachine:
         machine = self._rebuild.machine if self._rebuild else self.machine
@@ -147,13 +161,13 @@ class MachineHost:
         reason = directory.why_not_reusable(source.name, source.survives)
         until = self._log.last_log_id.index
         if reason is None and path is not None:
-            self.machine = machine = source.create(path)
+            self._use(machine := source.create(path))
             await in_thread(directory.use_state, path, source.name, format_of(machine))
             try:
                 await in_thread(machine.start)
                 applied = machine.last_applied()
             except Exception as exc:
-                self.machine = None
+                self._use(None)
                 with suppress(Exception):
                     await in_thread(machine.stop)
                 if is_full_disk(exc):
@@ -218,7 +232,7 @@ class MachineHost:
                 "'dengine-sm recover' shows what is left and how to go on",
                 path=self._snapshots.directory,
             )
-        self._rebuild = _Rebuild(machine, directory, until)
+        self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)
 
     async def _fetch_snapshot(self) -> None:
         """Take over the newest snapshot that other nodes published, if it is newer."""
@@ -252,11 +266,12 @@ class MachineHost:
                 rebuild.told_s = time.monotonic()
                 logger.info("rebuilding the state: entry %d of %d", applied.index, rebuild.until)
             return False
-        if settings := getattr(rebuild.machine, "settings_command", None):
+        if settings := rebuild.can.settings_command:
             settings("")  # a backend that refuses the settings must not replace the old state
         format = format_of(rebuild.machine)
         await in_thread(self._directory.use_state, rebuild.directory, self._source.name, format)
-        old, self.machine, self._rebuild = self.machine, rebuild.machine, None
+        old, self._rebuild = self.machine, None
+        self._use(rebuild.machine)
         with suppress(Exception):  # the old state is damaged
             if old is not None:
                 await in_thread(old.stop)
@@ -270,8 +285,9 @@ class MachineHost:
 
     def prepare(self, entries: EntryBlock) -> None:
         """Let the machine get ready for entries that may be committed soon, if it can."""
-        if prepare := getattr(self._target(), "prepare", None):
-            prepare(entries)
+        can = self._rebuild.can if self._rebuild else self.can
+        if can and can.prepare:
+            can.prepare(entries)
 
     async def apply(self, entries: EntryBlock) -> Sequence[ApplyResult]:
         """Apply a chunk, and check the answer.
@@ -318,7 +334,8 @@ class MachineHost:
             is_sound: False after a failure: the state is checked at the next start then.
         """
         rebuild, self._rebuild = self._rebuild, None
-        machine, self.machine = self.machine, None
+        machine = self.machine
+        self._use(None)
         if rebuild is not None:
             with suppress(Exception):  # it is begun anew at the next start
                 await in_thread(rebuild.machine.stop)
@@ -326,10 +343,6 @@ class MachineHost:
             await in_thread(machine.stop)
             if is_sound and rebuild is None:
                 await in_thread(self._directory.mark_closed, applied)
-
-    def supports(self, method: str) -> Any:
-        """Return an optional method of the machine that answers reads, or None."""
-        return getattr(self.machine, method, None)
 
 
 def check_formats(source: MachineSource, data_dir: Path) -> None:

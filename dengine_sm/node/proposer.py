@@ -7,11 +7,14 @@ import logging
 import time
 from collections import deque
 from collections.abc import Sequence
+from typing import TypeVar, cast
 
 from dengine_sm.contract import ApplyResult
 from dengine_sm.durations import Durations
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, CommitLog
+
+T = TypeVar("T")
 
 _MAX_BATCH_BYTES = 1 << 20
 _LARGE_BYTES = 64 << 10
@@ -72,7 +75,7 @@ class Proposer:
     def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
         """Commit a command; the future gets its result."""
         if type(command) is not bytes:
-            raise _not_bytes(command)
+            raise not_bytes(command)
         size = len(command)
         lane = self.lanes[size > _LARGE_BYTES]
         batch = lane.newest
@@ -89,7 +92,7 @@ class Proposer:
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
         """Commit commands in order; see `Node.propose_many`."""
         if {*map(type, commands)} - {bytes}:
-            raise _not_bytes(next(one for one in commands if type(one) is not bytes))
+            raise not_bytes(next(one for one in commands if type(one) is not bytes))
         lane = self.lanes[sum(map(len, commands)) > _LARGE_BYTES]
         futures = []
         start = 0
@@ -110,14 +113,7 @@ class Proposer:
                 lane.newest = None
         if len(futures) == 1:
             return await futures[0]
-        parts = await asyncio.gather(*futures, return_exceptions=True)
-        errors = [part for part in parts if isinstance(part, BaseException)]
-        if not errors:
-            return [result for part in parts for result in part]  # type: ignore[union-attr]
-        if all(isinstance(part, NotRunningError | CommitLogError) for part in parts):
-            raise errors[0]
-        text = f"some of the commands may be committed: {errors[0]}"
-        raise ProposalOutcomeUnknown(text) from errors[0]
+        return [result for part in await all_or_unknown(futures) for result in part]
 
     def _begin_batch(self, lane: _Lane) -> Batch:
         if self._refusal is not None:
@@ -216,5 +212,18 @@ class Proposer:
             lane.waiting.clear()
 
 
-def _not_bytes(command: object) -> TypeError:
+async def all_or_unknown(futures: Sequence[asyncio.Future[T]]) -> list[T]:
+    """Return all results; if only some are missing, the outcome of the whole is unknown."""
+    parts = await asyncio.gather(*futures, return_exceptions=True)
+    errors = [part for part in parts if isinstance(part, BaseException)]
+    if not errors:
+        return cast("list[T]", parts)
+    if all(isinstance(part, NotRunningError | CommitLogError) for part in parts):
+        raise errors[0]
+    text = f"some of the commands may be committed: {errors[0]}"
+    raise ProposalOutcomeUnknown(text) from errors[0]
+
+
+def not_bytes(command: object) -> TypeError:
+    """Return the error for a command of another type."""
     return TypeError(f"expected a command as bytes, observed {command!r:.80}; nothing was proposed")

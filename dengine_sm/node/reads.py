@@ -1,13 +1,80 @@
-"""Linearizable reads of a shared log: one barrier for all readers that wait when it begins."""
+"""Reads through a node: the barrier of a shared log, a thread, and the repair of damage."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from dengine_sm._capabilities import Capabilities
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.errors import CorruptionError, NotRunningError
+from dengine_sm.log.contract import SharedCommitLog
+from dengine_sm.node.follower import Follower
+from dengine_sm.node.host import MachineHost
+
+T = TypeVar("T")
+
+
+class Reads:
+    """Calls the reading methods of a node's machine.
+
+    Args:
+        host: has the machine.
+        follower: applies to it.
+        shared: the log, if other nodes write to it.
+        running: returns what the machine offers, or raises `NotRunningError`.
+    """
+
+    def __init__(
+        self,
+        host: MachineHost,
+        follower: Follower,
+        shared: SharedCommitLog | None,
+        running: Callable[[], Capabilities],
+    ) -> None:
+        self._host, self._follower, self._shared, self._running = host, follower, shared, running
+        self._rounds = ReadRounds(self._reach_barrier)
+
+    async def _reach_barrier(self) -> None:
+        assert self._shared is not None
+        await self._follower.wait_applied(await self._shared.read_barrier())
+
+    async def barrier(self) -> None:
+        """Return when everything that was acknowledged before is applied."""
+        self._running()
+        if self._shared is not None:
+            await self._rounds.wait()
+
+    async def run(self, consistency: ReadConsistency, read: Callable[[Capabilities], T]) -> T:
+        """Read in a thread; damage starts a rebuild, and the read is repeated."""
+        if consistency is ReadConsistency.LINEARIZABLE:
+            await self.barrier()
+        damage: CorruptionError | None = None
+        while True:
+            can = self._running()
+            try:
+                return await asyncio.to_thread(read, can)
+            except NotRunningError:
+                if self._host.machine is can.machine:
+                    raise  # otherwise a new state has taken its place
+            except CorruptionError as exc:
+                if damage is not None:
+                    raise  # also by the rebuilt state: it is not the storage
+                damage = exc
+                await self._follower.repair(exc, can.machine)
+
+    async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
+        """Read what was applied here, without a thread if that is short."""
+        if is_short and (can := self._host.can):
+            with suppress(CorruptionError, NotRunningError):  # `run` repairs that, or waits
+                return read(can)
+        return await self.run(ReadConsistency.EVENTUAL, read)
 
 
 class ReadRounds:
-    """Runs one barrier after the other.
+    """Runs one barrier after the other, each for all readers that wait when it begins.
 
     Args:
         reach: publishes a barrier, and returns when everything before it is applied.

@@ -118,6 +118,14 @@ class Snapshotter:
             if snapshot := await taken:
                 return snapshot
 
+    async def cover(self, index: int) -> None:
+        """Take a snapshot unless one reaches an index; a failure is only logged."""
+        if index > (self.newest.metadata.last_included.index if self.newest else 0):
+            try:
+                await self.take()
+            except DEngineError as exc:
+                logger.warning("no snapshot was taken, the log is kept: %s", exc)
+
     async def at_mark(self) -> None:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []

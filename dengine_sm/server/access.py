@@ -107,6 +107,8 @@ def _of_operation(data: bytes) -> Right:
         match decode_any(data):
             case [int(), str(name), list(), *_]:
                 return _call(name)
+            case ["close", list()]:
+                return _SESSION
     except ValueError:
         pass
     return _ROOT

@@ -22,9 +22,10 @@ from dengine_sm.api import cluster_pb2 as cluster_pb
 from dengine_sm.api import encode_long
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import CommandFailed, Operation, Query, Rejected, result_of
-from dengine_sm.application.host import answer_of
+from dengine_sm.application.calls import Call, arguments_of, call_in, decoded
+from dengine_sm.application.failures import answer_of
 from dengine_sm.application.text import describe, parse_arguments, to_json
-from dengine_sm.codec import decode_any
+from dengine_sm.application.values import call_codec
 from dengine_sm.contract import (
     ApplyResult,
     LogId,
@@ -356,23 +357,36 @@ class Calls:
         except (Rejected, CommandFailed) as exc:
             raise InvalidRequestError(f"{type(exc).__name__}: {exc}") from exc
 
-    def _decode_query(self, data: bytes) -> tuple[Operation[Any, Any, Any], list[Any]]:
-        match decode_any(data):
-            case [int(), str(name), list(arguments)]:
-                call = self._node.machine_class.operations.get(name)
-                if isinstance(call, Query):
-                    return call, call.decode(arguments)
-        raise InvalidRequestError("expected a query that this version of the machine has")
-
-    async def _query(self, call: Any, arguments: list[Any]) -> ApplyResult:
-        """Run a query; return what it returned or raised, encoded as for a command."""
+    def _decode_query(self, data: bytes) -> tuple[Operation[Any, Any, Any], list[Any], Call]:
+        machine, call = self._node.machine_class, call_in(decoded(data))
+        if call is not None and call.data_name not in (None, machine.data_name):
+            raise InvalidRequestError(
+                f"this node runs {machine.data_name}, not {call.data_name!r:.80}"
+            )
+        if call is None or not isinstance(query := machine.operations.get(call.name), Query):
+            raise InvalidRequestError("expected a query that this version of the machine has")
+        if (
+            call.version not in machine.versions
+            or call.name not in machine.versions[call.version].operations
+        ):
+            call.version = machine.version
         try:
-            value = call.answer(await self._node.query(call, *arguments))
+            return query, arguments_of(machine, call), call
+        except TypeError as exc:
+            raise InvalidRequestError(f"{call.name}: {exc}") from exc
+
+    async def _query(
+        self, call: Any, arguments: list[Any], sent: Call | None = None
+    ) -> ApplyResult:
+        """Run a query; return what it returned or raised, encoded as for a command."""
+        codec_of = sent.codec_of if sent else call_codec
+        try:
+            value = call.answer(await self._node.query(call, *arguments), codec_of)
             return ApplyResult(0, Outcome.APPLIED, value)
         except Exception as exc:
             if isinstance(exc, DEngineError) and not isinstance(exc, Rejected):
                 raise  # of the node, such as NotRunningError
-            return ApplyResult(0, Outcome.REJECTED, answer_of(exc, call.function))
+            return ApplyResult(0, Outcome.REJECTED, answer_of(exc, call.function, codec_of))
 
     async def Status(self, _: node_pb.StatusRequest) -> node_pb.StatusResponse:
         """Describe the node, also a stopped one."""

@@ -112,6 +112,11 @@ class Overlay(Patched):
                 else:
                     self._changes[key] = old
 
+    @property
+    def has_savepoint(self) -> bool:
+        """Whether a savepoint is open."""
+        return len(self._undo) > 1
+
     def has_changed(self, key: bytes | None = None) -> bool:
         """Tell whether any row changed in the innermost savepoint, or this one in any."""
         if key is None:

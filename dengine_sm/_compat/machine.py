@@ -1,0 +1,64 @@
+"""Methods that `Machine` had in 6286cdb. A command or field of the same name shadows each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from typing import Any
+
+from dengine_sm.application import schema
+from dengine_sm.application.scope import BareScope, OwnRows
+from dengine_sm.storage.overlay import Overlay
+
+
+def run(
+    self: Any,
+    function: Callable[..., Any],
+    args: Any,
+    kwargs: Any,
+    *,
+    read_only: bool,
+    finish: Callable[[Any], Any] | None = None,
+) -> Any:
+    """Call a method, and roll back what it changed if it raises."""
+    return self.__scope__.run(function, args, kwargs, read_only, finish)
+
+
+def commit(self: Any) -> None:
+    """Make the changes outside commands final."""
+    if isinstance(scope := self.__scope__, BareScope) and not scope.rows.has_savepoint:
+        scope.commit()
+
+
+def seed(self: Any, seed: tuple[int, ...]) -> None:
+    """Choose the random numbers of the next command."""
+    self.__scope__.seed = seed
+
+
+def set_times(self: Any, time_ms: int, elapsed_ms: int) -> None:
+    """Set the times for the commands that follow."""
+    self.__scope__.set_times(time_ms, elapsed_ms)
+
+
+def pinned(self: Any) -> Any:
+    """Return a machine that keeps showing the present state."""
+    return deepcopy(self)
+
+
+def unpin(self: Any, view: Any) -> None:
+    """Do nothing: a pinned machine is a copy."""
+
+
+def upgraded(self: Any, target: Any) -> Any:
+    """Return the machine as one of a later version."""
+    rows = Overlay(OwnRows(self.__scope__.rows.scan(b"", None)))
+    schema.adopt(rows, target, target.version)
+    machine = object.__new__(target)
+    BareScope(machine, dict(rows.scan(b"", None)))
+    vars(machine)["now"], machine.__scope__.elapsed_ms = self.now, self.__scope__.elapsed_ms
+    return machine
+
+
+def settle(self: Any) -> Iterator[None]:
+    """Yield nothing: values are converted when they are read."""
+    return iter(())

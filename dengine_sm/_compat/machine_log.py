@@ -1,0 +1,149 @@
+"""Replays the calls that release 6286cdb logged, `machine NAME/1`, up to the switch to effects.
+
+    [version, command, [argument, ...]]                      a call
+    [version, command, [argument, ...], session, sequence]   a call that is executed once
+    [4]                                                      opens a session; its id is the index
+    [14, revision, users]                                    replaces the users of the server
+    ["node", name, version, oldest]                          a node tells which versions it has
+
+Seeds, the order of timers and which entries are rejected are part of that format.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dengine_sm.application import calls, effects, layout, schema
+from dengine_sm.application.calls import Call
+from dengine_sm.application.containers import collect
+from dengine_sm.application.definition import MachineClass
+from dengine_sm.application.effects import Progress
+from dengine_sm.application.evaluation import Answer, Evaluation, logger
+from dengine_sm.application.failures import ConversionFailed, place_of
+from dengine_sm.application.layout import CONVERTING, NODES, SCHEMA
+from dengine_sm.application.operations import Operation
+from dengine_sm.application.schema import Binding, Limits
+from dengine_sm.application.state import ApplicationState
+from dengine_sm.codec import decode_prefix
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import DEngineError
+
+_ANNOUNCEMENTS = ([str, str, int], [str, str, int, int])
+_MAX_SESSIONS = 65_536
+
+
+class Replay(Evaluation):
+    """Evaluates the calls of one chunk when they are applied."""
+
+    def __init__(self, state: ApplicationState) -> None:
+        def bind(row: bytes) -> Binding:  # without this node's limits
+            return Binding(state.newest, decode_prefix(row), Limits())
+
+        super().__init__(state.newest, bind, state.watchdog)
+        state.watchdog.start()
+        self.rows.reset(state.rows)
+        self._index = 0
+
+    def apply(
+        self,
+        block: EntryBlock,
+        start: int,
+        progress: Progress,
+        changes: dict[bytes, bytes | None],
+        rejected: set[int],
+        values: dict[int, bytes],
+    ) -> int:
+        """Apply entries up to and including the switch; return the position after them."""
+        at, times = start, None
+        while at < len(block) and not progress.switched_at:
+            data, self._index = block.payloads[at], block.first_index + at
+            progress.advance(self._index, block.times[at])
+            if times != (times := (progress.time_ms, progress.elapsed_ms)):
+                self.set_times(*times)
+            item = calls.decoded(data)
+            version = effects.switch_version(item)
+            if version is not None and version == self._version():
+                progress.switched_at, progress.has_old_entries = self._index, version > 0
+            else:
+                succeeded, answer = self._apply_entry(data, item, version is not None)
+                if not succeeded:
+                    rejected.add(at)
+                if answer is not None:
+                    values[at] = answer
+            if self.rows.failure is not None:
+                raise self.rows.failure
+            at += 1
+        changes.update(self.rows.changes)
+        return at
+
+    def _version(self) -> int:
+        return self.scope.binding.cls.version if self.rows.get(SCHEMA) else 0
+
+    def _apply_entry(self, data: bytes, item: Any, is_stale_switch: bool) -> Answer:
+        if self._version():
+            self.run_due(self._index)
+            self.expire_sessions(1)
+            while collect(self.rows, 10_000):
+                pass
+        if is_stale_switch or calls.sessions_to_close(data) is not None:
+            return False, None
+        if type(item) is list and [*map(type, item)] in _ANNOUNCEMENTS and item[0] == "node":
+            self._hear(*item[1:])
+            return True, None
+        call = calls.call_in(item)
+        if call is None or call.data_name not in (None, self.newest.data_name):
+            return self.run_other(data)
+        self.create(min(self.newest.versions))
+        return (self.run_once if call.once else self.run_call)(call, (self._index,))
+
+    def _hear(self, node: str, version: int, oldest: int = 0) -> None:
+        """Go to the newest version that all live nodes have."""
+        nodes = schema.hear(self.rows, node, self.elapsed_ms, {version: b""}, oldest)
+        common = min(max(one[1]) for one in nodes.values())
+        if common > self._version():
+            self.create(common)
+            schema.adopt(self.rows, self.newest, schema.version_of(self.newest, common).version)
+            self.follow_schema()
+            while self.rows.get(CONVERTING):
+                schema.convert_some(self.rows, self.scope.binding, 10_000)
+            self.follow_schema()
+
+    def run_call(self, call: Call, seed: tuple[int, ...]) -> Answer:
+        """Run a call, unless the log says that some node lacks its version."""
+        cls = self.scope.binding.cls
+        if call.version != cls.version:
+            oldest = max((one[2] for one in layout.read(self.rows, NODES, {}).values()), default=0)
+            if not oldest <= call.version <= cls.version:
+                return False, self.not_in_force(call)
+        if not (call.name in cls.operations and cls.operations[call.name].is_read_only):
+            try:
+                call.args = self.arguments_of(call)
+            except Exception as exc:  # a node has let it in, so other code has run it
+                raise unreadable(self.newest, f"call of {call.name}", exc) from exc
+        return super().run_call(call, seed)
+
+    def open_session(self) -> Answer:
+        """Open a session, unless there are too many."""
+        return (
+            self.add_session(self._index) if len(self.sessions) < _MAX_SESSIONS else (False, None)
+        )
+
+    def check_failure(self, error: BaseException, operation: Operation[Any, Any, Any]) -> None:
+        """Stop at an error that the first run cannot have had: it would change history."""
+        super().check_failure(error, operation)
+        if isinstance(error, KeyboardInterrupt | ConversionFailed):
+            raise error
+        text, file, line = place_of(error, operation.function)
+        if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno):
+            place = f"{file}:{line}: {text}"
+            raise DEngineError(f"{operation} used what is not in the log: {place}") from error
+        if isinstance(error, RecursionError):  # it stopped the old node, unacknowledged
+            logger.warning("entry %d fails: %s:%d: %s", self._index, file, line, text)
+
+
+def unreadable(machine: MachineClass, what: str, error: Exception) -> DEngineError:
+    """Return the error for old data that this code does not fit."""
+    return DEngineError(
+        f"{machine.__name__} cannot read the {what}: {error}. Nothing was changed. Upgrade the "
+        "data with the code that wrote it, and edit the code afterwards"
+    )

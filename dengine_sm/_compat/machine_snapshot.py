@@ -1,0 +1,88 @@
+"""Reads the snapshots of `machine NAME/1`, and encodes a field as they did.
+
+`machine.cbor` has blocks: the bookkeeping, the number of timers so far, then `[name, items]` for
+the timers and for each field.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._compat.machine_log import Replay, unreadable
+from dengine_sm._compat.machine_values import released_codec
+from dengine_sm.application import calls, schema
+from dengine_sm.application.effects import Progress
+from dengine_sm.application.layout import NODES, SESSION_COUNT, TIMER_COUNT, USERS
+from dengine_sm.application.scope import Scope
+from dengine_sm.application.state import ApplicationState
+from dengine_sm.codec import decode_prefix, encode
+from dengine_sm.errors import SnapshotError
+from dengine_sm.snapshots import read_blocks
+
+_BLOCK_PARTS = 1000
+
+
+def install(state: ApplicationState, directory: Path) -> None:
+    """Write the rows of an old snapshot into an empty state."""
+    blocks = map(decode_prefix, read_blocks(directory / "machine.cbor"))
+    try:
+        term, index, time_ms, elapsed_ms, version, nodes, sessions, users, *_ = next(blocks)
+        timer_count = next(blocks)
+    except (ValueError, TypeError, StopIteration, FileNotFoundError) as exc:
+        raise SnapshotError(f"{directory}: not a machine's snapshot: {exc!r}") from exc
+    replay = Replay(state)
+    rows = replay.rows
+    if version:
+        schema.adopt(rows, state.newest, version)
+    replay.set_times(time_ms, elapsed_ms)
+    offers = {name: [at_ms, {known: b""}, first] for name, (known, at_ms, first) in nodes.items()}
+    rows.update({NODES: encode(offers), USERS: users})
+    rows.update({TIMER_COUNT: encode(timer_count), SESSION_COUNT: encode(index)})
+    replay.sessions.update(sessions)
+    for name, items in blocks if version else ():
+        try:
+            _fill(replay.scope, name, items)
+        except Exception as exc:
+            raise rows.failure or unreadable(state.newest, f"snapshot {directory}", exc) from exc
+        state.write(rows.take(), state.progress.copy())
+    state.write(rows.take(), Progress(term, index, time_ms, elapsed_ms, state.progress.rows))
+
+
+def _fill(scope: Scope, name: str, items: Any) -> None:
+    machine = scope.machine
+    if name == "timers":
+        for number, (by_wall_clock, due_ms, data) in zip(items[::2], items[1::2], strict=True):
+            version, command, values = decode_prefix(data)
+            caller = calls.caller_of(scope.binding.newest, version, command)
+            args = caller.decode(values, released_codec)
+            scope.timers[number] = by_wall_clock, due_ms, scope.timers.call_of(caller, args)
+        return
+    if name not in machine.fields:
+        raise TypeError(f"it has the field {name!r}")
+    field = machine.fields[name]
+    *keys, value = (released_codec(one, True).decode for one in field.types)
+    if field.container is None:
+        setattr(machine, name, value(items))
+    elif field.container is dict:
+        pairs = zip(map(keys[0], items[::2]), map(value, items[1::2]), strict=True)
+        getattr(machine, name).update(pairs)
+    else:
+        held = getattr(machine, name)
+        (held.update if field.container is set else held.extend)(map(value, items))
+
+
+def encoded_field(machine: Any, name: str) -> bytes | None:
+    """Return the blocks of a field; None if the machine has none of this name."""
+    if (field := machine.fields.get(name)) is None:
+        return None
+    held, encoders = getattr(machine, name), [released_codec(one).encode for one in field.types]
+    if field.container is None:
+        return encode([name, encoders[0](held)])
+    parts: Iterator[Any] = map(encoders[0], held)
+    if field.container is dict:
+        parts = chain.from_iterable(zip(parts, map(encoders[1], held.values()), strict=True))
+    blocks = iter(lambda: [*islice(parts, _BLOCK_PARTS)], [])
+    return b"".join(encode([name, block]) for block in blocks)

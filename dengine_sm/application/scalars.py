@@ -1,0 +1,135 @@
+"""Codecs of values without parts, and the form in which equal keys are equal bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from types import NoneType
+from typing import Any
+from uuid import UUID
+
+import attrs
+
+EPOCH = datetime.fromtimestamp(0, UTC)
+_MICROSECOND = timedelta(microseconds=1)
+_INTEGER_DIGITS = 20
+_INTEGER_LIMIT = 10**_INTEGER_DIGITS
+
+
+def identity(value: Any) -> Any:
+    """Return what equal scalars have in common, such as `1`, `True` and `1.0`.
+
+    Raises:
+        TypeError: the value equals no scalar.
+    """
+    if isinstance(value, int) and -_INTEGER_LIMIT < value < _INTEGER_LIMIT:
+        return int(value)
+    if isinstance(value, str):
+        return (
+            str.__str__(value) if value.isascii() else {"s": value.encode(errors="surrogatepass")}
+        )
+    if isinstance(value, int | float | Decimal):
+        return _number(Decimal.from_float(value) if isinstance(value, float) else Decimal(value))
+    if value is None or isinstance(value, bytes):
+        return value and bytes(value)
+    if isinstance(value, datetime):
+        return {"t": (value - EPOCH) // _MICROSECOND}
+    if isinstance(value, timedelta):
+        return {"d": value // _MICROSECOND}
+    if isinstance(value, UUID):
+        return {"u": value.bytes}
+    raise TypeError(f"expected a number, text, bytes or a time, observed {value!r:.80}")
+
+
+def _number(value: Decimal) -> Any:
+    """Normalise a number without the decimal context, which would round it."""
+    sign, digits, exponent = value.as_tuple()
+    if not isinstance(exponent, int):
+        return {"n": "NaN" if value.is_nan() else str(value)}
+    significant = bytes(digits).rstrip(b"\0")
+    exponent += len(digits) - len(significant)
+    if not significant or (exponent >= 0 and len(significant) + exponent <= _INTEGER_DIGITS):
+        return int(value) if significant else 0
+    return {"n": [sign, significant, exponent]}
+
+
+@attrs.frozen
+class Codec:
+    """Turns values into CBOR's data and back. Each function raises TypeError for a misfit."""
+
+    encode: Callable[[Any], Any]
+    """Checks types exactly, because a subclass would come back as something else."""
+    decode: Callable[[Any], Any]
+    identify: Callable[[Any], Any] = identity
+    """Returns data that is equal for equal keys."""
+
+
+def checker(*classes: type) -> Callable[[Any], Any]:
+    """Return a function that passes values of exactly these classes."""
+    accepted, name = frozenset(classes), classes[0].__name__
+
+    def check(value: Any) -> Any:
+        if type(value) in accepted:
+            return value
+        raise TypeError(f"expected {name}, observed {value!r:.80}")
+
+    return check
+
+
+def converted(cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any]) -> Codec:
+    """Return the codec of a class that CBOR lacks."""
+    check = checker(cls)
+
+    def decoded(data: Any) -> Any:
+        try:
+            return decode(data)
+        except (ValueError, ArithmeticError, AttributeError, LookupError) as exc:
+            raise TypeError(f"expected {cls.__name__}, observed {data!r:.80}") from exc
+
+    return Codec(lambda value: encode(check(value)), decoded)
+
+
+_check_text = checker(str)
+
+
+def _encode_text(value: Any) -> Any:
+    if type(value) is not str or not value.isascii():
+        try:
+            _check_text(value).encode()
+        except UnicodeEncodeError:
+            text = f"expected text that has a UTF-8 form, observed {value!a:.80}"
+            raise TypeError(text) from None
+    return value
+
+
+def _aware(value: datetime) -> str:
+    if value.tzinfo is None:
+        raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
+    return value.isoformat()
+
+
+def _fixed(value: datetime) -> str:
+    """Refuse zones with rules: only the offset is stored."""
+    if type(value.tzinfo) is not timezone:
+        raise TypeError(f"expected a datetime in UTC or with a fixed offset, observed {value!r}")
+    return value.isoformat()
+
+
+def _native(cls: type) -> Codec:
+    check = checker(*ACCEPTED.get(cls, [cls]))
+    return Codec(check, check)
+
+
+ACCEPTED: dict[type, tuple[type, ...]] = {int: (int, bool), float: (float, int, bool)}
+"""What mypy accepts for an annotation besides the class itself."""
+SCALARS: dict[type, Codec] = {
+    **{cls: _native(cls) for cls in (int, float, bool, bytes, NoneType)},
+    str: Codec(_encode_text, _check_text),
+    datetime: converted(datetime, _fixed, datetime.fromisoformat),
+    timedelta: converted(timedelta, lambda d: d // _MICROSECOND, lambda n: n * _MICROSECOND),
+    Decimal: converted(Decimal, str, lambda text: Decimal(_check_text(text))),
+    UUID: converted(UUID, lambda value: value.bytes, lambda data: UUID(bytes=data)),
+}
+AWARE = converted(datetime, _aware, datetime.fromisoformat)
+"""For calls, where the other side gets the offset that a zone had."""

@@ -1,0 +1,102 @@
+"""Notices user code that does not return, while it runs and after a restart."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+import time
+import traceback
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct
+
+_POLL_S = 0.25
+_FIRST_REPORT_S = 2.0
+_FRAMES = 12
+_NOTE = Struct(">QQ")
+_ATTEMPTS = 2
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+class Watchdog:
+    """Logs the name and stack of a command that runs for long, from a thread of its own."""
+
+    def __init__(self) -> None:
+        self.running: tuple[str, int] | None = None
+        """Name and thread; a new tuple for each call."""
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Begin to watch; may be repeated."""
+        if self._thread is None:
+            self._closed.clear()
+            self._thread = threading.Thread(
+                target=self._watch, name="dengine-sm-watch", daemon=True
+            )
+            self._thread.start()
+
+    def close(self) -> None:
+        """End the thread."""
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            self._closed.set()
+            thread.join()
+
+    def _watch(self) -> None:
+        seen, since_s, report_s = None, 0.0, _FIRST_REPORT_S
+        while not self._closed.wait(_POLL_S):
+            if self.running is not seen:
+                seen, since_s, report_s = self.running, time.monotonic(), _FIRST_REPORT_S
+            elif seen and (took_s := time.monotonic() - since_s) >= report_s:
+                frame = sys._current_frames().get(seen[1])
+                logger.error(
+                    "the command %s has run for %.0f s, and all others wait for it. If it never "
+                    "ends, kill the node and start it again. It is at:\n%s",
+                    seen[0],
+                    took_s,
+                    "".join(traceback.format_stack(frame, _FRAMES)).rstrip(),
+                )
+                report_s *= 4
+
+
+class TimerNote:
+    """A file with the number of the timer that runs, and how often it was begun.
+
+    It is not synced: it has to outlive only a killed process, and losing it costs one more attempt.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._fd = path, -1
+        self.running = 0
+        self._unfinished, self._attempts = 0, 0
+        with suppress(OSError):
+            self._unfinished, self._attempts = _NOTE.unpack(path.read_bytes().ljust(16, b"\0")[:16])
+
+    @property
+    def hung(self) -> int | None:
+        """The timer during which the node has ended again and again."""
+        return self._unfinished if self._attempts >= _ATTEMPTS else None
+
+    def write(self, number: int) -> None:
+        """Note that a timer begins; with 0, that it has ended."""
+        self.running = number
+        attempts = self._attempts + 1 if number == self._unfinished else 1
+        with suppress(OSError):
+            if self._fd < 0:
+                self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
+            os.pwrite(self._fd, _NOTE.pack(number, attempts if number else 0), 0)
+
+    def forget(self) -> None:
+        """Forget the attempts at a timer that is parked."""
+        self._unfinished = self._attempts = 0
+        self.write(0)
+
+    def close(self) -> None:
+        """Close the file; a thread that is left behind writes no more."""
+        fd, self._fd, self._path = self._fd, -1, Path(os.devnull)
+        if fd >= 0:
+            os.close(fd)
