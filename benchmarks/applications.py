@@ -1,201 +1,186 @@
-"""A `Machine` on a node, against key-value commands; and what a large state does to its callers."""
+"""A shop with orders of about 200 bytes: against other ways to store them, and at large sizes."""
 
 from __future__ import annotations
 
 import asyncio
-import shutil
-import subprocess
-import sys
+import json
+import multiprocessing
+import os
+import sqlite3
+import tempfile
 import time
-from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import attrs
+import psutil
 
 from benchmarks.measure import compare
-from benchmarks.node import COUNT, PROPOSERS, propose_from_many, with_node
-from dengine_sm import Machine, Node, NodeBuilder, NodeConfig, command
+from dengine_sm import Machine, Node, NodeBuilder, NodeConfig, command, query
 from dengine_sm.cli.app import run_async
-from dengine_sm.codec import encode
-from dengine_sm.config import NodeSection
+from dengine_sm.config import NodeSection, StateMachineSection
 
-_RECORDS = 1_000_000
-_AT_ONCE = 10_000
-_IDLE_S = 10
-_IDLE = """
-import time
-while True:
-    start = time.monotonic()
-    time.sleep(0.001)
-    end = time.monotonic()
-    if end - start > 0.003:
-        print(end, end - start, flush=True)
-"""
-
-
-class Store(Machine):
-    """Stores numbers by name."""
-
-    values: dict[str, int]
-
-    @command
-    def put(self, key: str, value: int) -> None:
-        """Store one value."""
-        self.values[key] = value
+_ALONE, _TOGETHER, _CALLERS = 2000, 30_000, 256
+_SIZES = (("file", 100_000), ("file", 1_000_000), ("rocksdb", 1_000_000), ("rocksdb", 10_000_000))
+_NOTES = os.urandom(1 << 16).hex()
 
 
 @attrs.frozen
-class Item:
-    """A record."""
-
-    name: str
-    price: int
-
-
-@attrs.frozen
-class NewItem(Item):
-    """A record with one more field."""
-
-    color: str = "red"
+class Order:
+    email: str
+    cents: int
+    note: str
 
 
-class Shop(Machine, version=1):
-    """Stores records."""
-
-    items: dict[str, Item]
+class Shop(Machine):
+    orders: dict[int, Order]
 
     @command
-    def put(self, key: str, price: int) -> None:
-        """Store one record."""
-        self.items[key] = Item(key, price)
+    def place(self, order: Order) -> int:
+        number = len(self.orders) + 1
+        self.orders[number] = order
+        return number
 
-    @command
-    def fill(self, first: int, count: int) -> None:
-        """Store many records."""
-        for number in range(first, first + count):
-            self.items[f"key-{number}"] = Item("chair", number)
-
-
-class NewShop(Shop, version=2):
-    """Stores other records."""
-
-    items: dict[str, NewItem]  # type: ignore[assignment]  # the new type
-
-    @staticmethod
-    def convert_items(item: Item) -> NewItem:
-        """Return a record of the new type."""
-        return NewItem(item.name, item.price)
-
-    @command
-    def put(self, key: str, price: int) -> None:
-        """Store one record."""
-        self.items[key] = NewItem(key, price)
+    @query
+    def find(self, number: int) -> Order:
+        return self.orders[number]
 
 
-def _builder(machine: type[Machine], directory: Path) -> NodeBuilder:
-    return NodeBuilder(NodeConfig(node=NodeSection(data_dir=directory))).state_machine(machine)
+def _order(number: int) -> Order:
+    start = number * 7919 % (len(_NOTES) - 170)
+    return Order(f"customer{number}@example.org", number % 10_000, _NOTES[start : start + 170])
 
 
-def _execute_from_many(directory: Path) -> float:
-    """Execute as many commands as `propose_from_many` does; return the rate."""
-    calls = iter([(f"key-{number % 10_000}", number) for number in range(COUNT)])
+def _node(directory: Path, backend: str) -> Node:
+    section = StateMachineSection(backend=backend)
+    config = NodeConfig(node=NodeSection(data_dir=directory), state_machine=section)
+    return NodeBuilder(config).state_machine(Shop).build()
 
+
+async def _place(node: Node, orders: Any, callers: int) -> None:
+    async def call() -> None:
+        for order in orders:
+            await node.execute(Shop.place, order)
+
+    await asyncio.gather(*(call() for _ in range(callers)))
+
+
+def _ours(backend: str, callers: int, directory: Path, orders: list[Order]) -> float:
     async def run() -> float:
-        async with _builder(Store, directory).build() as node:
-
-            async def work() -> None:
-                for key, number in calls:
-                    await node.execute(Store.put, key, number)
-
+        async with _node(directory, backend) as node:
             start = time.perf_counter()
-            await asyncio.gather(*(work() for _ in range(PROPOSERS)))
-            return COUNT / (time.perf_counter() - start)
+            await _place(node, iter(orders), callers)
+            return time.perf_counter() - start
 
-    try:
-        return run_async(run())
-    finally:
-        shutil.rmtree(directory)
+    return run_async(run())
 
 
-async def _propose_from_many(node: Node) -> int:
-    await propose_from_many(node.propose)
-    return COUNT
+def _timed(place: Callable[[Order], object], orders: list[Order]) -> float:
+    start = time.perf_counter()
+    for order in orders:
+        place(order)
+    return time.perf_counter() - start
 
 
-@contextmanager
-def _idle_process(path: Path) -> Iterator[None]:
-    """Run a process that only sleeps, and writes how long the machine keeps it from waking up."""
-    with (
-        open(path, "w") as file,
-        subprocess.Popen([sys.executable, "-c", _IDLE], stdout=file) as it,
-    ):
-        try:
-            yield
-        finally:
-            it.kill()
+def _sqlite(directory: Path, orders: list[Order]) -> float:
+    with closing(sqlite3.connect(directory / "shop.db", isolation_level=None)) as database:
+        database.executescript(
+            "PRAGMA journal_mode = wal; PRAGMA synchronous = full;"
+            "CREATE TABLE orders (number INTEGER PRIMARY KEY, email TEXT, cents INT, note TEXT)"
+        )
+        insert = "INSERT INTO orders VALUES (NULL, ?, ?, ?)"
+        return _timed(lambda o: database.execute(insert, (o.email, o.cents, o.note)), orders)
 
 
-async def _print_pauses(title: str, node: Node, work: Awaitable[object]) -> None:
-    """Execute a command every millisecond while something else is done."""
-    pauses_s, delays_s, began_s = [], [0.0], time.monotonic()
+def _zodb(directory: Path, orders: list[Order]) -> float:
+    import transaction
+    import ZODB
+    from BTrees.IOBTree import IOBTree
+    from BTrees.Length import Length
 
-    async def execute(number: int) -> None:
-        start = time.perf_counter()
-        await node.execute(Shop.put, f"key-{number * 7919 % _RECORDS}", number)
-        delays_s.append(time.perf_counter() - start)
+    with closing(ZODB.DB(str(directory / "shop.fs"))) as database:
+        root = database.open().root
+        root.orders, root.count = IOBTree(), Length()
 
-    working = asyncio.ensure_future(work)
-    async with asyncio.TaskGroup() as commands:
-        while not working.done():
-            commands.create_task(execute(len(delays_s)))
-            start, start_cpu = time.perf_counter(), time.process_time()
-            await asyncio.sleep(0.001)
-            pause_s = time.perf_counter() - start
-            pauses_s.append((pause_s, min(pause_s, time.process_time() - start_cpu)))
-    await working
-    pause_ms, computing_ms = (max(column) * 1000 for column in zip(*pauses_s, strict=True))
-    lines = (node.config.node.data_dir.parent / "idle").read_text().splitlines()
-    idle = [tuple(map(float, line.split())) for line in lines]
-    idle_ms = max((pause_s for at_s, pause_s in idle if at_s > began_s), default=0) * 1000
-    print(
-        f"{title:30} {max(delays_s) * 1000:9.0f} {pause_ms:16.0f} {computing_ms:20.0f} "
-        f"{idle_ms:17.0f}",
-        flush=True,
-    )
+        def place(order: Order) -> None:
+            root.count.change(1)
+            root.orders[root.count()] = order
+            transaction.commit()
+
+        return _timed(place, orders)
 
 
-def _announcement(version: int) -> bytes:
-    """Return what another node of a cluster would tell."""
-    return encode(["node", "other", version])
+def _eventsourcing(directory: Path, orders: list[Order]) -> float:
+    from benchmarks.sourced import Placed, open_application
+
+    with closing(open_application(directory / "shop.db")) as application:
+        return _timed(lambda o: application.save(Placed(o.email, o.cents, o.note)), orders)
 
 
-async def _upgrade(node: Node) -> None:
-    await node.propose(_announcement(2))
-    await asyncio.sleep(2 * _IDLE_S)  # it converts values most of that time
+def _rate(program: Callable[[Path, list[Order]], float], root: Path, count: int) -> float:
+    with tempfile.TemporaryDirectory(dir=root) as directory:
+        return count / program(Path(directory), [*map(_order, range(count))])
 
 
-async def _measure_pauses(directory: Path) -> None:
-    async with _builder(Shop, directory).build() as node:
-        for first in range(0, _RECORDS, _AT_ONCE):
-            await node.execute(Shop.fill, first, _AT_ONCE)
-        await _print_pauses("a million records", node, asyncio.sleep(_IDLE_S))
-        await _print_pauses("a snapshot of them", node, node.take_snapshot())
-        await node.propose(_announcement(1))
-    async with _builder(NewShop, directory).build() as node:
-        await _print_pauses("an upgrade of them", node, _upgrade(node))
-        await _print_pauses("a million records", node, asyncio.sleep(_IDLE_S))
+def _fill(directory: Path, backend: str, count: int) -> dict[str, float]:
+    async def run() -> dict[str, float]:
+        async with _node(directory, backend) as node:
+            start = time.perf_counter()
+            await _place(node, map(_order, range(1, count + 1)), _CALLERS)
+            return {"orders/s": round(count / (time.perf_counter() - start)), "RSS MB": _rss_mb()}
+
+    return run_async(run())
+
+
+def _restart(directory: Path, backend: str, count: int) -> dict[str, float]:
+    async def run() -> dict[str, float]:
+        start, start_cpu = time.perf_counter(), time.process_time()
+        async with _node(directory, backend) as node:
+            assert await node.query(Shop.find, count) == _order(count)
+            return {
+                "restart s": round(time.perf_counter() - start, 2),
+                "its CPU s": round(time.process_time() - start_cpu, 2),
+                "RSS MB after": _rss_mb(),
+            }
+
+    return run_async(run())
+
+
+def _rss_mb() -> int:
+    return int(psutil.Process().memory_info().rss) // 10**6
+
+
+def _in_new_process(function: Callable[..., dict[str, float]], *args: Any) -> dict[str, float]:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(function, *args).result()
 
 
 def run(directory: Path) -> None:
-    """Print every figure."""
-    compare(
-        f"Machine: execute, {PROPOSERS} at a time",
-        lambda: _execute_from_many(directory / "machine"),
-        lambda: with_node(directory, _propose_from_many),
-        "key-value: propose",
-    )
-    titles = ("a command", "the event loop", "its CPU time alone", "an idle process")
-    print("longest pause in ms of        ", "   ".join(titles))
-    with _idle_process(directory / "idle"):
-        run_async(_measure_pauses(directory / "large"))
+    """Print every figure; ten million orders take some minutes and 15 GB of disk."""
+    peers = [
+        ("file", 1, _zodb, "ZODB"),
+        ("file", 1, _eventsourcing, "eventsourcing"),
+        ("file", _CALLERS, _sqlite, "sqlite3"),
+        ("rocksdb", _CALLERS, _sqlite, "sqlite3"),
+    ]
+    for backend, callers, peer, name in peers:
+        if find_spec(name) is None:
+            print(f"{name} is not installed: pip install '.[bench]'")
+            continue
+        ours = partial(_ours, backend, callers)
+        compare(
+            f"Machine on {backend}, {callers} at a time",
+            partial(_rate, ours, directory, _ALONE if callers == 1 else _TOGETHER),
+            partial(_rate, peer, directory, _ALONE),
+            f"{name}, a synced commit each",
+        )
+    for backend, count in _SIZES:
+        with tempfile.TemporaryDirectory(dir=directory) as data:
+            found = _in_new_process(_fill, Path(data), backend, count)
+            found |= _in_new_process(_restart, Path(data), backend, count)
+        print(f"{count:,} orders on {backend}: {json.dumps(found)}", flush=True)

@@ -33,7 +33,7 @@ MAGIC = b"\xffE2"
 _EFFECT, _WAIT, _END = range(3)
 _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str], _END: [int, int]}
 _OVERHEAD_BYTES = 100
-_SWITCH = "format 2 (this log was upgraded: install dengine-sm 0.3 or newer)"
+_SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
 """Release 6286cdb takes it for a command that its class lacks, and halts with this text."""
 
 
