@@ -47,8 +47,13 @@ def install(state: ApplicationState, directory: Path) -> None:
             _fill(replay.scope, name, items)
         except Exception as exc:
             raise rows.failure or unreadable(state.newest, f"snapshot {directory}", exc) from exc
-        state.write(rows.take(), state.progress.copy())
-    state.write(rows.take(), Progress(term, index, time_ms, elapsed_ms, state.progress.rows))
+        _write(state, rows.take(), state.progress.copy())
+    _write(state, rows.take(), Progress(term, index, time_ms, elapsed_ms, state.progress.rows))
+
+
+def _write(state: ApplicationState, changes: dict[bytes, bytes | None], progress: Progress) -> None:
+    state.seal(changes, progress)
+    state.write(changes, progress)
 
 
 def _fill(scope: Scope, name: str, items: Any) -> None:

@@ -53,7 +53,6 @@ _BATCH_ROWS = 10_000
 _UPKEEP_ITEMS = 250
 """Converting them takes a few milliseconds."""
 _RETRY_MS = 1000
-_NOT_CHECKED: Any = object()
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -87,7 +86,8 @@ class Evaluation:
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
         """Set the times for what follows; raise `SchemaError` if the class cannot read the rows."""
         self.time_ms, self.elapsed_ms = time_ms, elapsed_ms
-        self._without_due = _NOT_CHECKED
+        self._without_due: bytes | None = None
+        """The row `NEXT_DUE` as it was when no timer was due."""
         self.follow_schema()
 
     def follow_schema(self) -> None:

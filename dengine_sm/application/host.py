@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 from dengine_sm.application import calls, effects, layout, timers
 from dengine_sm.application.calls import Call
@@ -44,6 +45,8 @@ __all__ = ["Application", "answer_of", "error_of", "logger", "result_of"]
 
 logger = logging.getLogger("dengine_sm.application")
 
+_Plan: TypeAlias = tuple[dict[bytes, bytes | None], Progress, Sequence[ApplyResult]]
+
 
 class Application(BaseStateMachine):
     """A `StateMachine` around a `Machine`.
@@ -78,11 +81,12 @@ class Application(BaseStateMachine):
             )
         self.state = ApplicationState(self, machine, directory, engine, _limits_in(options))
         self._newest = machine
-        self._prepared: tuple[Sequence[Entry], list[Any]] = ((), [])
+        self._prepared: tuple[Sequence[Entry], _Plan] | None = None
 
     def start(self) -> None:
         """Open the engine."""
         if not self.state.is_open:
+            self._prepared = None
             self.state.open()
 
     def stop(self) -> None:
@@ -116,16 +120,25 @@ class Application(BaseStateMachine):
     # Applying
 
     def prepare(self, chunk: Sequence[Entry]) -> None:
-        """Decode entries that may be applied next."""
-        self._prepared = chunk, [*map(effects.read_entry, EntryBlock.of(chunk).payloads)]
+        """Work out the rows of effects that may be applied next; nothing is written."""
+        self._prepared = None
+        if self.state.progress.switched_at:
+            with suppress(Exception):  # applying them will tell
+                self._prepared = chunk, self._plan(EntryBlock.of(chunk))
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
         """Write the rows of the effects whose base is current."""
-        state, block = self.state, EntryBlock.of(chunk)
-        state.require_sound()
-        if self._prepared[0] is not chunk:
-            self.prepare(block)
-        entries, self._prepared = self._prepared[1], ((), [])
+        self.state.require_sound()
+        prepared, self._prepared = self._prepared, None
+        plan = (
+            prepared[1] if prepared and prepared[0] is chunk else self._plan(EntryBlock.of(chunk))
+        )
+        changes, progress, results = plan
+        self.state.write(changes, progress)
+        return results
+
+    def _plan(self, block: EntryBlock) -> _Plan:
+        state = self.state
         progress, changes = state.progress.copy(), dict[bytes, bytes | None]()
         applying, rejected = Applying(state.rows, progress, changes), set[int]()
         values: dict[int, bytes] = {}
@@ -137,14 +150,17 @@ class Application(BaseStateMachine):
             )
             for at in range(start, len(block)):
                 progress.advance(block.first_index + at, block.times[at])
-                if block.payloads[at] and not applying.apply(entries[at]):
+                if block.payloads[at] and not applying.apply(
+                    effects.read_entry(block.payloads[at])
+                ):
                     rejected.add(at)
+            progress.term = block.term
+            state.seal(changes, progress)
         except Exception:
             with engine_errors(self.directory, "apply"):
                 raise
-        progress.term = block.term
-        state.write(changes, progress)
-        return Results(block.first_index, len(block), rejected, values)
+        results = Results(block.first_index, len(block), rejected, values)
+        return changes, progress, [*results] if len(block) == 1 else results
 
     def _replay(
         self,

@@ -212,11 +212,13 @@ class ApplicationState:
             rows: of a read view; without it, the present ones.
             id: of the effect, which seeds random numbers; a new one unless given.
         """
+        if not self.is_open:
+            refuse()
         self.watchdog.start()
         id, overlay = id or os.urandom(12), evaluation.rows
         try:
             overlay.reset(rows or self.rows)
-            progress = Progress.unpack(overlay.get(STATE)) if rows else self.present()
+            progress = Progress.unpack(overlay.get(STATE)) if rows else self.progress
             times = max(stamp[0], progress.time_ms), max(stamp[1], progress.elapsed_ms)
             evaluation.set_times(*times)
             if chore is not None:
@@ -245,17 +247,20 @@ class ApplicationState:
         if not self.is_open:
             refuse()
 
+    def seal(self, changes: dict[bytes, bytes | None], progress: Progress) -> None:
+        """Count the rows that there will be, and add the progress to the changes."""
+        progress.rows += self._growth(changes)
+        changes[STATE] = progress.pack()
+
     def write(self, changes: dict[bytes, bytes | None], progress: Progress) -> None:
-        """Write rows and the progress at once."""
+        """Write sealed changes."""
         try:
-            progress.rows += self._growth(changes)
-            changes[STATE] = row = progress.pack()
             self.store.write(changes)
         except BaseException as exc:
             self._failure = exc
             with engine_errors(self.directory, "apply"):
                 raise
-        self.progress, self._known = progress, (row, progress)
+        self.progress, self._known = progress, (changes[STATE], progress)
         for key in _WATCHED:
             if key in changes:
                 self.watched[key] = changes[key]
