@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import multiprocessing
-import os
+import random
 import sqlite3
 import tempfile
 import time
@@ -27,7 +27,7 @@ from dengine_sm.config import NodeSection, StateMachineSection
 
 _ALONE, _TOGETHER, _CALLERS = 2000, 30_000, 256
 _SIZES = (("file", 100_000), ("file", 1_000_000), ("rocksdb", 1_000_000), ("rocksdb", 10_000_000))
-_NOTES = os.urandom(1 << 16).hex()
+_NOTES = random.Random(1).randbytes(1 << 16).hex()
 
 
 @attrs.frozen
