@@ -255,3 +255,35 @@ async def test_a_sync_is_counted_before_its_entries_are_committed(
     await log.close()
 
     assert syncs == 1
+
+
+async def test_old_files_of_a_long_log_are_checked_later(tmp_path, monkeypatch, caplog) -> None:
+    async def replayed(first_index):
+        found = []
+        async with aclosing(log.follow(first_index)) as items:
+            async for item in items:
+                found += item.entries.payloads
+                if item.entries.last_id == log.last_log_id:
+                    return found
+
+    monkeypatch.setattr("dengine_sm.log.files._CHECKED_BYTES", 5000)
+    monkeypatch.setattr("dengine_sm.log.files._BLOCK_BYTES", 500)
+    commands = [b"%100d" % number for number in range(200)]
+    log = await opened(tmp_path / "log")
+    for command in commands:
+        await append(log, command)
+    await log.close()
+    log = await opened(tmp_path / "log")
+    assert await replayed(7) == commands[6:]
+    await log.close()
+    oldest_file = min((tmp_path / "log").glob("*.log"))
+    oldest_file.write_bytes(oldest_file.read_bytes().replace(b" 10", b" 11", 1))
+
+    log = await opened(tmp_path / "log")
+    await log._scrubbing
+
+    assert f"{oldest_file}: damaged at offset" in caplog.text
+    assert await replayed(100) == commands[99:]
+    with pytest.raises(DataLossError, match="entries 11 to"):
+        await replayed(1)
+    await log.close()

@@ -61,7 +61,7 @@ from dengine_sm.files import (
     write_at,
 )
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Coming, Committed, PurgedError
-from dengine_sm.log.worker import Worker
+from dengine_sm.log.worker import Worker, in_thread
 from dengine_sm.platform import sync, sync_data
 
 _VERSION = 3
@@ -77,6 +77,9 @@ _LOOK_S = 0.002
 """Least time between two looks at the disk's room; one takes 4 % of an append to a fast disk."""
 _PLACE_EVERY_BYTES = 1 << 16
 _READ_BLOCKS = 16
+_BLOCK_BYTES = 1 << 20
+_CHECKED_BYTES = 256 << 20
+"""So much of the log's end is checked before a start, and the rest in the background."""
 _PIECE_BYTES = 1 << 19
 
 logger = logging.getLogger("dengine_sm.log")
@@ -108,6 +111,8 @@ class _Segment:
     next_index: int = 0
     places: list[tuple[int, int]] = attrs.field(factory=list)
     """Index and offset of a frame every 64 KiB."""
+    is_checked: bool = True
+    """If not, `end` and `next_index` come from its size and the next file's header."""
 
     def note_frame(self, offset: int, end: int, count: int) -> None:
         if not self.places or offset - self.places[-1][1] >= _PLACE_EVERY_BYTES:
@@ -144,6 +149,7 @@ class FileLog:
         self._has_pieces = False
         """Whether the file has pieces of a command whose entry has to follow in it."""
         self._worker: Worker | None = None
+        self._scrubbing: asyncio.Task[None] | None = None
         self._broken: StorageError | None = None
         self._last_id = LogId.ZERO
         self._queue: deque[Coming | Committed] = deque()
@@ -164,6 +170,21 @@ class FileLog:
             await self.close()
             raise
         clock.observe(*self._segments[-1].times)
+        if not self._segments[0].is_checked:
+            self._scrubbing = asyncio.create_task(self._scrub())
+
+    async def _scrub(self) -> None:
+        """Check the files that the start has skipped; a replay checks those that it reads."""
+        for segment in [one for one in self._segments if not one.is_checked]:
+            try:
+                await in_thread(_check_skipped, segment)
+            except StorageError as exc:
+                if segment.path.exists():  # else it was purged
+                    logger.error(
+                        "%s. The node goes on with its state; run 'dengine-sm snapshot', so that "
+                        "no rebuild needs this file",
+                        str(exc).partition(";")[0],
+                    )
 
     def _open(self, is_new: bool) -> None:
         if is_new:
@@ -196,6 +217,10 @@ class FileLog:
         if worker is None:
             return
         self._wake_follower()
+        scrubbing, self._scrubbing = self._scrubbing, None
+        if scrubbing is not None:
+            scrubbing.cancel()
+            await asyncio.wait([scrubbing])
         await worker.run(self._close)
         worker.close()
 
@@ -385,6 +410,8 @@ class FileLog:
             if len(blocks) == _READ_BLOCKS or block.last_id.index >= last:
                 break
         if not blocks or blocks[0].first_index != first_index:
+            if not segment.is_checked:
+                _check_skipped(segment)
             raise CorruptionError(
                 f"{segment.path}: the entry with index {first_index} is damaged", path=segment.path
             )
@@ -463,7 +490,7 @@ def recover(directory: Path) -> list[_Segment]:
     Raises:
         DataLossError: an entry that was acknowledged is damaged or missing; nothing was changed.
     """
-    segments, unfinished_bytes = check_log(directory)
+    segments, unfinished_bytes = check_log(directory, _CHECKED_BYTES)
     if unfinished_bytes:
         newest = segments[-1]
         logger.info("%s: cut off an unfinished append of %d bytes", newest.path, unfinished_bytes)
@@ -473,8 +500,8 @@ def recover(directory: Path) -> list[_Segment]:
     return segments
 
 
-def check_log(directory: Path) -> tuple[list[_Segment], int]:
-    """Check every byte of a log, and change nothing.
+def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[_Segment], int]:
+    """Check every byte of a log, or its last files with at least so many; change nothing.
 
     Returns:
         Its files, and the size of what a crash left of an unfinished append.
@@ -486,21 +513,17 @@ def check_log(directory: Path) -> tuple[list[_Segment], int]:
     if not paths:
         raise _lost(directory, "the commit log is missing")
     segments = [_read_header(path) for path in paths]
-    for segment in segments:
-        for offset, count, payload in _frames(segment.path.read_bytes(), segment, _HEADER.size):
-            segment.note_frame(offset, offset + _FRAME.size + len(payload), count)
-            if count:
-                last = payload
-        if segment.next_index > segment.first_index:
-            time_ms, elapsed_ms, _ = decode_prefix(last)
-            segment.times = (time_ms, elapsed_ms)
-    for segment, following in pairwise(segments):
-        if segment.last_id != following.before:
-            raise _lost(
-                segment.path,
-                f"damaged at offset {segment.end}: entries {segment.next_index} to "
-                f"{following.first_index - 1} cannot be read",
-            )
+    checked = len(segments)
+    while checked and least_bytes > 0:
+        checked -= 1
+        _read_frames(segments[checked])
+        least_bytes -= segments[checked].end
+    for at, (segment, following) in enumerate(pairwise(segments)):
+        if at < checked:
+            segment.is_checked = False
+            segment.end, segment.next_index = segment.path.stat().st_size, following.first_index
+        else:
+            _check_end(segment, following.before)
     newest = segments[-1]
     synced_segment, synced_end = _read_synced(directory / "SYNCED")
     if (synced_segment, synced_end) > (newest.first_index, newest.end):
@@ -510,6 +533,33 @@ def check_log(directory: Path) -> tuple[list[_Segment], int]:
             f"{newest.next_index} on cannot be read",
         )
     return segments, _unfinished_bytes(newest)
+
+
+def _read_frames(segment: _Segment) -> None:
+    for offset, count, payload in _frames(segment.path.read_bytes(), segment, _HEADER.size):
+        segment.note_frame(offset, offset + _FRAME.size + len(payload), count)
+        if count:
+            last = payload
+    if segment.next_index > segment.first_index:
+        time_ms, elapsed_ms, _ = decode_prefix(last)
+        segment.times = (time_ms, elapsed_ms)
+
+
+def _check_end(segment: _Segment, last: LogId) -> None:
+    if segment.last_id != last:
+        raise _lost(
+            segment.path,
+            f"damaged at offset {segment.end}: entries {segment.next_index} to {last.index} "
+            "cannot be read",
+        )
+
+
+def _check_skipped(segment: _Segment) -> None:
+    """Check a file that the start has not read; raise `DataLossError` for damage."""
+    found = _read_header(segment.path)
+    with storage_errors(segment.path, "read"):
+        _read_frames(found)
+    _check_end(found, segment.last_id)
 
 
 def _unfinished_bytes(segment: _Segment) -> int:
@@ -551,16 +601,16 @@ def read_segment(segment: _Segment, first_index: int) -> Iterator[EntryBlock]:
     index, offset = segment.place_before(first_index)
     times: list[tuple[int, int]] = []
     commands: list[bytes] = []
-    for _, count, payload in _frames(data, segment, offset):
+    for at, count, payload in _frames(data, segment, offset):
         skipped = max(0, first_index - index)
         index += count
         if skipped >= count:
             continue
         time_ms, elapsed_ms, frame = decode_prefix(payload)
-        if commands and len(commands) + count > MAX_BATCH_COMMANDS:
+        if commands and (len(commands) + count > MAX_BATCH_COMMANDS or at - offset > _BLOCK_BYTES):
             yield EntryBlock(first_index, segment.term, times, commands)
             first_index += len(commands)
-            times, commands = [], []
+            times, commands, offset = [], [], at
         commands += [
             one if type(one) is bytes else _join(data, segment, one) for one in frame[skipped:]
         ]
