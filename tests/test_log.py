@@ -264,7 +264,8 @@ async def test_old_files_of_a_long_log_are_checked_later(tmp_path, monkeypatch, 
             async for item in items:
                 found += item.entries.payloads
                 if item.entries.last_id == log.last_log_id:
-                    return found
+                    break
+        return found
 
     monkeypatch.setattr("dengine_sm.log.files._CHECKED_BYTES", 5000)
     monkeypatch.setattr("dengine_sm.log.files._BLOCK_BYTES", 500)

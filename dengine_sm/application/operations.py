@@ -51,7 +51,7 @@ class Operation(Generic[M_contra, P, R_co]):
     def __get__(self, machine: Any, owner: Any) -> Any:
         return self if machine is None else partial(self.call, machine)
 
-    def call(self, machine: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def call(self, machine: Any, *args: Any, **kwargs: Any) -> Any:
         """Call the method on a machine; roll back what it changed if it raises."""
         return machine.__scope__.run(self.function, args, kwargs, self.is_read_only)
 
