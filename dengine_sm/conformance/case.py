@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -14,6 +14,7 @@ import attrs
 from dengine_sm.conformance.driver import Driver
 from dengine_sm.conformance.findings import Finding, describe_error, shown
 from dengine_sm.conformance.processes import ProcessFailedError
+from dengine_sm.conformance.reference import Reference
 from dengine_sm.conformance.workload import Model
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome
 from dengine_sm.entries import EntryBlock
@@ -34,18 +35,69 @@ class Case:
     """One history: a log in chunks, machines that apply it, and what was found.
 
     A context manager, which closes the machines and turns an exception into a finding.
+
+    Args:
+        trial: has the machine.
+        chunks: the commands; or another case, to use its log again.
     """
 
-    def __init__(self, trial: Trial, chunks: Chunks) -> None:
+    def __init__(self, trial: Trial, chunks: Chunks | Case) -> None:
         self.trial = trial
-        self.chunks = list(_blocks(chunks))
+        self.findings: list[Finding] = []
+        self.history: list[str] = []
+        self.answers: list[tuple[Entry, ApplyResult | None]] = []
+        """If the machine logs effects: each command, and its result unless it was refused."""
+        self.chunks: list[EntryBlock] = []
+        self._commands: dict[bytes, bytes | None] = {}
+        """For an effect, the command that caused it."""
+        self._drivers: list[Driver] = []
+        if isinstance(chunks, Case):
+            self.chunks, self._commands = chunks.chunks, chunks._commands
+        elif chunks and trial.logs_effects:
+            with self:
+                self._evaluate(_blocks(chunks))
+        else:
+            self.chunks += _blocks(chunks)
         self.log: list[Entry] = list(itertools.chain.from_iterable(self.chunks))
         self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
         """Indices between chunks."""
-        self.findings: list[Finding] = []
-        self.history: list[str] = []
         self.due = Oracle(self._new_model, self.log)
-        self._drivers: list[Driver] = []
+
+    def _evaluate(self, chunks: Iterable[EntryBlock]) -> None:
+        """Run the commands once, and take the entries that they cause as the log."""
+        driver, new_model = self.open(), self.trial.workload.model
+        model = new_model() if new_model else None
+        with closing(Reference(driver, self.trial.directory())) as reference:
+            for chunk in chunks:
+                start = len(reference.entries)
+                self.history.append("evaluate(commands)")
+                for command in chunk:
+                    self.note_command(command)
+                    count, result = len(reference.entries), reference.evaluate(command)
+                    self.answers.append((command, result))
+                    *others, last = (entry.data for entry in reference.entries[count:])
+                    self._commands |= {**dict.fromkeys(others), last: command.data}
+                    if model and result:
+                        observed = result.outcome, result.value
+                        self.expect("result of a command", model.apply(command), observed)
+                if model:
+                    due, state = model.state(), driver.state()
+                    self.expect("the state", due, {name: state.get(name) for name in due})
+                self.chunks.append(EntryBlock.of(reference.entries[start:]))
+        self.history = []
+
+    def note_command(self, command: Entry) -> None:
+        """Add a command that is evaluated to the history."""
+        words = self.trial.workload.describe(command.data)
+        self.history.append(f"  at {command.elapsed_ms} ms: {words}")
+
+    def describe(self, data: bytes) -> str:
+        """Return an entry in readable words; an effect as its command."""
+        command = self._commands.get(data, data)
+        if command is None:
+            return "an entry of the evaluator"
+        words = self.trial.workload.describe(command)
+        return words if command == data else f"the effect of {words}"
 
     def __enter__(self) -> Case:
         return self
@@ -61,6 +113,7 @@ class Case:
         for driver in self._drivers:
             with suppress(Exception):  # a broken machine may not stop; its check says so
                 driver.close()
+        self._drivers = []
         return isinstance(error, Exception)
 
     def open(self, directory: Path | None = None, *, start: bool = True, name: str = "") -> Driver:
@@ -72,7 +125,7 @@ class Case:
             name: tells it from others in the history.
         """
         driver = self._construct(directory)
-        driver.describe = self.trial.workload.describe
+        driver.describe = self.describe
         prefix = f"{name}: " if name else ""
         driver.note = lambda line: self.history.append(line if line[0] == " " else prefix + line)
         if start:
@@ -85,7 +138,7 @@ class Case:
         return driver
 
     def _new_model(self) -> Model:
-        if self.trial.workload.model:
+        if self.trial.workload.model and not self.trial.logs_effects:
             return self.trial.workload.model()
         driver = self._construct()
         driver.start()

@@ -103,9 +103,11 @@ class Trial:
             process.kill()
 
     @contextmanager
-    def case(self, chunks: Chunks = ()) -> Iterator[Case]:
-        """Yield one history, and keep what is found."""
-        with Case(self, self._with_settings(chunks)) as case:
+    def case(self, chunks: Chunks | Case = ()) -> Iterator[Case]:
+        """Yield one history, and keep what is found; given a case, its log is used again."""
+        with Case(
+            self, chunks if isinstance(chunks, Case) else self._with_settings(chunks)
+        ) as case:
             yield case
         for finding in case.findings:
             self.findings.setdefault(finding.what, finding)
@@ -170,6 +172,13 @@ class Trial:
                 case Configure() as limits:
                     return Limits(*attrs.astuple(limits))
         return Limits()
+
+    @functools.cached_property
+    def logs_effects(self) -> bool:
+        """Whether the machine evaluates commands, and logs what they change."""
+        with Case(self, ()) as case:
+            return callable(getattr(case.open(start=False).machine, "open_evaluator", None))
+        return False  # it cannot be constructed, which the check will say
 
     @functools.cached_property
     def _settings(self) -> Chunks:

@@ -1,8 +1,8 @@
 """Notices clocks, randomness, environment, files and network while a machine applies (DET-2).
 
-Also functions whose results depend on the C library. Works in a process of its own: Python reports
-every call to a profile function, and files and sockets to an audit hook. Calls inside native
-libraries are not seen.
+Also functions whose results depend on the C library. Python reports every call to a profile
+function, and files and sockets to an audit hook, which stays until the process ends. Calls inside
+native libraries are not seen.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from dengine_sm.application import Machine
 from dengine_sm.conformance.findings import is_stdlib
-from dengine_sm.conformance.subject import Subject
 from dengine_sm.entries import EntryBlock
 from dengine_sm.storage.store import StoredEngine
+
+if TYPE_CHECKING:  # `record` works without the packages that the kit needs
+    from dengine_sm.conformance.subject import Subject
 
 _KIT = str(Path(__file__).parent)
 _ENGINE = StoredEngine.write.__code__.co_filename
@@ -69,9 +70,6 @@ _METHODS = {
 _ENVIRON = {
     getattr(type(os.environ), name).__code__ for name in ("__getitem__", "__iter__", "__len__")
 }
-_APPLICATION = Machine.call_later.__code__.co_filename
-_STATS = (os.stat, os.lstat, os.access)
-"""Their paths cannot be seen, so they count only for a `Machine`, which has no files."""
 _FILE_EVENTS = ("open", "os.listdir", "os.scandir")
 _OTHER_EVENTS = ("socket.", "subprocess.")
 
@@ -151,8 +149,6 @@ def _looked_at(function: Any, caller: FrameType) -> str | None:
             # `random.sample` and others need no exact digits.
             is_safe = function.__module__ == "math" and is_stdlib(caller.f_code.co_filename)
             return None if is_safe else what
-        if function in _STATS and _is_below(_APPLICATION, caller):
-            return f"os.{function.__name__}()"
         owner = function.__self__
         if owner is random._inst and function.__name__ in ("random", "getrandbits"):
             return f"random.{function.__name__}()"

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-import attrs
 from hypothesis import strategies as st
 
-from dengine_sm.application import Application
 from dengine_sm.conformance.case import Case
 from dengine_sm.conformance.full_disk import SIZES, Failure, fill_disk
 from dengine_sm.conformance.observers import matching_ends, observe
@@ -89,8 +87,6 @@ class ApplyChecks:
             driver = case.open()
             now = (-1, -1)
             for entry in case.log:
-                if not _can_be_proposed(driver.machine, entry.data):
-                    entry = attrs.evolve(entry, data=b"")
                 before, times = driver.state(), (entry.time_ms, entry.elapsed_ms)
                 is_still = now == times and not _is_due(driver.machine, entry.elapsed_ms)
                 (result,) = driver.apply([entry])
@@ -103,16 +99,6 @@ class ApplyChecks:
                 now = times
 
         trial.explore(run, commands | damaged | damaged | st.just(b""))
-
-
-def _can_be_proposed(machine: Any, command: bytes) -> bool:
-    """Tell whether a node lets a command into its log; it checks the calls of an application."""
-    if isinstance(machine, Application):
-        try:
-            machine.check(command)
-        except TypeError:
-            return False
-    return True
 
 
 def _is_due(machine: Any, elapsed_ms: int) -> bool:

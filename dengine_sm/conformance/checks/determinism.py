@@ -28,7 +28,7 @@ class DeterminismChecks:
                 case.history = [
                     f"entries 1 to {last.index} are applied in another process; the last:"
                 ]
-                case.history += [f"  {trial.workload.describe(entry.data)}" for entry in chunk]
+                case.history += [f"  {case.describe(entry.data)}" for entry in chunk]
                 case.expect_results(chunk, results)
                 case.expect_state_at("the state there", last, state)
 

@@ -113,16 +113,16 @@ class ReadChecks:
         keys = [key for key, _ in rows] if trial.is_key_value else []
         history = puts if trial.is_key_value else trial.sample(50)
         sound = trial.directory()
-        with trial.case(history) as case:
-            driver = case.open(sound)
-            for chunk in case.chunks:
+        with trial.case(history) as written:
+            driver = written.open(sound)
+            for chunk in written.chunks:
                 driver.apply(chunk)
             driver.stop()
         targets = [rows[50][0], *(value[300:340] for _, value in rows[2::30])]
         for event, name, content in _damages(sound, targets):
             copy = shutil.copytree(sound, trial.directory() / "state")
             (copy / name).write_bytes(content)
-            with trial.case(history) as case:
+            with trial.case(written) as case:
                 case.history = [event]
                 for last, state, values in trial.spawn(_read_everything, copy, keys):
                     case.expect_state_at("the state of damaged files", last, state)
