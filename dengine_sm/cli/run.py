@@ -264,15 +264,19 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @json_option
 def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
-    """Write the commands of a node's log and their results into FILE.
+    """Write the calls in a node's log, and what they do, into FILE.
 
-    Do this before you change the code. `histories = [Path(FILE)]` in a MachineTests class then
-    finds results that have changed.
+    Do this before you change the code; it runs the commands again. `histories = [Path(FILE)]` in a
+    MachineTests class then finds calls with other results or changes.
     """
     from dengine_sm.conformance.history import record as write
 
-    count = write(import_machine(machine), data_dir, file)
+    recorded = write(import_machine(machine), data_dir, file)
     if as_json:
-        print_json({"entries": count, "file": str(file)})
+        print_json(
+            {"entries": recorded.entries, "file": str(file), "unchecked": recorded.unchecked}
+        )
     else:
-        click.echo(f"recorded {count} entries in {file}")
+        click.echo(f"recorded {recorded.entries} entries in {file}")
+        for name, count in recorded.unchecked.most_common():
+            click.echo(f"{name}: {count} calls are not reproducible, and will not be compared")

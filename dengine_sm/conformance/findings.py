@@ -48,6 +48,11 @@ def shown(value: Any) -> str:
     return text
 
 
+def differ(one: Any, other: Any) -> bool:
+    """Tell whether two values differ; NaN does not differ from itself."""
+    return bool(one != other and repr(one) != repr(other))
+
+
 def describe_error(error: BaseException) -> str:
     """Return an exception in one line, with the line of the machine that it came from."""
     text = f"{type(error).__name__}: {error}"

@@ -1,37 +1,57 @@
-"""Recorded histories: entries of a node's log with their results, to test changed code.
+"""Recorded histories: the calls in a node's log and what they did, to test changed code.
 
-A file is one CBOR array: the snapshot that the history begins with, or null; blocks of entries with
-their results; and a checksum of each field at the end.
+A file is one CBOR array. Its first three items are for entries that are calls, and are all that
+release 6286cdb wrote: the snapshot that they follow, or null; blocks of entries with their results;
+and a checksum of each field at the end. Two more are for effects: the rows that they follow, and
+their batches (see `rerun.py`).
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 import tempfile
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import closing
+from itertools import groupby, takewhile
 from pathlib import Path
 from typing import Any
 
-from dengine_sm.application import Application, Machine
+import attrs
+
+from dengine_sm.application import Application, Machine, calls, effects
+from dengine_sm.application.containers import Changes
+from dengine_sm.application.scope import OwnRows
 from dengine_sm.codec import decode_any, encode
 from dengine_sm.conformance.driver import Driver
+from dengine_sm.conformance.rerun import Batch, Change, Rerun, words_of
+from dengine_sm.conformance.tripwire import Tripwire
 from dengine_sm.contract import ApplyResult, Entry, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import DataLossError
+from dengine_sm.errors import ConfigError, DataLossError, DEngineError
 from dengine_sm.files import storage_errors
 from dengine_sm.log.files import read_sound
 from dengine_sm.node.directory import DataDirectory
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+from dengine_sm.storage.overlay import Patched
 
 
-def record(machine: type[Machine], data_dir: Path, file: Path) -> int:
-    """Write what the log in a data directory holds, with the results of this code.
+@attrs.frozen
+class Recorded:
+    """What a history holds."""
 
-    Returns:
-        The number of entries.
+    entries: int
+    unchecked: Counter[str]
+    """By command, the calls that this code does not reproduce; changed code is not compared."""
+
+
+def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
+    """Write the calls that the log in a data directory holds, with what this code does for each.
 
     Raises:
         DataLossError: there is no log, or no snapshot that it goes on from.
+        ConfigError: the data is of another class.
         StorageError: a node is running in the directory, or the disk refused.
     """
     directory = DataDirectory(data_dir)
@@ -41,39 +61,108 @@ def record(machine: type[Machine], data_dir: Path, file: Path) -> int:
         start = _start(data_dir, blocks, SnapshotStore(directory.snapshots).list())
     finally:
         directory.close()
-    driver = _begun(machine, start)
+    first_index = start[1] + 1 if start else 1
+    log = [entry for block in blocks for entry in block if entry.index >= first_index]
+    first_rows, progress = _state_at(machine, start)
+    old = [] if progress.switched_at else [*takewhile(_is_before_switch, log)]
+    batches = _record_effects(machine, first_rows, progress, log[len(old) :])
     try:
-        first_index = driver.last_applied().index + 1
-        rows, count = [], 0
-        for block in blocks:
-            rest = EntryBlock.of(block[max(0, first_index - block.first_index) :])
-            if rest:
-                results = [_words(result) for result in driver.apply(rest)]
-                count += len(results)
-                rows.append([rest.first_index, rest.term, rest.times, rest.payloads, results])
-        content = encode([start, rows, _checksums(machine, driver)])
-    finally:
-        driver.close()
+        replayed = _record_calls(machine, start, old)
+    except DEngineError:
+        if not batches:
+            raise
+        replayed, log = _record_calls(machine, None, []), log[len(old) :]  # edited since then
     with storage_errors(file, "write the history"):
-        file.write_bytes(content)
-    return count
+        file.write_bytes(encode([*replayed, first_rows, batches]))
+    steps = [step for batch in batches for step in batch[-1]]
+    unchecked = [calls.call_in(calls.decoded(one)) for _, one, _, words in steps if words is None]
+    return Recorded(len(log), Counter(call.name for call in unchecked if call))
 
 
-def changes(machine: type[Machine], file: Path) -> Iterator[tuple[Entry | None, str, str]]:
-    """Yield each entry whose result has changed, with both; at the end None for the state."""
-    start, rows, checksums = decode_any(file.read_bytes())
-    driver = _begun(machine, start)
-    try:
-        for first_index, term, times, payloads, expected in rows:
-            block = EntryBlock(first_index, term, [(t, elapsed) for t, elapsed in times], payloads)
-            for entry, words, result in zip(block, expected, driver.apply(block), strict=True):
-                if words != _words(result):
-                    yield entry, words, _words(result)
-        found = _checksums(machine, driver)
-        if wrong := [name for name in found if checksums.get(name) not in (None, found[name])]:
-            yield None, "as recorded", f"another {', '.join(wrong)}"
-    finally:
-        driver.close()
+def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
+    """Yield each call that does something else now, with what was recorded and what it does.
+
+    None stands for the state after the calls of release 6286cdb.
+    """
+    start, rows, checksums, *of_effects = decode_any(file.read_bytes())
+    blocks = [EntryBlock(at, term, [*map(tuple, times)], data) for at, term, times, data, _ in rows]
+    results, found = _replay(machine, start, blocks)
+    for block, row, observed in zip(blocks, rows, results, strict=True):
+        for entry, one, other in zip(block, row[-1], observed, strict=True):
+            if one not in (None, other):
+                yield entry, one, other
+    if wrong := [name for name in found if checksums.get(name) not in (None, found[name])]:
+        yield None, "as recorded", f"another {', '.join(wrong)}"
+    if of_effects:
+        yield from Rerun(machine).changes(*of_effects)
+
+
+# Effects
+
+
+def _state_at(machine: type[Machine], start: Any) -> tuple[Changes, effects.Progress]:
+    """Return rows and progress of a snapshot of effects; the first effect needs no others."""
+    application = Application(machine, Path())
+    if start and start[3] not in (application.snapshot_format, *application.readable_formats):
+        raise _of_another_class(machine, start[3])
+    if start and start[3] == application.snapshot_format:
+        with closing(_begun(machine, start)) as driver:
+            state = driver.machine.state
+            if state.progress.switched_at:
+                return dict(state.rows.scan(b"", None)), state.progress
+    return {}, effects.Progress()
+
+
+def _of_another_class(machine: type[Machine], found: str) -> ConfigError:
+    return ConfigError(f"the data is of {found!r}, not {machine.data_name}; name that class")
+
+
+def _is_before_switch(entry: Entry) -> bool:
+    return effects.switch_version(calls.decoded(entry.data)) is None
+
+
+def _record_effects(
+    machine: type[Machine], first_rows: Changes, progress: effects.Progress, log: Sequence[Entry]
+) -> list[Batch]:
+    """Apply entries, and run the calls of each accepted effect on the state before it."""
+    stored, batches = {**first_rows}, []
+    state, rerun, tripwire = Patched(OwnRows(), stored), Rerun(machine), Tripwire(Path(os.devnull))
+    for entry in log:
+        written = Changes()
+        applying = effects.Applying(state, progress, written)
+        applying.apply(effects.read_entry(entry.data))
+        if effect := applying.accepted:
+            for call in map(calls.call_in, map(calls.decoded, effects.notes_of(effect)[2])):
+                if call and call.data_name and call.data_name != machine.data_name:
+                    raise _of_another_class(machine, call.data_name)
+            batches.append(rerun.record(state, entry.index, effect, tripwire))
+        stored.update(written)
+    return batches
+
+
+# The calls of release 6286cdb
+
+
+def _record_calls(machine: type[Machine], start: Any, log: Sequence[Entry]) -> list[Any]:
+    """Replay entries twice, and keep the results and checksums that are equal both times."""
+    if not any(entry.data for entry in log):
+        return [None, [], {}]
+    blocks = [EntryBlock.of([*part]) for _, part in groupby(log, lambda entry: entry.term)]
+    (results, checksums), (again, other) = (_replay(machine, start, blocks) for _ in range(2))
+    rows = []
+    for block, first, second in zip(blocks, results, again, strict=True):
+        words = [one if one == two else None for one, two in zip(first, second, strict=True)]
+        rows.append([block.first_index, block.last_id.term, block.times, block.payloads, words])
+    return [start, rows, dict(sorted(checksums.items() & other.items()))]
+
+
+def _replay(
+    machine: type[Machine], start: Any, blocks: Sequence[EntryBlock]
+) -> tuple[list[list[str]], dict[str, bytes]]:
+    """Return the results of each block, and the checksums after them."""
+    with closing(_begun(machine, start)) as driver:
+        results = [[*map(_words, driver.apply(block))] for block in blocks]
+        return results, _checksums(machine, driver)
 
 
 def _start(
@@ -116,15 +205,4 @@ def _checksums(machine: type[Machine], driver: Driver) -> dict[str, bytes]:
 
 
 def _words(result: ApplyResult) -> str:
-    """Return a result in readable words; without the line of an error, which may move."""
-    try:
-        match decode_any(result.value or b""):
-            case [None, [error, *_]]:
-                return f"fails with {error}"
-            case [str(kind), fields]:
-                return f"raises {kind}: {fields}"
-            case [int(), value]:
-                return f"returns {value!r}"
-    except ValueError:
-        pass
-    return f"{result.outcome.value}, {result.value!r}"
+    return words_of((result.succeeded, result.value))
