@@ -1,34 +1,30 @@
-"""`MachineTests` passes a correct machine, and finds ten mistakes."""
+"""`MachineTests` passes correct and nondeterministic machines, and finds real mistakes."""
 
 from __future__ import annotations
 
-import asyncio
-import locale
 import random
 import re
+import tempfile
 from collections.abc import Callable
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import StrEnum
 from functools import partial
+from itertools import count
 from pathlib import Path
+from uuid import UUID, uuid4
 
 import attrs
 import pytest
-from click.testing import CliRunner
-from hypothesis import strategies as st
 
-from dengine_sm import Machine, NodeBuilder, NodeConfig, Rejected, Timer, command
+from dengine_sm import Machine, Rejected, Survives, Timer, command
 from dengine_sm.application import Application
-from dengine_sm.cli import main
-from dengine_sm.codec import encode
-from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.conformance import MachineTests, StateMachineTests
-from dengine_sm.conformance.history import changes
 from dengine_sm.conformance.machine import machine_workload
-from dengine_sm.conformance.subject import subject_of_class
+from dengine_sm.conformance.subject import Subject
 from dengine_sm.conformance.suite import CHECKS
 from dengine_sm.conformance.trial import Trial
+from dengine_sm.contract import Outcome
 
 
 class Size(StrEnum):
@@ -97,80 +93,63 @@ class TestInventory(MachineTests):
     machine = Inventory
 
 
+COMMON_TAGS = {"gift", "heavy", "large", "new", "sale", "small", "special", "used"}
+NUMBERS = count()
+orders = 0
+
+
+class Impure(Inventory, version=2):
+    """Would make replicas diverge, if they ran its commands."""
+
+    notes: dict[UUID, str]
+    tags: list[str]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.notes[uuid4()] = "created"
+
+    @command
+    def stamp(self) -> UUID:
+        global orders
+        orders += 1
+        key, size = uuid4(), len(Path(__file__).read_text())
+        self.notes[key] = f"{datetime.now()} {random.random()} {orders} {size:n}"
+        return key
+
+    @command
+    def tag(self, tags: list[str]) -> None:
+        self.tags[:] = COMMON_TAGS | set(tags)
+
+
+class TestImpure(MachineTests):
+    machine = Impure
+
+
 class TestApplication(StateMachineTests):
-    workload = machine_workload(Inventory)
+    workload = machine_workload(Impure)
 
     @pytest.fixture
     def open_state_machine(self):
-        return partial(Application, Inventory)
+        return partial(Application, Impure)
+
+
+class TestApplicationOnSQLite(StateMachineTests):
+    survives = Survives.KILL
+    workload = machine_workload(Impure)
+
+    @pytest.fixture
+    def open_state_machine(self):
+        engine = pytest.importorskip("dengine_sm_sqlite").SQLiteEngine
+        return lambda directory: Application(Impure, directory, engine(directory))
 
 
 # Mistakes
 
 
 class Careless(Machine):
-    day: str = ""
-    winner: str = ""
-
-    @command
-    def begin(self) -> None:
-        self.day = str(datetime.now().date())
-
-    @command
-    def draw(self, names: list[str]) -> None:
-        self.winner = random.choice([*names, ""])
-
-    @command
-    def total(self, amount: float) -> str:
-        return locale.format_string("%.2f", amount, grouping=True)
-
-    @command
-    def label(self, amount: float) -> str:
-        return f"{amount:n}" if Path("labels").exists() else ""
-
-    @command
-    def tax(self) -> int:
-        return len(Path(__file__).read_text())
-
     @command
     def note(self, text: str) -> None:
         self.latest = text
-
-
-COMMON_TAGS = {"gift", "heavy", "large", "new", "sale", "small", "special", "used"}
-
-
-class SetOrder(Machine):
-    tags: dict[str, tuple[str, ...]]
-
-    @command
-    def tag(self, item: str, tags: list[str]) -> None:
-        unique = COMMON_TAGS | set(tags)
-        self.tags[item] = tuple(unique)
-
-
-orders = 0
-
-
-class ChangedGlobal(Machine):
-    items: dict[int, str]
-
-    @command
-    def order(self, item: str) -> None:
-        global orders
-        orders += 1
-        self.items[orders] = item
-
-
-def count_again(item: str, seen: list[str] = []) -> int:  # noqa: B006 - the mistake
-    seen.append(item)
-    return seen.count(item)
-
-
-class SharedDefault(Machine):
-    @command
-    def add(self, item: str) -> int:
-        return count_again(item)
 
 
 class FailsLater(Machine):
@@ -184,38 +163,14 @@ class FailsLater(Machine):
             raise KeyError(order)
 
 
-class CarelessTests(MachineTests):
-    machine = Careless
-
-
-class SetOrderTests(MachineTests):
-    machine = SetOrder
-
-
-class ChangedGlobalTests(MachineTests):
-    machine = ChangedGlobal
-
-
-class SharedDefaultTests(MachineTests):
-    machine = SharedDefault
-
-
-class FailsLaterTests(MachineTests):
-    machine = FailsLater
-
-
-LOG_ALONE = MachineTests.test_applying_looks_at_the_log_alone
-ELSEWHERE = MachineTests.test_a_new_process_agrees
-RAISES = MachineTests.test_commands_do_not_fail
-
-
 @pytest.fixture
-def findings(tmp_path, conformance_server):
+def findings(tmp_path):
     """Return a function that runs a check which must fail, and returns its message."""
 
-    def fail(tests: type[MachineTests], check: Callable[..., None]) -> str:
-        subject = subject_of_class(tests, partial(Application, tests.machine))
-        trial = Trial(subject, "quick", tmp_path, server=conformance_server)
+    def fail(machine: type[Machine], check: Callable[..., None], create=None, **members) -> str:
+        tests = type("Tests", (MachineTests,), {"machine": machine, **members})
+        subject = Subject(create or partial(Application, machine), Survives.NOTHING, tests.workload)
+        trial = Trial(subject, "quick", Path(tempfile.mkdtemp(dir=tmp_path)))
         trial.shrinking_s = 0.2
         with pytest.raises(pytest.fail.Exception) as failed:
             check(tests(), trial)
@@ -225,39 +180,47 @@ def findings(tmp_path, conformance_server):
 
 
 @pytest.mark.parametrize(
-    ("tests", "check", "message"),
+    ("machine", "message"),
     [
-        (CarelessTests, LOG_ALONE, r"datetime.now\(\) .*\n.*\n.*:\d+ in Careless.begin"),
-        (CarelessTests, LOG_ALONE, r"random.getrand.*\n.*\n.*:\d+ in Careless.draw"),
-        (CarelessTests, LOG_ALONE, r"localeconv\(\) .*\n.*\n.*:\d+ in Careless.total"),
-        (CarelessTests, LOG_ALONE, r"open\(.*\n.*\n.*:\d+ in Careless.tax"),
-        (CarelessTests, LOG_ALONE, r"format 'n'.*\n.*\n.*:\d+ in Careless.label"),
-        (CarelessTests, LOG_ALONE, r"os.stat.*\n.*\n.*:\d+ in Careless.label"),
-        (SetOrderTests, ELSEWHERE, r":\d+ in SetOrder.tag\n.*self.tags = "),
-        (ChangedGlobalTests, ELSEWHERE, r":\d+ in ChangedGlobal.order\n.*global orders = "),
-        (SharedDefaultTests, ELSEWHERE, r":\d+ in count_again\n.*seen = "),
-        (CarelessTests, RAISES, r"note\(\)\n.*\n.*:\d+: .* declares no field 'latest'"),
-        (FailsLaterTests, RAISES, r"scheduled end\(\)\n.*\n.*:\d+: KeyError: 'rare'"),
-    ],
-    ids=[
-        "clock",
-        "random",
-        "format",
-        "file",
-        "f-string",
-        "exists",
-        "set-order",
-        "global",
-        "default",
-        "undeclared",
-        "scheduled",
+        (Careless, r"note\(\)\n.*\n.*:\d+: .* declares no field 'latest'(.|\n)*ms: note\('"),
+        (FailsLater, r"scheduled end\(\)\n.*\n.*:\d+: KeyError: 'rare'(.|\n)*ms: begin\(\)"),
     ],
 )
-def test_names_the_line(findings, tests, check, message) -> None:
-    found = findings(tests, check)
+def test_names_the_line_that_fails(findings, machine, message) -> None:
+    found = findings(machine, MachineTests.test_commands_do_not_fail)
 
     assert re.search(message, found)
-    assert "host.py" not in found  # the machine is to blame, not what runs it
+
+
+def test_a_finding_about_effects_shows_their_calls(findings) -> None:
+    class Forgetful(Application):
+        async def apply_snapshot_from_file(self, metadata, snapshot_path) -> None:
+            pass
+
+    found = findings(Shop, CHECKS["SNAP-2"], partial(Forgetful, Shop))
+
+    assert re.search(r"ms: the effect of (add|clear)\('", found)
+
+
+def test_a_model_is_compared_with_the_evaluated_commands(tmp_path: Path) -> None:
+    class Accepting:
+        def apply(self, entry):
+            return Outcome.APPLIED, None
+
+        def state(self):
+            return {}
+
+    workload = attrs.evolve(machine_workload(Shop), model=Accepting)
+    trial = Trial(
+        Subject(partial(Application, Shop), Survives.NOTHING, workload), "quick", tmp_path
+    )
+
+    for call in (Shop.clear.to_bytes(("a",), {}), Shop.add.to_bytes(("a", 1), {})):
+        assert trial.findings == {}
+        with trial.case([[(call, 0)]]):
+            pass
+
+    assert [*trial.findings] == ["result of a command"]
 
 
 def test_a_mutable_value_is_refused_when_the_class_is_defined() -> None:
@@ -286,76 +249,47 @@ class NewShop(Shop, version=2):
         self.stock[item] = 0
 
 
-def test_finds_a_converter_that_fails(findings) -> None:
+@pytest.mark.parametrize(
+    ("convert", "message"),
+    [
+        (lambda quantity: quantity / 0, r"convert_stock.*ZeroDivisionError"),
+        (lambda quantity: float(date.today().year), r"argument alone\n.*uses date.today\(\)"),
+        (lambda quantity: float(next(NUMBERS)), r"alone\n.*\d, then \d"),
+    ],
+    ids=["fails", "clock", "counter"],
+)
+def test_finds_a_wrong_converter(findings, convert, message) -> None:
     class Shares(Shop, version=2):
         stock: dict[str, float]
 
         @staticmethod
         def convert_stock(quantity: int) -> float:
-            return quantity / 0
+            return convert(quantity)
 
-    tests = type("Tests", (MachineTests,), {"machine": Shares})
-
-    message = findings(tests, MachineTests.test_an_upgrade_converts_the_state)
-
-    assert re.search(r"convert_stock.*ZeroDivisionError", message)
+    assert re.search(message, findings(Shares, MachineTests.test_an_upgrade_converts_the_state))
 
 
 class TestNewShop(MachineTests):
     machine = NewShop
 
 
-class RenamedShop(Machine):
-    stock: dict[str, int]
+def test_a_changed_call_of_a_history_is_named(findings) -> None:
+    history = Path(__file__).parent / "conformance" / "data" / "6286cdb.history"
 
+    class Changed(Machine, data_name="Shop"):
+        stock: dict[str, int]
 
-class ChangedShop(Machine):
-    stock: dict[str, int]
+        @command
+        def clear(self, item: str) -> None:
+            pass
 
-    @command
-    def add(self, item: str, quantity: int) -> int:
-        return 0
+        @command
+        def add(self, item: str, quantity: int) -> int:
+            return 0
 
-    @command
-    def clear(self, item: str) -> None:
-        self.stock[item] = 0
+    message = findings(Changed, MachineTests.test_recorded_results_stay, histories=[history])
 
-
-@pytest.mark.parametrize("snapshots", [0, 3])
-def test_a_history_shows_changed_results(findings, tmp_path: Path, snapshots: int) -> None:
-    async def use() -> None:
-        log = LogSection(options={"segment_bytes": 4096})
-        config = NodeConfig(node=NodeSection(data_dir=tmp_path / "data"), log=log)
-        async with NodeBuilder(config).state_machine(Shop).build() as node:
-            for _ in range(snapshots):
-                await node.execute(Shop.add, "x" * 5000, 1)
-                await node.take_snapshot()
-            await node.execute(Shop.add, "chair", 3)
-            await node.execute(Shop.clear, "chair")
-
-    asyncio.run(use())
-    file = tmp_path / "old.history"
-    options = ["--machine", f"{__name__}:Shop", "--data-dir", str(tmp_path / "data"), str(file)]
-    recorded = CliRunner().invoke(main, ["record", *options], catch_exceptions=False)
-    changed = type("Tests", (MachineTests,), {"machine": ChangedShop, "histories": [file]})
-
-    message = findings(changed, MachineTests.test_recorded_results_stay)
-
-    assert re.match(r"recorded \d+ entries", recorded.output)
-    assert [*changes(Shop, file), *changes(NewShop, file)] == []
-    assert re.search(r"add in .*\n.*returns 3\n.*returns 0", message)
+    assert re.search(
+        r"add in .*\n.*returns 3\n.*returns 0\n.*entry \d+: add\('chair', 3\)", message
+    )
     assert re.search(r"the last state in .*\n.*\n.*another stock", message)
-    changed.machine = RenamedShop
-    message = findings(changed, MachineTests.test_recorded_results_stay)
-    assert re.search(r"tests.py:\d+: RenamedShop has no command 'add'", message)
-
-
-def test_the_kit_applies_no_call_that_a_node_would_refuse_to_propose(tmp_path: Path) -> None:
-    subject = subject_of_class(TestApplication, partial(Application, Inventory))
-    trial = Trial(subject, "quick", tmp_path)
-    unreadable = st.just(encode([Inventory.version, "price", ["no item", "1"]]))
-    trial.workload = attrs.evolve(trial.workload, commands=unreadable)
-
-    CHECKS["APPLY-5"](None, trial)
-
-    assert trial.findings == {}

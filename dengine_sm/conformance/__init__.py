@@ -5,8 +5,8 @@
     trial.py      what a test works with: random histories, `case.py`, and machines, `driver.py`
     workload.py   commands for a machine; `key_value.py` has those of `kv/3`, and a model
 
-`machine.py` has MachineTests for applications; `replay.py` names the line where two replicas part,
-`history.py` compares what a node did with changed code.
+`reference.py` turns commands into entries for a machine that logs effects. `machine.py` has
+MachineTests for applications; `history.py` and `rerun.py` compare a node's log with changed code.
 
 Tests that need more than calls: `observers.py` reads from threads, `processes.py` runs functions
 elsewhere, `kills.py`, `power.py` and `full_disk.py` break off writes, `tripwire.py` notices clocks.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -25,13 +27,15 @@ from dengine_sm.codec import decode_any, encode
 from dengine_sm.conformance.case import Case
 from dengine_sm.conformance.checks.determinism import DeterminismChecks
 from dengine_sm.conformance.checks.snapshot import SnapshotChecks
+from dengine_sm.conformance.findings import differ
 from dengine_sm.conformance.history import changes
-from dengine_sm.conformance.replay import apply_elsewhere, apply_noting, parting
+from dengine_sm.conformance.reference import Reference
+from dengine_sm.conformance.subject import Subject
 from dengine_sm.conformance.suite import Fixtures
 from dengine_sm.conformance.trial import Trial, check, not_bound
+from dengine_sm.conformance.tripwire import Tripwire
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine
-from dengine_sm.entries import EntryBlock
 
 # Few values, so that commands meet each other's items.
 _VALUES: Mapping[Any, st.SearchStrategy[Any]] = {
@@ -47,7 +51,7 @@ _VALUES: Mapping[Any, st.SearchStrategy[Any]] = {
 
 
 class MachineTests(Fixtures):
-    """Finds what would make the replicas of a `Machine` differ.
+    """Finds commands, timers and converters of a `Machine` that fail, and changed behaviour.
 
     class TestInventory(MachineTests):
         machine = Inventory
@@ -56,7 +60,7 @@ class MachineTests(Fixtures):
 
     machine: ClassVar[type[Machine]]
     histories: ClassVar[Sequence[Path]] = ()
-    """Files that `dengine-sm record` wrote: their results must stay."""
+    """Files that `dengine-sm record` wrote: the results and changes of their calls must stay."""
 
     def __init_subclass__(cls) -> None:
         """Draw the commands from the class."""
@@ -70,20 +74,19 @@ class MachineTests(Fixtures):
 
     @check("a command returns, or raises Rejected")
     def test_commands_do_not_fail(self, trial: Trial) -> None:
-        """Apply random commands, and look for other exceptions."""
+        """Run random commands, and look for other exceptions."""
 
         def run(case: Case) -> None:
-            driver = case.open()
-            for chunk in case.chunks:
-                for entry, result in zip(chunk, driver.apply(chunk), strict=True):
-                    error = None if result.succeeded else error_of(result.value)
-                    if isinstance(error, CommandFailed):
-                        name = _describe(entry.data).partition("(")[0]
-                        case.expect(f"{name}()", "a result, or Rejected", str(error))
-                for name, failure in scheduled.failed:
-                    if isinstance(failure, CommandFailed):
-                        case.expect(f"scheduled {name}()", "a result, or Rejected", str(failure))
-                scheduled.failed.clear()
+            failed = [(name, one) for name, one in scheduled.failed if type(one) is CommandFailed]
+            scheduled.failed.clear()
+            for command, result in case.answers:
+                case.note_command(command)
+                error = error_of(result.value) if result and not result.succeeded else None
+                if isinstance(error, CommandFailed):
+                    name = _describe(command.data).partition("(")[0]
+                    case.expect(f"{name}()", "a result, or Rejected", str(error))
+            for name, failure in failed:
+                case.expect(f"scheduled {name}()", "a result, or Rejected", str(failure))
 
         scheduled = _ScheduledCommands()
         logger.addHandler(scheduled)
@@ -92,23 +95,7 @@ class MachineTests(Fixtures):
         finally:
             logger.removeHandler(scheduled)
 
-    @check("DET-1")
-    def test_a_new_process_agrees(self, trial: Trial) -> None:
-        """Apply logs here and each in a new process; name the line to blame."""
-
-        def run(case: Case) -> None:
-            process = trial.spawn(apply_elsewhere, trial.directory(), case.log)
-            here = apply_noting(case.open(), case.log)
-            for one, other in zip(here, process, strict=True):
-                if (one.result, one.state) != (other.result, other.state):
-                    place, *effects = parting(one, other)
-                    case.history.append("and the same in a new process")
-                    case.expect(place, *effects)
-                    break
-            process.kill()
-
-        trial.explore(run)
-
+    test_a_new_process_agrees = DeterminismChecks.test_det_1_replicas_agree
     test_applying_looks_at_the_log_alone = (
         DeterminismChecks.test_det_2_applying_looks_at_the_log_alone
     )
@@ -123,28 +110,59 @@ class MachineTests(Fixtures):
         if not earlier:
             not_bound("there is one version")
 
-        def run(version: int, case: Case) -> None:
-            # Another node keeps the earlier version in force until the end.
-            first, last = (encode(["node", "other", one]) for one in (version, newest.version))
-            calls = [first, *(entry.data for entry in case.log), last]
-            driver = case.open()
-            driver.apply(EntryBlock(1, 1, [(0, 0)] * len(calls), calls))
-            driver.state()
+        tripwire = Tripwire(trial.directory())
+
+        def run(case: Case) -> None:
+            before = case.open()
+            with closing(trial.subject.open(trial.directory())) as after:
+                for chunk in case.chunks:
+                    before.apply(chunk)
+                    after.apply(chunk)
+                case.history.append(f"the upgrade to {newest.__name__}")
+                with closing(Reference(after, trial.directory())) as reference:
+                    reference.evaluate(attrs.evolve(case.log[-1], data=b""))
+                after.state()
+            _expect_pure_converters(case, before.machine.machine, newest, tripwire)
 
         for old in earlier:
-            trial.explore(functools.partial(run, old.version), machine_workload(old).commands)
+            of_old = copy.copy(trial)  # shares the findings
+            of_old.workload = machine_workload(old)
+            create = functools.partial(Application, old)
+            of_old.subject = Subject(create, trial.subject.survives, of_old.workload)
+            of_old.explore(run)
 
-    @check("changed code gives old entries their old results")
+    @check("changed code gives recorded calls their results and changes")
     def test_recorded_results_stay(self, trial: Trial) -> None:
-        """Apply recorded histories, and compare the results."""
+        """Run the calls of recorded histories again, and compare."""
         if not self.histories:
             not_bound("there are no histories")
         for path in self.histories:
             with trial.case() as case:
                 for entry, expected, observed in changes(self.machine, path):
-                    call = _describe(entry.data) if entry else "the last state"
+                    call = "the last state" if entry is None else _describe(entry.data)
                     case.history = [f"entry {entry.index}: {call}"] if entry else []
                     case.expect(f"{call.partition('(')[0]} in {path}", expected, observed)
+
+
+def _expect_pure_converters(
+    case: Case, old: Machine, newest: type[Machine], tripwire: Tripwire
+) -> None:
+    """Convert each value of a dict twice: until it is stored, every read converts it anew."""
+    expected = "a result that depends on the argument alone"
+    for name, field in old.fields.items():
+        values = [*getattr(old, name).values()] if field.container is dict else []
+        for version, cls in newest.versions.items():
+            if version > old.version and (convert := cls.converters.get(name)):
+                tripwire.found.clear()
+                with tripwire:
+                    pairs = [(convert(value), convert(value)) for value in values]
+                for what, place in tripwire.found.items():
+                    case.expect(f"{convert.__qualname__}()", expected, f"{place} uses {what}")
+                for one, other in pairs:
+                    if differ(one, other):
+                        observed = f"{one!r}, then {other!r}"
+                        case.expect(f"{convert.__qualname__}()", expected, observed)
+                values = [one for one, _ in pairs]
 
 
 class _ScheduledCommands(logging.Handler):
@@ -182,6 +200,8 @@ def _read(name: bytes, application: Any) -> Any:
 
 
 def _describe(command: bytes) -> str:
+    if not command:
+        return "due timers"
     try:
         match call := decode_any(command):
             case [int(), str(name), list(arguments), *_]:
