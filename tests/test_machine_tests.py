@@ -6,6 +6,7 @@ import random
 import re
 import tempfile
 from collections.abc import Callable
+from contextlib import closing
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import StrEnum
@@ -141,6 +142,20 @@ class TestApplicationOnSQLite(StateMachineTests):
     def open_state_machine(self):
         engine = pytest.importorskip("dengine_sm_sqlite").SQLiteEngine
         return lambda directory: Application(Impure, directory, engine(directory))
+
+
+def test_machines_agree_before_their_first_effect(tmp_path: Path) -> None:
+    class Named(Machine):
+        name: str = ""
+
+        def __init__(self) -> None:
+            super().__init__()
+            self.name = str(uuid4())
+
+    subject = Subject(partial(Application, Named), Survives.NOTHING, machine_workload(Named))
+
+    with closing(subject.open(tmp_path)) as one, closing(subject.open(tmp_path)) as other:
+        assert one.state() == other.state()
 
 
 # Mistakes

@@ -262,10 +262,12 @@ class Application(BaseStateMachine):
             return sum(length_in(rows.get(key)) for key in keys)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return a field by its name, encoded; a whole container."""
+        """Return a field by its name, encoded; a whole container. None before the first effect."""
         from dengine_sm._compat.machine_snapshot import encoded_field
 
         with self.state.reading() as scope:
+            if SCHEMA in scope.rows.changes:  # made up by `__init__`, not read from the log
+                return None
             return encoded_field(scope.machine, key.decode(errors="replace"))
 
     # Snapshots
