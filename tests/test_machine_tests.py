@@ -144,6 +144,18 @@ class TestApplicationOnSQLite(StateMachineTests):
         return lambda directory: Application(Impure, directory, engine(directory))
 
 
+def test_the_log_of_a_check_holds_the_effects_of_the_commands(tmp_path: Path) -> None:
+    subject = Subject(partial(Application, Impure), Survives.NOTHING, machine_workload(Impure))
+
+    with Trial(subject, "quick", tmp_path).case([[(Impure.stamp.to_bytes((), {}), 0)]]) as case:
+        driver = case.open()
+        driver.apply(case.log)
+        notes = len(driver.machine.machine.notes)
+        case.expect_state("the state", driver)
+
+    assert (case.findings, notes) == ([], 2)
+
+
 def test_machines_agree_before_their_first_effect(tmp_path: Path) -> None:
     class Named(Machine):
         name: str = ""
