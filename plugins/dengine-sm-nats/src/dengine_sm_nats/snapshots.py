@@ -101,11 +101,12 @@ class SnapshotBoard:
     ) -> Published:
         """Store the files of a snapshot; other nodes see it after `commit`."""
         upload = f"{self._name}.chunk.{secrets.token_hex(8)}"
+        chunk_bytes = min(_CHUNK_BYTES, self._servers.client.max_payload // 2)
         first = last = 0
         pieces = send_files(directory)
         while piece := await asyncio.to_thread(next, pieces, b""):
-            for start in range(0, len(piece), _CHUNK_BYTES):
-                chunk = piece[start : start + _CHUNK_BYTES]
+            for start in range(0, len(piece), chunk_bytes):
+                chunk = piece[start : start + chunk_bytes]
                 last = await self._servers.store(upload, chunk, after=last)
                 first = first or last
         last = await self._servers.store(upload, b"", after=last)  # there may be no files
