@@ -188,13 +188,14 @@ class Evaluator:
 
     async def _hold_turn(self, running: asyncio.Future[Any], has_turn: bool) -> None:
         """Renew the turn while an evaluation runs; park a timer that outlasts the limit."""
-        end_s = time.monotonic() + _LONGEST_TURN_S
+        number, end_s = 0, time.monotonic() + _LONGEST_TURN_S
         while has_turn and time.monotonic() < end_s:
             if (await asyncio.wait([running], timeout=_RENEW_S))[0]:
                 return
+            if number != (number := self._note.running):  # each timer has the whole time
+                end_s = time.monotonic() + _LONGEST_TURN_S
             with suppress(DEngineError):  # then its effect may lose, and is evaluated again
                 await self._append(effects.wait_entry(self._node))
-        number = self._note.running
         with suppress(DEngineError):
             while has_turn and number and not running.done():
                 await self._take_turn(True)
