@@ -139,7 +139,7 @@ class Evaluator:
                 await self._host.repair(exc, state.machine)
                 continue
             if requests and not answers:
-                wants_turn = True  # a timer is due
+                wants_turn = True  # a timer is due, or was parked
                 continue
             if not (requests or effect.rows or (self._node and has_turn)):
                 return []
@@ -181,17 +181,22 @@ class Evaluator:
             stamp = self._host.stamp()
             running = _in_daemon(lambda: state.evaluate(evaluation, requests, stamp, chore, rows))
             try:
-                await self._hold_turn(running, has_turn)
-                return await running
+                if not await self._hold_turn(running, has_turn):
+                    return await running
             finally:
                 running.cancel()
+        # The thread is left behind with its evaluation, which can read no more rows.
+        evaluation.note_timer = lambda number: None
+        self._evaluation = state.new_evaluation()
+        self._note.forget()
+        return Effect(b"", b"", {}, b""), []  # nothing is answered, so it is evaluated again
 
-    async def _hold_turn(self, running: asyncio.Future[Any], has_turn: bool) -> None:
-        """Renew the turn while an evaluation runs; park a timer that outlasts the limit."""
+    async def _hold_turn(self, running: asyncio.Future[Any], has_turn: bool) -> bool:
+        """Renew the turn while an evaluation runs; return whether its timer had to be parked."""
         number, end_s = 0, time.monotonic() + _LONGEST_TURN_S
         while has_turn and time.monotonic() < end_s:
             if (await asyncio.wait([running], timeout=_RENEW_S))[0]:
-                return
+                return False
             if number != (number := self._note.running):  # each timer has the whole time
                 end_s = time.monotonic() + _LONGEST_TURN_S
             with suppress(DEngineError):  # then its effect may lose, and is evaluated again
@@ -204,7 +209,8 @@ class Evaluator:
                 effect, _ = state.evaluate(state.new_evaluation(), (), self._host.stamp(), park)
                 if (await self._append_effect(effect)).succeeded:
                     _report_parked(number, "its command")
-                    return
+                    return True
+        return False
 
     # The log
 
