@@ -65,10 +65,12 @@ class Nodes:
             (directory / f"node-{number}.toml").write_text(config_to_toml(config))
             self.targets.append(target)
 
+    def command(self, number: int) -> list[str | Path]:
+        config = self.directory / f"node-{number}.toml"
+        return [sys.executable, "-m", "dengine_sm.cli", "run", "--config", config]
+
     def start(self, number: int) -> None:
-        name = str(self.directory / f"node-{number}")
-        command = [sys.executable, "-m", "dengine_sm.cli", "run", "--config", f"{name}.toml"]
-        self._processes[number] = spawn([*command], Path(f"{name}.log"))
+        self._processes[number] = spawn(self.command(number), self.directory / f"node-{number}.log")
 
     async def watch(self) -> None:
         while True:

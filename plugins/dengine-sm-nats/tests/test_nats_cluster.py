@@ -70,6 +70,23 @@ def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path) -> No
     assert (tmp_path / "node-1/data/STATE").exists()
 
 
+def test_cluster_up_stores_a_machine_in_the_backend(tmp_path: Path) -> None:
+    port = free_port()
+    up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port), "--json"]
+    up += ["--nodes", "2", "--machine", "registers:Plain", "--backend", "sqlite"]
+
+    with subprocess.Popen(up, stdout=subprocess.PIPE, cwd=Path(__file__).parent) as cluster:
+        try:
+            first, second = [json.loads(cluster.stdout.readline()) for _ in range(6)][3:5]
+            dengine_sm("call", "--target", f"127.0.0.1:{port}", "write", "greeting", "hello")
+            observed = dengine_sm("call", "--target", f"127.0.0.1:{port + 1}", "value", "greeting")
+        finally:
+            cluster.terminate()
+
+    assert json.loads(observed) == "hello"
+    assert first["backend"] == second["backend"] == "Registers on sqlite"
+
+
 def test_cluster_up_changes_nothing_of_a_running_cluster(tmp_path: Path) -> None:
     running = DirectoryLock(tmp_path)
     running.acquire()
@@ -89,6 +106,18 @@ def test_what_clients_are_told_holds_while_things_fail() -> None:
     finished = subprocess.run(
         [sys.executable, script, "--seconds", "15"], capture_output=True, text=True, check=False
     )
+
+    print(finished.stdout)
+    assert finished.returncode == 0, finished.stderr
+
+
+@pytest.mark.long
+def test_what_an_application_tells_its_clients_holds_while_nodes_fail() -> None:
+    """A short run, with a bound for a busy machine; `application_faults.py` is the long one."""
+    script = Path(__file__).with_name("application_faults.py")
+    command = [sys.executable, script, "--seconds", "8", "--longest-pause", "15"]
+
+    finished = subprocess.run(command, capture_output=True, text=True, check=False)
 
     print(finished.stdout)
     assert finished.returncode == 0, finished.stderr
