@@ -1,0 +1,345 @@
+"""Applications on a shared log: turns, large effects, unknown outcomes and schema changes."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+import time
+from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
+
+import attrs
+import pytest
+from dengine_sm_nats.log import NatsLog
+from dengine_sm_nats.servers import InDoubtError
+from nats_machinery import Servers
+
+from dengine_sm import Machine, NodeBuilder, Rejected, command, query
+from dengine_sm.application import SchemaError, evaluator, schema
+from dengine_sm.client import Client
+from dengine_sm.config import StateMachineSection
+from dengine_sm.errors import CommitLogError, NotRunningError, ProposalOutcomeUnknown
+from dengine_sm.server import NodeServer
+
+SMALL_PAYLOAD = 64 << 10
+evaluated: list[str] = []
+released = threading.Event()
+
+
+class Notes(Machine):
+    lines: list[str]
+
+    @command
+    def add(self, line: str, takes_s: float = 0.0) -> int:
+        evaluated.append(line)
+        time.sleep(takes_s)
+        self.lines.append(line)
+        return len(self.lines)
+
+    @command
+    def fill(self, count: int) -> None:
+        self.lines.extend(f"{number:1000}" for number in range(count))
+
+    @command
+    def add_soon(self, count: int, takes_s: float) -> None:
+        for number in range(count):
+            self.call_later(timedelta(0), Notes.add, str(number), takes_s)
+
+    @command
+    def hang_soon(self) -> None:
+        self.call_later(timedelta(0), Notes.hang)
+
+    @command
+    def hang(self) -> None:
+        evaluated.append("hang")
+        released.wait()
+        self.lines.append("late")
+
+    @query
+    def all(self) -> tuple[str, ...]:
+        return tuple(self.lines)
+
+
+class Edited(Machine, data_name="Notes"):
+    lines: list[str]
+    title: str = "untitled"
+
+    @command
+    def add(self, line: str, takes_s: float = 0.0) -> int:
+        self.lines.append(f"{self.title}: {line}")
+        return len(self.lines)
+
+    @command
+    def name(self, title: str) -> None:
+        self.title = title
+
+    @query
+    def all(self) -> tuple[str, ...]:
+        return tuple(self.lines)
+
+
+class Second(Notes, version=2):
+    lines: list[bytes]
+
+    @staticmethod
+    def convert_lines(line: str) -> bytes:
+        return line.encode()
+
+    @command
+    def add(self, line: str, takes_s: float = 0.0) -> int:
+        self.lines.append(line.encode())
+        return len(self.lines)
+
+    @command
+    def erase(self) -> None:
+        self.lines.clear()
+
+    @query
+    def all(self) -> tuple[str, ...]:
+        return tuple(line.hex() for line in self.lines)
+
+
+@pytest.fixture(autouse=True)
+def _forget_evaluations():
+    evaluated.clear()
+    released.clear()
+    yield
+    released.set()
+
+
+@asynccontextmanager
+async def cluster(servers, directory):
+    """Yield a function that starts a node, in place of the one of that name."""
+    nodes = {}
+    async with AsyncExitStack() as stack:
+
+        async def start(name, machine=Notes, backend="file"):
+            if name in nodes:
+                await nodes[name].stop()
+            config = servers.config(directory, name)
+            config = attrs.evolve(config, state_machine=StateMachineSection(backend))
+            nodes[name] = NodeBuilder(config).state_machine(machine).build()
+            return await stack.enter_async_context(nodes[name])
+
+        yield start
+
+
+@pytest.fixture
+async def start(server, tmp_path):
+    async with cluster(server, tmp_path) as start:
+        yield start
+
+
+@pytest.fixture
+async def start_with_small_payload(tmp_path):
+    servers = Servers(tmp_path / "server", 1)
+    [config] = servers.configs
+    config.write_text(config.read_text().replace("8MB", str(SMALL_PAYLOAD)))
+    with servers:
+        async with cluster(servers, tmp_path) as start:
+            yield start
+
+
+@asynccontextmanager
+async def writing(node):
+    """Keep a node busy with commands that need no time."""
+    is_wanted = True
+
+    async def write():
+        while is_wanted:
+            await node.execute(Notes.add, "quick")
+
+    task = asyncio.create_task(write())
+    try:
+        yield
+    finally:
+        is_wanted = False
+        await task
+
+
+async def until(is_true):
+    async with asyncio.timeout(60):
+        while not await is_true():
+            await asyncio.sleep(0.02)
+
+
+async def test_a_slow_command_keeps_its_turn_among_quick_ones(start):
+    slow, quick = await start("slow"), await start("quick")
+
+    async with writing(quick), asyncio.timeout(60):
+        await slow.execute(Notes.add, "slow", 1.5 * evaluator._SILENT_TURN_S)
+
+    assert (await quick.query(Notes.all)).count("slow") == 1
+
+
+async def test_a_command_that_outlasts_the_longest_turn_fails_alone(start, monkeypatch):
+    monkeypatch.setattr(evaluator, "_LONGEST_TURN_S", 0.3)
+    slow, quick = await start("slow"), await start("quick")
+
+    async with writing(quick):
+        with pytest.raises(CommitLogError, match="longer than a turn may last"):
+            await slow.execute(Notes.add, "slow", 3.0)
+
+    await slow.execute(Notes.add, "next")
+    assert {*await quick.query(Notes.all)} == {"quick", "next"}
+
+
+async def test_an_effect_beyond_the_largest_message_commits_whole(start_with_small_payload):
+    large, quick = await start_with_small_payload("large"), await start_with_small_payload("quick")
+
+    async with writing(quick):
+        await large.execute(Notes.fill, 500)
+
+    lines = await quick.query(Notes.all)
+    first = lines.index(f"{0:1000}")
+    assert [*map(int, lines[first : first + 500])] == [*range(500)]
+    assert {*lines[:first], *lines[first + 500 :]} <= {"quick"}
+
+
+async def test_the_parts_of_a_node_that_died_change_nothing(start_with_small_payload, monkeypatch):
+    start = start_with_small_payload
+    dying, other = await start("dying"), await start("other", backend="sqlite")
+    await start("third")  # or the snapshot waits for the checksum of the dead node
+    store, parts = NatsLog._store, itertools.count()
+
+    async def die_after_two(log, message):
+        if log is dying._log and next(parts) == 2:
+            raise SystemError("killed")
+        await store(log, message)
+
+    monkeypatch.setattr(NatsLog, "_store", die_after_two)
+    with pytest.raises((CommitLogError, ProposalOutcomeUnknown, NotRunningError)):
+        await dying.execute(Notes.fill, 500)
+    await other.take_snapshot()  # with the parts, and the turn of the dead node
+    late = await start("late")
+    await late.execute(Notes.fill, 200)
+
+    nodes = [late, other, await start("dying")]
+    for node in nodes:
+        assert [*map(int, await node.query(Notes.all))] == [*range(200)]
+    assert len({(await node.take_snapshot()).checksum for node in nodes}) == 1
+
+
+@pytest.mark.parametrize(
+    ("lands", "expected"), [("before", ("doubt", "next")), ("after", ("next",))]
+)
+async def test_an_unknown_outcome_is_not_evaluated_again(start, monkeypatch, lands, expected):
+    node, other = await start("node"), await start("other")
+    store, held = NatsLog._store, []
+
+    async def lose_the_answer(log, message):
+        if b"doubt" in message:
+            held.append(message)
+            raise InDoubtError("no answer")
+        if held and lands == "before":  # the next command has been evaluated without it
+            await store(log, held.pop())
+        await store(log, message)
+        if held:
+            await store(log, held.pop())
+
+    monkeypatch.setattr(NatsLog, "_store", lose_the_answer)
+    with pytest.raises(ProposalOutcomeUnknown):
+        await node.execute(Notes.add, "doubt")
+    await node.execute(Notes.add, "next")
+    await node.execute(Notes.fill, 0)
+
+    assert expected == await other.query(Notes.all)
+    assert evaluated.count("doubt") == 1
+
+
+async def test_a_new_field_takes_force_when_all_nodes_have_it(start):
+    await start("a")
+    old = await start("b")
+    new = await start("a", Edited)
+
+    await new.execute(Edited.add, "one")
+    await old.execute(Notes.add, "two")
+    with pytest.raises(Rejected, match="field title, which takes force when all nodes have it"):
+        await new.execute(Edited.name, "early")
+    last = await start("b", Edited, "sqlite")
+    await new.execute(Edited.name, "named")
+    await last.execute(Edited.add, "three")
+
+    assert await new.query(Edited.all) == ("untitled: one", "two", "named: three")
+    with pytest.raises(SchemaError, match="title: is stored, but not declared"):
+        await start("b")
+
+
+async def test_a_new_version_takes_force_when_all_nodes_have_it(start):
+    await start("a")
+    await start("b")
+    new = await start("a", Second)
+
+    await new.execute(Second.add, "1")
+    with pytest.raises(Rejected, match="no command 'erase' of version 2: 1 is in force"):
+        await new.execute(Second.erase)
+    assert await new.query(Second.all) == ("1",)
+    last = await start("b", Second)
+    await last.execute(Second.add, "2")
+
+    assert await new.query(Second.all) == ("31", "32")
+    with pytest.raises(SchemaError, match="needs version 2 of Notes, this program has 1"):
+        await start("b")
+
+
+@pytest.mark.parametrize("newer", [Edited, Second])
+async def test_clients_leave_a_node_that_lacks_the_schema_in_force(start, monkeypatch, newer):
+    old = await start("old")
+    async with NodeServer(old, listen="127.0.0.1:0") as first:
+        monkeypatch.setattr(schema, "_SILENT_MS", -1)  # as if the old node had been frozen
+        new = await start("new", newer)
+        await old.wait_ready()
+
+        for ask in (old.query(Notes.all), old.execute(Notes.add, "refused")):
+            with pytest.raises(NotRunningError, match="this node runs outdated code"):
+                await ask
+        async with NodeServer(new, listen="127.0.0.1:0") as second:
+            async with Client(first.address, second.address) as client:
+                assert await client.execute(newer.add, "1") == 1
+            async with Client(first.address, second.address) as client:
+                assert len(await client.query(newer.all)) == 1
+
+
+async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
+    monkeypatch.setattr(evaluator, "_LONGEST_TURN_S", 0.5)
+    monkeypatch.setattr(evaluator, "_SILENT_TURN_S", 60.0)  # or a slow machine tries it twice
+    stuck = await start("stuck")
+
+    async def is_parked():
+        return "parked_timers" in await stuck.describe_machine()
+
+    await stuck.execute(Notes.hang_soon)
+    await until(is_parked)
+    await asyncio.wait_for(stuck.execute(Notes.add, "goes on"), 30)
+    again = await start("stuck")
+    await again.tick()
+
+    assert (await again.describe_machine())["parked_timers"] == ["1: hang"]
+    assert await again.query(Notes.all) == ("goes on",)
+    assert evaluated.count("hang") == 1
+
+
+async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
+    monkeypatch.setattr("dengine_sm.node.node._FINISH_S", 0.2)
+    stuck = await start("stuck", backend="sqlite")
+
+    async def hangs():
+        return "hang" in evaluated
+
+    await stuck.execute(Notes.hang_soon)
+    await until(hangs)
+    await asyncio.wait_for(stuck.stop(), 20)
+    released.set()
+
+    assert await (await start("other")).execute(Notes.add, "after the timer") == 2
+
+
+async def test_timers_that_outlast_a_turn_only_together_are_not_parked(start, monkeypatch):
+    monkeypatch.setattr(evaluator, "_LONGEST_TURN_S", 2.0)
+    node = await start("node")
+
+    await node.execute(Notes.add_soon, 50, 0.05)
+    await node.tick()
+
+    assert len(await node.query(Notes.all)) == 50
