@@ -1,0 +1,135 @@
+"""Clusters that begin with processes of release 6286cdb."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import ExitStack
+
+import attrs
+import pytest
+from releases.processes import Release
+
+from dengine_sm.client import Client
+from dengine_sm.codec import encode
+from dengine_sm.config import ServerSection, StateMachineSection
+
+NEW = Release()
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    return Release.from_history(tmp_path_factory.mktemp("release"))
+
+
+class Cluster:
+    def __init__(self, servers, directory, stack):
+        self._servers, self._directory, self._stack = servers, directory, stack
+        self.targets = [f"127.0.0.1:{servers.port + number}" for number in range(3)]
+        self.nodes = {}
+
+    def spawn(self, release, number, machine=None, backend="file"):
+        config = attrs.evolve(
+            self._servers.config(self._directory, f"n{number}", timeout_s=10.0),
+            state_machine=StateMachineSection(backend),
+            server=ServerSection(listen=self.targets[number]),
+        )
+        options = ["--machine", f"shop:{machine}"] if machine else []
+        self.nodes[number] = self._stack.enter_context(release.node(config, *options))
+        return self.nodes[number]
+
+    def start(self, release, machine=None, backends=("file",) * 3):
+        for node in [self.spawn(release, at, machine, one) for at, one in enumerate(backends)]:
+            node.wait_ready()
+
+    def kill(self):
+        for node in self.nodes.values():
+            node.kill()
+
+    async def snapshots(self):
+        """Return index and checksum of a snapshot of each node."""
+        taken = set()
+        for target in self.targets:
+            async with Client(target, timeout_s=60) as client:
+                taken.add(await client.take_snapshot())
+        return taken
+
+
+@pytest.fixture
+def cluster(server, tmp_path):
+    with ExitStack() as stack:
+        yield Cluster(server, tmp_path, stack)
+
+
+async def test_a_key_value_cluster_upgrades_node_by_node(old, cluster):
+    backends, expected = ("file", "sqlite", "lmdb"), {}
+
+    async def write_everywhere(step):
+        for target in cluster.targets:
+            async with Client(target, timeout_s=60) as client:
+                key = f"{step} {target}".encode()
+                await client.put(key, b"0", ttl_ms=3_600_000)
+                assert await client.compare_and_swap(key, b"0", b"1")
+                expected[key] = b"1"
+                assert expected == dict((await client.scan()).entries)
+        assert len(await cluster.snapshots()) == 1
+
+    cluster.start(old, backends=backends)
+    await write_everywhere("before")
+    for number, backend in enumerate(backends):
+        cluster.nodes[number].stop()
+        cluster.spawn(NEW, number, backend=backend).wait_ready()
+        await write_everywhere(number)
+
+
+async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_path):
+    first, second, third = cluster.targets
+    cluster.start(old, "Shop")
+    old.shop("trade", first, "version 1")
+    await cluster.snapshots()
+    old.shop("trade", second, "behind a snapshot")
+    cluster.kill()
+    cluster.start(old, "Second")
+    async with Client(third, timeout_s=60) as client:
+        session = (await client.open_session()).session_id
+        once = encode([2, "book", ["once", [1, {"amount": "5"}]], session, 1])
+        [answer] = await client.apply([once])
+    expected = old.shop("trade", third, "version 2")
+    cluster.kill()
+    shutil.copytree(tmp_path / "n0", tmp_path / "old-directory")
+    shutil.rmtree(tmp_path / "n2")
+
+    cluster.start(NEW, "Second", ("file", "sqlite", "rocksdb"))
+
+    assert [expected] * 3 == [old.shop("read", target) for target in cluster.targets]
+    async with Client(third, timeout_s=60) as client:
+        [again] = await client.apply([once])
+    assert answer.succeeded
+    assert (again.succeeded, again.value) == (True, answer.value)
+    expected = old.shop("trade", second, "an old client")
+    assert len(await cluster.snapshots()) == 1
+
+    cluster.kill()
+    shutil.rmtree(tmp_path / "n1")
+    cluster.start(NEW, "Edited")
+    assert [expected] * 3 == [NEW.shop("read", target) for target in cluster.targets]
+
+    cluster.nodes[0].kill()
+    shutil.rmtree(tmp_path / "n0")
+    (tmp_path / "old-directory").rename(tmp_path / "n0")
+    assert "machine Shop/2" in cluster.spawn(old, 0, "Second").failure()
+
+
+async def test_an_old_node_halts_at_the_switch(old, cluster):
+    cluster.start(old, "Shop", ["file"] * 2)
+    expected = old.shop("trade", cluster.targets[0], "before")
+    cluster.nodes[1].stop()
+
+    cluster.spawn(NEW, 2, "Shop").wait_ready()
+
+    advice = "this log was upgraded: install dengine-sm 0.3 or newer"
+    assert advice in await asyncio.to_thread(cluster.nodes[0].failure)  # it was left running
+    halted = cluster.spawn(old, 1, "Shop").failure()
+    assert advice in halted or "machine Shop/2" in halted  # if there is a snapshot by now
+    cluster.start(NEW, "Shop", ["file"] * 2)
+    assert [expected] * 3 == [NEW.shop("read", target) for target in cluster.targets]

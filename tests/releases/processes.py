@@ -1,0 +1,101 @@
+"""Runs nodes and `data/shop.py` as processes, of release 6286cdb or of this tree."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import time
+from pathlib import Path
+
+import pytest
+from dengine_sm_nats.cluster import spawn
+
+from dengine_sm.config import NodeConfig, config_to_toml
+
+RELEASE = "6286cdb"
+_ROOT = Path(__file__).parents[2]
+_DATA = Path(__file__).with_name("data")
+_PATIENCE_S = 120
+_NEW_KEYS = ("storage = ", "# storage = ")
+
+
+class Release:
+    """Starts programs with the packages of a source tree."""
+
+    def __init__(self, source: Path = _ROOT) -> None:
+        paths = [source, *source.glob("plugins/*/src"), _DATA]
+        self.python = [
+            "env",
+            f"PYTHONPATH={os.pathsep.join(map(str, paths))}",
+            sys.executable,
+            "-P",
+        ]
+
+    @classmethod
+    def from_history(cls, directory: Path) -> Release:
+        """Unpack release 6286cdb; skip the test in a tree without it."""
+        archive = ["git", "archive", RELEASE, "dengine_sm", "plugins"]
+        try:
+            tar = subprocess.run(archive, cwd=_ROOT, capture_output=True, check=True).stdout
+        except (OSError, subprocess.CalledProcessError):
+            pytest.skip(f"needs a git clone with the commit {RELEASE}")
+        with tarfile.open(fileobj=io.BytesIO(tar)) as files:
+            files.extractall(directory, filter="data")
+        return cls(directory)
+
+    def run(self, *arguments: object) -> subprocess.CompletedProcess[str]:
+        """Run Python to its end."""
+        command = [*self.python, *map(str, arguments)]
+        return subprocess.run(command, capture_output=True, text=True, timeout=_PATIENCE_S)
+
+    def shop(self, *arguments: object) -> object:
+        """Return what `data/shop.py` prints."""
+        finished = self.run("-m", "shop", *arguments)
+        assert finished.returncode == 0, finished.stderr
+        return json.loads(finished.stdout)
+
+    def node(self, config: NodeConfig, *options: str) -> NodeProcess:
+        """Start `dengine-sm run`."""
+        file = config.node.data_dir.with_suffix(".toml")
+        lines = config_to_toml(config).splitlines(keepends=True)
+        file.write_text("".join(line for line in lines if not line.startswith(_NEW_KEYS)))
+        run = [*self.python, "-m", "dengine_sm.cli", "run", "--config", file, *options]
+        return NodeProcess(run, file.with_suffix(".log"))
+
+
+class NodeProcess:
+    """A node that is killed when its context ends."""
+
+    def __init__(self, command: list[str | Path], log: Path) -> None:
+        log.unlink(missing_ok=True)
+        self._process, self._log = spawn(command, log), log
+
+    def __enter__(self) -> NodeProcess:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.kill()
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    def stop(self) -> None:
+        self._process.terminate()
+        assert self._process.wait(_PATIENCE_S) == 0, self._log.read_text()
+
+    def wait_ready(self) -> None:
+        end_s = time.monotonic() + _PATIENCE_S
+        while "ready: " not in (output := self._log.read_text()):
+            assert self._process.poll() is None, self._log.read_text()
+            assert time.monotonic() < end_s, output
+            time.sleep(0.02)
+
+    def failure(self) -> str:
+        """Wait until it has ended by itself with an error; return its output."""
+        assert self._process.wait(_PATIENCE_S) != 0
+        return self._log.read_text()
