@@ -175,7 +175,8 @@ class Choice(Type):
                 value = checker(cls)(equal[0] if equal else value)
             return {"e": names(value)}
 
-        codec = converted(cls, encode, decode_flag if self.kind == "flag" else cls.__getitem__)
+        by_name = cls.__members__.__getitem__  # that of a `StrEnum` is the one of `str`
+        codec = converted(cls, encode, decode_flag if self.kind == "flag" else by_name)
         return attrs.evolve(codec, identify=identify)
 
     def _literal_codec(self, in_force: Any) -> Codec:
