@@ -416,12 +416,12 @@ class StateList(_Container, MutableSequence[V]):
             raise IndexError(f"{what} index out of range")
         return at % length
 
-    def _splice(self, start: int, stop: int, new: list[bytes]) -> None:
-        """Replace `[start, stop)` by rows, and move the shorter side."""
+    def _splice(self, start: int, stop: int, new: list[bytes], also: Changes | None = None) -> None:
+        """Replace `[start, stop)` by rows, and move the shorter side; `also` changes with them."""
         length, first, end, prefix = header = self._header()
         if start == stop and not new:
             return
-        changes: Changes = {}
+        changes: Changes = also or {}
         order, growth = (prefix or self._new_prefix(changes)) + b"o", len(new) - (stop - start)
         if growth and start < length - stop:
             rows = [self._row(header, at) for at in range(start)] + new
@@ -516,8 +516,8 @@ def discard(rows: Overlay, key: bytes, *, is_list: bool) -> None:
     """Empty the container under a key, and leave its rows to `collect`."""
     length, first, end, prefix = _parse(rows.get(key))
     if length:
-        rows.update({key: None})
-        StateList[Any](rows, GARBAGE).append([prefix, first, end, is_list])
+        garbage, row = StateList[Any](rows, GARBAGE), PLAIN.pack([prefix, first, end, is_list])
+        garbage._splice(len(garbage), len(garbage), [row], {key: None})
 
 
 def collect(rows: Overlay, most: int) -> bool:
