@@ -87,7 +87,10 @@ class Type:
     def merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
         """Return a shape for both stored and new values, or add to the merge's problems."""
         if stored["kind"] != self.kind:
-            merge.problems.append(f"{place}: is stored as {_text(stored)}, not {self}")
+            old, new = _text(stored), str(self)
+            if old == new:
+                old, new = f"{stored['kind']} {old}", f"{self.kind} {new}"
+            merge.problems.append(f"{place}: is stored as {old}, not {new}")
             return stored
         return self._extended(stored, place, merge)
 
@@ -102,7 +105,8 @@ def _text(shape: Shape) -> str:
     if shape["kind"] == "union":
         return " | ".join(map(_text, shape["members"].values()))
     if "parts" in shape:
-        return f"{shape['name']}[{', '.join(map(_text, shape['parts']))}]"
+        rest = ["..."] if shape["kind"] == "tuple of any" else []
+        return f"{shape['name']}[{', '.join([*map(_text, shape['parts']), *rest])}]"
     return "None" if shape["name"] == _NONE else str(shape["name"])
 
 
@@ -310,7 +314,7 @@ class Record(Type):
             try:
                 default = records.default_of(self.cls, name)
                 shape["fills"][name] = field.codec(field.shape()).encode(default)
-            except TypeError as exc:
+            except Exception as exc:  # a factory may raise anything
                 merge.problems.append(f"{place}.{name}: is new, and stored values lack it: {exc}")
         return shape
 
