@@ -297,7 +297,7 @@ class Record(Type):
     def shape(self) -> Shape:
         """Describe the type."""
         fields = {name: self.fields[name].shape() for name in sorted(self.fields)}
-        compared = sorted(records.compared(self.cls))
+        compared = {name: bool(key) for name, key in sorted(records.compared(self.cls).items())}
         return {**super().shape(), "fields": fields, "compared": compared, "fills": {}}
 
     def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
@@ -308,7 +308,7 @@ class Record(Type):
                 shape["fields"][name] = field.merged(
                     stored["fields"][name], f"{place}.{name}", merge
                 )
-                if merge.is_key and (name in stored["compared"]) != (name in shape["compared"]):
+                if merge.is_key and stored["compared"].get(name) != shape["compared"].get(name):
                     merge.problems.append(f"{place}.{name}: changes which stored keys are equal")
                 continue
             try:
@@ -359,7 +359,7 @@ class Record(Type):
             return record
 
         def identify_field(name: str, key: Any, value: Any) -> Any:
-            return repr(key(value)) if key else codecs[name].identify(value)
+            return _identify_any(key(value)) if key else codecs[name].identify(value)
 
         def identify(value: Any) -> Any:
             parts = {}
@@ -374,6 +374,18 @@ class Record(Type):
             return {"r": parts}
 
         return Codec(encode, decode, identify)
+
+
+def _identify_any(value: Any) -> Any:
+    """Identify what the `eq` function of an attrs field returns, alike in every process."""
+    if isinstance(value, tuple | list):
+        return [*map(_identify_any, value)]
+    if isinstance(value, set | frozenset):
+        return sorted(map(_identify_any, value), key=repr)
+    try:
+        return identity(value)
+    except TypeError:
+        return repr(value)
 
 
 class OneOf(Type):
