@@ -348,6 +348,8 @@ class Record(Type):
                 return build({name: decode_field(data[name]) for name, decode_field in decoders})
             if unknown := data.keys() - codecs.keys() - {_DERIVES}:
                 raise TypeError(f"{self.name} has no field {min(unknown)!r}")
+            if data.get(_DERIVES, 1) != 1:  # a call is logged as it came
+                raise TypeError(f"{self.name} has no field {_DERIVES!r}")
             known = fills | data
             values = {
                 name: decode_field(known[name]) if name in known else records.default_of(cls, name)
