@@ -32,6 +32,8 @@ _FORMS: dict[tuple[Any, ...], bool] = {
     (int, str, list, str, int, int): True,
 }
 """The classes in a call, and whether it names the machine."""
+_VERSION_BITS = 128
+"""Messages name the version, and Python refuses to print a number with thousands of digits."""
 
 
 @attrs.define(eq=False)
@@ -77,7 +79,7 @@ def decoded(data: bytes) -> Any:
 def call_in(item: Any) -> Call | None:
     """Return the call that a decoded command is, if it is one."""
     is_named = _FORMS.get(tuple(map(type, item[:7]))) if type(item) is list else None
-    if is_named is None:
+    if is_named is None or item[0].bit_length() > _VERSION_BITS:
         return None
     return Call(item[0], item[1], item[2], item[3] if is_named else None, once=item[3 + is_named :])
 
