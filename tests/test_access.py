@@ -19,6 +19,7 @@ from urllib.request import Request, urlopen
 import attrs
 import pytest
 from google.protobuf.message_factory import GetMessageClass
+from support.applications import node_of, rows_of
 from support.etcd import METHODS
 
 from dengine_sm import (
@@ -31,6 +32,9 @@ from dengine_sm import (
     command,
     query,
 )
+from dengine_sm.application.containers import length_in
+from dengine_sm.application.effects import Effect
+from dengine_sm.application.layout import SESSIONS
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.etcd.messages import pb
@@ -314,6 +318,26 @@ async def test_roles_hold_for_commands_and_queries_of_an_application(
         ):
             with pytest.raises(ClientError, match="PERMISSION_DENIED"):
                 await refused
+
+
+async def test_a_user_without_the_root_role_releases_sessions(tmp_path: Path) -> None:
+    async with node_of(Stock, tmp_path) as node, serve(node, root_token=TOKEN) as server:
+        await add_all(node)
+
+        async with Client(server.address, token="shop") as client:
+            await client.execute(Stock.take, 2)
+
+        assert length_in(rows_of(node)[SESSIONS]) == 0
+
+
+async def test_not_even_root_can_send_an_effect(tmp_path: Path) -> None:
+    async with (
+        node_of(Stock, tmp_path) as node,
+        serve(node, root_token=TOKEN) as server,
+        Client(server.address, token=TOKEN) as client,
+    ):
+        with pytest.raises(ClientError, match="only nodes write this kind of entry"):
+            await client.apply([*Effect(b"", b"id", {}, b"").entries("")])
 
 
 async def test_a_password_logs_in_until_it_changes(node: Node, address: str) -> None:
