@@ -49,6 +49,7 @@ def test_later_sources_win(tmp_path: Path) -> None:
         "DENGINE_SM__LOG__OPTIONS__B": "2",
         "DENGINE_SM__LOG__OPTIONS__DEEP__Y": "[1, 2]",
         "DENGINE_SM__STATE_MACHINE__OPTIONS__WORD": "127.0.0.1:1",
+        "DENGINE_SM__STATE_MACHINE__STORAGE": "lmdb",
         "DENGINE_SM_TARGET": "of the client",
     }
     overrides = {"node.name": "override", "node.data_dir": None, "log.options": {"c": 3}}
@@ -57,7 +58,7 @@ def test_later_sources_win(tmp_path: Path) -> None:
 
     assert config == NodeConfig(
         node=NodeSection(name="override", data_dir=Path("7"), require_data=True),
-        state_machine=StateMachineSection(options={"word": "127.0.0.1:1"}),
+        state_machine=StateMachineSection(options={"word": "127.0.0.1:1"}, storage="lmdb"),
         log=LogSection(options={"a": 1, "b": 2, "c": 3, "deep": {"x": 1, "y": [1, 2]}}),
         snapshot=SnapshotSection(min_log_bytes=5),
         server=ServerSection(enabled=False, listen="[::1]:0"),

@@ -63,7 +63,7 @@ class NewStock(Stock, version=2):
 
     @staticmethod
     def convert_stock(quantity: int) -> str:
-        return str(quantity)
+        return f"{quantity:d}"  # refuses its own result
 
     @staticmethod
     def convert_order(item: str) -> bytes:
