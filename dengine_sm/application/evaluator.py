@@ -20,7 +20,7 @@ from dengine_sm.application.evaluation import Answer, Evaluation
 from dengine_sm.application.failures import ConversionFailed, SchemaError, error_of
 from dengine_sm.application.schema import ANNOUNCE_MS
 from dengine_sm.application.state import ApplicationState, Chore
-from dengine_sm.application.timers import name_in
+from dengine_sm.application.timers import code_of, name_in
 from dengine_sm.application.watchdog import TimerNote
 from dengine_sm.contract import ApplyResult, EvaluationHost, Outcome
 from dengine_sm.errors import (
@@ -54,7 +54,9 @@ class Evaluator:
         self._host, self._node = host, host.node
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
-        self._note = TimerNote(host.directory / "TIMER")
+        self._note = TimerNote(
+            host.directory / "TIMER", code_of(*self._state().newest.operations.values())
+        )
         self._announce_s = math.inf
 
     def _state(self) -> ApplicationState:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
+from types import CodeType
 from typing import Any
 
 import attrs
@@ -52,13 +52,17 @@ def _signature(operation: Operation[Any, Any, Any]) -> tuple[bytes, list[Any]]:
     return sha256(encode(described)).digest()[:8], described
 
 
-def code_of(operation: Operation[Any, Any, Any] | None) -> bytes:
-    """Return what changes when a command is edited."""
-    if operation is None:
-        return b""
-    with suppress(OSError):
-        return sha256(inspect.getsource(operation.function).encode(errors="replace")).digest()
-    return sha256(operation.function.__code__.co_code).digest()
+def code_of(*operations: Operation[Any, Any, Any] | None) -> bytes:
+    """Return what changes when a command is edited; its file may have changed since the import."""
+    codes = [inspect.unwrap(one.function).__code__ for one in operations if one is not None]
+    return sha256(ascii([*map(_described, codes)]).encode()).digest()[:8]
+
+
+def _described(constant: Any) -> Any:
+    """Leave out lines, addresses and the order of sets."""
+    if isinstance(constant, CodeType):
+        return [constant.co_code, constant.co_names, *map(_described, constant.co_consts)]
+    return sorted(map(ascii, constant)) if isinstance(constant, frozenset) else constant
 
 
 @attrs.frozen

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import logging
 import os
+import struct
 import sys
 import threading
 import time
 import traceback
 from contextlib import suppress
 from pathlib import Path
-from struct import Struct
 
 _POLL_S = 0.25
 _FIRST_REPORT_S = 2.0
 _FRAMES = 12
-_NOTE = Struct(">QQ")
+_NOTE = struct.Struct(">QQ8s")
 _ATTEMPTS = 2
 
 logger = logging.getLogger("dengine_sm.application")
@@ -64,17 +64,19 @@ class Watchdog:
 
 
 class TimerNote:
-    """A file with the number of the timer that runs, and how often it was begun.
+    """A file with the number of the timer that runs, and how often this code has begun it.
 
     It is not synced: it has to outlive only a killed process, and losing it costs one more attempt.
     """
 
-    def __init__(self, path: Path) -> None:
-        self._path, self._fd = path, -1
+    def __init__(self, path: Path, code: bytes) -> None:
+        self._path, self._fd, self._code = path, -1, code
         self.running = 0
         self._unfinished, self._attempts = 0, 0
-        with suppress(OSError):
-            self._unfinished, self._attempts = _NOTE.unpack(path.read_bytes().ljust(16, b"\0")[:16])
+        with suppress(OSError, struct.error):
+            unfinished, attempts, tried = _NOTE.unpack(path.read_bytes())
+            if tried == code:
+                self._unfinished, self._attempts = unfinished, attempts
 
     @property
     def hung(self) -> int | None:
@@ -88,7 +90,7 @@ class TimerNote:
         with suppress(OSError):
             if self._fd < 0:
                 self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
-            os.pwrite(self._fd, _NOTE.pack(number, attempts if number else 0), 0)
+            os.pwrite(self._fd, _NOTE.pack(number, attempts if number else 0, self._code), 0)
 
     def forget(self) -> None:
         """Forget the attempts at a timer that is parked."""

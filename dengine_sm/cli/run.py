@@ -22,7 +22,13 @@ import click
 
 from dengine_sm.cli.app import example, run_async
 from dengine_sm.cli.output import print_json
-from dengine_sm.cli.service import LEVELS, feed_watchdog, notify, set_up_logging
+from dengine_sm.cli.service import (
+    LEVELS,
+    feed_watchdog,
+    notify,
+    set_up_logging,
+    sharing_the_interpreter,
+)
 from dengine_sm.cli.target import config_options, json_option
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.platform import raise_descriptor_limit
@@ -78,7 +84,8 @@ def run(
     config = load_node_config(**options, listen=listen)
     sys.setswitchinterval(_SWITCH_S)
     raise_descriptor_limit()  # each connection takes a descriptor
-    run_async(_serve(config, machine, as_json))
+    with sharing_the_interpreter():
+        run_async(_serve(config, machine, as_json))
 
 
 def load_node_config(

@@ -6,8 +6,10 @@ import asyncio
 import json
 import logging
 import os
+import signal
 import socket
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 LEVELS = ("debug", "info", "warning", "error")
@@ -53,3 +55,19 @@ async def feed_watchdog() -> None:
         while period_us := int(os.environ.get("WATCHDOG_USEC", 0)):
             notify("WATCHDOG=1")
             await asyncio.sleep(period_us / 2_000_000)
+
+
+@contextmanager
+def sharing_the_interpreter() -> Iterator[None]:
+    """Let other threads run while the main one is stuck in C, such as in a regular expression.
+
+    Such code keeps the interpreter lock, but runs signal handlers. The thread that reports a
+    hanging command needs that lock.
+    """
+    signal.signal(signal.SIGVTALRM, lambda *_: None)
+    signal.siginterrupt(signal.SIGVTALRM, False)
+    signal.setitimer(signal.ITIMER_VIRTUAL, 0.05, 0.05)  # of CPU time
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import re
+import subprocess
+import sys
 from asyncio import CancelledError
 from contextlib import suppress
 from functools import partial
@@ -277,3 +280,32 @@ def test_a_hanging_timer_is_parked_after_two_kills_until_it_is_edited(tmp_path: 
     assert all("timer 1 is parked, because spin did not return" in shown for shown in parked)
     assert all(shown.endswith("['before'] ['1: spin']\n") for shown in parked)
     assert edited.endswith("['before', 'spun'] None\n")
+
+
+def test_a_timer_that_is_fixed_after_two_kills_is_not_parked(tmp_path: Path) -> None:
+    run_worker(tmp_path, "plan")
+    run_worker(tmp_path)
+
+    edited = run_worker(tmp_path, source=HANGING.replace('while "hangs"', "while False"))
+
+    assert edited.endswith("['spun'] None\n")
+
+
+def test_a_command_that_hangs_in_a_regular_expression_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "mail.py").write_text(
+        IMPORTS + "import re\nclass Mail(Machine):\n    @command\n    def accept(self) -> None:\n"
+        "        re.match('(a+)+$', 'a' * 99 + '!')\n"
+    )
+    program = [sys.executable, "-m", "dengine_sm.cli"]
+    run = [*program, "run", "--machine", "mail:Mail", "--listen", "127.0.0.1:0", "--json"]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True, "cwd": tmp_path}
+
+    with subprocess.Popen(run, **pipes) as node:
+        try:
+            target = json.loads(node.stdout.readline())["listen"]
+            subprocess.run([*program, "call", "--target", target, "--timeout=1", "accept"], **pipes)
+            report = next(line for line in node.stderr if "has run for" in line)
+        finally:
+            node.kill()
+
+    assert "the command accept" in report
