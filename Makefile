@@ -17,7 +17,7 @@ PYTEST_ARGS ?= -n $(WORKERS) --dist worksteal
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-all test-latest test-lowest bench lint format lock upgrade proto clean
+.PHONY: run test test-all test-latest test-lowest docs bench lint format lock upgrade proto clean
 
 run: $(INSTALLED)
 	$(BIN)/python examples/run_demo.py --backend $(BACKEND)
@@ -57,6 +57,9 @@ test-lowest: $(UV)
 	$(UV) pip install --quiet --python .venv-lowest --resolution lowest-direct \
 	  --config-settings editable_mode=compat $(PROJECTS:%=-e %)
 	.venv-lowest/bin/python -m pytest $(PYTEST_ARGS)
+
+docs: $(INSTALLED)
+	$(BIN)/mkdocs build --strict
 
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
