@@ -127,7 +127,7 @@ async def test_an_old_node_halts_at_the_switch(old, cluster):
 
     cluster.spawn(NEW, 2, "Shop").wait_ready()
 
-    advice = "this log was upgraded: install dengine-sm 0.3 or newer"
+    advice = "this log was upgraded: install a newer dengine-sm"
     assert advice in await asyncio.to_thread(cluster.nodes[0].failure)  # it was left running
     halted = cluster.spawn(old, 1, "Shop").failure()
     assert advice in halted or "machine Shop/2" in halted  # if there is a snapshot by now
