@@ -350,7 +350,7 @@ def test_a_lost_log_is_refused_until_the_choice_is_made(tmp_path: Path) -> None:
     assert "'dengine-sm recover'" in reason
     assert still_refused == reason
     assert [json.loads(shown.stdout)[name] for name in ("log", "state")] == [1, None]
-    assert chosen.stdout.startswith("recovered up to entry 1; what was there before is in")
+    assert chosen.stdout.startswith("recovered up to entry 1; the old files are in")
     with running(tmp_path) as node:
         assert node.call("get", "k").stdout == "1\n"
 

@@ -32,7 +32,7 @@ __all__ = ["main"]
 def main() -> None:
     """Run a replicated state machine, and talk to a running one.
 
-    Where clients have to log in, put a token into the variable DENGINE_SM_TOKEN.
+    If the node requires authentication, set DENGINE_SM_TOKEN to a token.
     """
 
 

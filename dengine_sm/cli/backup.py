@@ -37,7 +37,7 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
     """Write the data of a node into FILE.
 
     With --config or --data-dir, that is a stopped node; otherwise the one at --target. The file is
-    a tar archive of one point in time, which every backend can go on from. It is verified before
+    a tar archive of one point in time, which can be restored on any backend. It is verified before
     it replaces an older one.
     """
     aside = file.with_name(file.name + ".new")
@@ -138,7 +138,7 @@ def verify(path: Path, as_json: bool) -> None:
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
     required=True,
-    help="A new or empty directory; the node that is started there goes on from the backup.",
+    help="A new or empty directory; a node that starts there has the state of the backup.",
 )
 @json_option
 def restore(file: Path, data_dir: Path, as_json: bool) -> None:

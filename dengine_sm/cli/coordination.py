@@ -230,7 +230,7 @@ def _reap_until(process: subprocess.Popen[bytes]) -> int:
 
 
 async def _end_children() -> None:
-    """Terminate the command with all that it has started, and kill what goes on.
+    """Terminate the command with all that it has started, and kill what keeps running.
 
     A process group of its own would be simpler to end, but would lose the terminal.
     """
@@ -249,7 +249,7 @@ async def _end_children() -> None:
 
 @click.group()
 def lease() -> None:
-    """Let keys expire together, unless they are kept alive."""
+    """Manage leases, whose keys expire together after a TTL."""
 
 
 _lease_id = click.argument("lease_id", metavar="ID", type=parse_lease)

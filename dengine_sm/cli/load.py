@@ -80,10 +80,9 @@ def load(
 ) -> None:
     """Load a file of puts and deletes.
 
-    It has one JSON object a line, and is loaded in that order. The state remembers how far, under a
-    key that is deleted at the end. So run the same command again to go on after an interruption,
-    through any node of a cluster. Bad lines are reported and left out; exit code 1 if there were
-    any.
+    The file has one JSON object per line, and is loaded in order. Progress is stored under a key
+    that is deleted at the end. After an interruption, run the same command again to resume,
+    through any node of a cluster. Invalid lines are reported and skipped, with exit code 1.
     """
     with open(file, "rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
@@ -99,7 +98,7 @@ def load(
     try:
         ask(send)
     except (DEngineError, KeyboardInterrupt):
-        click.echo(f"{job.lines} lines are done; run the same command again to go on", err=True)
+        click.echo(f"{job.lines} lines are done; run the same command again to resume", err=True)
         raise
     if as_json:
         print_json({"event": "done", "lines": job.lines, "sent": job.sent, "refused": job.refused})

@@ -35,7 +35,7 @@ from dengine_sm.platform import raise_descriptor_limit
 
 _FAREWELL_S = 0.1
 _SWITCH_S = 0.0001
-"""After this time, a thread that scans lets the event loop go on."""
+"""After this time, a thread that scans yields to the event loop."""
 
 if TYPE_CHECKING:
     from dengine_sm.config import NodeConfig, ServerSection
@@ -218,16 +218,16 @@ def _announce(node: Node, address: str | None, as_json: bool) -> None:
     "--from",
     "source",
     type=click.Choice(["log", "state"]),
-    help="Go on from this, and give up what it lacks.",
+    help="Recover from this source, and discard all entries after its last one.",
 )
 @click.option("--machine", metavar="MODULE:CLASS", help="The Machine class that the node runs.")
 @json_option
 def recover(source: str | None, machine: str | None, as_json: bool, **options: Any) -> None:
-    """Go on after data was lost.
+    """Recover a data directory after data loss.
 
-    Without --from it shows what is left, and changes nothing. With it, a new log begins behind the
-    last entry that is left. Everything that was there is moved aside, into the data directory's
-    `before-recovery-...`.
+    Without --from, show the last entry that each source reaches, and change nothing. With it,
+    start a new log after that entry. The old log, snapshots and state are moved to
+    `before-recovery-...` in the data directory.
     """
     from dengine_sm.node.recover import go_on, survey
 
@@ -237,7 +237,7 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
         if as_json:
             print_json({"last_applied": last.index, "moved_aside": str(aside)})
         else:
-            click.echo(f"recovered up to entry {last.index}; what was there before is in {aside}")
+            click.echo(f"recovered up to entry {last.index}; the old files are in {aside}")
         return
     found = run_async(survey(config, chosen))
     problem = found.log.partition(";")[0]  # the rest of the message names this command
@@ -252,7 +252,7 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
         click.echo(f"--from {name}: {reach}")
     if all(isinstance(end, str) for end in ends.values()):
         click.echo(
-            "nothing to go on from: put a backup into a new directory by 'dengine-sm restore'"
+            "nothing to recover from: restore a backup to a new directory with 'dengine-sm restore'"
         )
 
 

@@ -44,7 +44,7 @@ def _file_option(name: str, help_text: str) -> Callable[[Function], Function]:
 
 
 def _ssl_context(ca: str, cert: str, key: str) -> ssl.SSLContext | None:
-    """Return how to encrypt, or None without a certificate's authority."""
+    """Return how to encrypt, or None without a CA."""
     if not ca:
         if cert or key:
             raise ConfigError("--tls-cert, --tls-key: expected --tls-ca as well")
@@ -83,7 +83,7 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         metavar="SECONDS",
         help="How long to wait for each answer.",
     )
-    @_file_option("--tls-ca", "Authority of the node's certificate; switches TLS on.")
+    @_file_option("--tls-ca", "CA bundle for verifying the node's certificate; enables TLS.")
     @_file_option("--tls-cert", "Your own certificate, if the node asks for one.")
     @_file_option("--tls-key", "The key of your certificate.")
     @functools.wraps(command)

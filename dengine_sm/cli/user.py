@@ -53,7 +53,7 @@ def _find(users: Users, name: str) -> User:
 
 @click.group()
 def user() -> None:
-    """Manage who may log in.
+    """Manage users, their roles and their tokens.
 
     All nodes of a cluster have the same users, which clients of etcd can manage, too.
     """
@@ -72,8 +72,8 @@ def user() -> None:
     multiple=True,
     metavar="ROLE",
     help="read:PREFIX, write:PREFIX (which includes reading), call:NAME for a command or query of "
-    "an application, root for everything, or a role that was added with etcdctl. Nothing behind "
-    "the colon stands for everything.",
+    "an application, root for everything, or a role that was added with etcdctl. An empty "
+    "PREFIX or NAME matches everything.",
 )
 @click.password_option(prompt_required=False, metavar="", help="Ask for a password.")
 @node_options

@@ -1,4 +1,4 @@
-"""The commit log `embedded`: files of this machine, synced before anything is acknowledged.
+"""The commit log `embedded`: local files, synced before anything is acknowledged.
 
     <first index>.log = header, frame*, zeros
     header = "DSLG", version, salt, term, first index, [term, time, elapsed] before it, crc
@@ -7,7 +7,7 @@
     SYNCED = first index of the newest file, end of its newest synced frame, crc
 
 A frame is written and synced before the next one, so a crash leaves at most one frame unfinished,
-behind the end in SYNCED. Everything before that end was synced: if it is not there, it is lost, and
+after the end in SYNCED. Everything before that end was synced: if it is not there, it is lost, and
 the log refuses to open. Files are filled with zeros ahead of the frames, because a sync
 is faster when the file does not grow.
 
@@ -107,7 +107,7 @@ class _Segment:
     times: tuple[int, int]
     """Times of its last entry, at first those of the entry before it."""
     end: int = _HEADER.size
-    """Offset behind the last frame."""
+    """Offset after the last frame."""
     next_index: int = 0
     places: list[tuple[int, int]] = attrs.field(factory=list)
     """Index and offset of a frame every 64 KiB."""
@@ -133,7 +133,7 @@ class _Segment:
 
 
 class FileLog:
-    """A `CommitLog` in one directory of this machine."""
+    """A `CommitLog` in one local directory."""
 
     is_shared = False
     max_append_bytes = 1 << 30
@@ -181,7 +181,7 @@ class FileLog:
             except StorageError as exc:
                 if segment.path.exists():  # else it was purged
                     logger.error(
-                        "%s. The node goes on with its state; run 'dengine-sm snapshot', so that "
+                        "%s. The node keeps serving its state; run 'dengine-sm snapshot', so that "
                         "no rebuild needs this file",
                         str(exc).partition(";")[0],
                     )
@@ -243,7 +243,7 @@ class FileLog:
         return self._last_id
 
     def bytes_since(self, index: int) -> int:
-        """Return about how many bytes the entries behind an index take."""
+        """Return about how many bytes the entries after an index take."""
         return sum(
             segment.end - segment.place_before(index + 1)[1]
             for segment in self._segments
@@ -565,10 +565,10 @@ def _check_skipped(segment: _Segment) -> None:
 def _unfinished_bytes(segment: _Segment) -> int:
     data = segment.path.read_bytes()
     rest = len(data[segment.end :].rstrip(b"\0"))
-    # SYNCED may be old after a power failure: a sound frame behind shows that this one was synced.
+    # SYNCED may be old after a power failure: a later sound frame shows that this one was synced.
     for place in _MAYBE_FRAME.finditer(data, segment.end + 1, segment.end + rest):
         if next(_frames(data, segment, place.start()), None):
-            raise _lost(segment.path, f"damaged at offset {segment.end}, with entries behind it")
+            raise _lost(segment.path, f"damaged at offset {segment.end}, with entries after it")
     return rest
 
 
@@ -694,6 +694,6 @@ def _read_synced(path: Path) -> tuple[int, int]:
 def _lost(path: Path, problem: str) -> DataLossError:
     return DataLossError(
         f"{path}: {problem}; nothing was changed. 'dengine-sm recover' shows what is left and how "
-        "to go on",
+        "to recover it",
         path=path,
     )

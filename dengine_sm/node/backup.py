@@ -54,7 +54,7 @@ def check_backup(backup: ByteStream) -> SnapshotMetadata:
 
 
 def restore(backup: ByteStream, data_dir: Path) -> SnapshotMetadata:
-    """Make a data directory of a backup; its log begins behind that.
+    """Create a data directory from a backup; its log starts after the backup's last entry.
 
     Raises:
         SnapshotError: the backup is damaged, or of an unknown format.
@@ -167,7 +167,7 @@ def _find_unknown(data_dir: Path) -> Finding | None:
 
 
 def _verify_log(path: Path, snapshot: LogId) -> Finding:
-    """Check the log, and that it goes on where the newest sound snapshot ends."""
+    """Check the log, and that it continues where the newest sound snapshot ends."""
     try:
         segments, _ = check_log(path)
     except StorageError as exc:

@@ -1,6 +1,6 @@
-"""Goes on after a log or snapshots were lost: a survey of what is left, then an explicit choice.
+"""Recovers from a lost log or snapshots: a survey of what is left, then an explicit choice.
 
-Whatever is chosen becomes a snapshot, and a new log begins behind it. What was found in the data
+The chosen source becomes a snapshot, and a new log starts after it. What was found in the data
 directory is moved aside, never deleted.
 """
 
@@ -73,13 +73,13 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
 
 
 async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) -> tuple[LogId, Path]:
-    """Begin a new log behind the stored state, or behind what snapshots and log lead to.
+    """Start a new log after the stored state, or after the last entry that can be replayed.
 
     Returns:
         The last entry that is kept, and the directory that has what was there before.
 
     Raises:
-        DataLossError: there is nothing to go on from.
+        DataLossError: there is nothing to recover from.
         StorageError: a node is running in the directory, or the disk refused.
     """
     async with _opened(config, machine) as (directory, source):
@@ -134,7 +134,7 @@ async def _opened(
     if config.log.engine != "embedded":
         raise ConfigError(
             f"log engine {config.log.engine!r}: only the log in the data directory is recovered; "
-            "a shared one begins anew by 'dengine-sm cluster seed'"
+            "start a new shared log with 'dengine-sm cluster seed'"
         )
     source = NodeBuilder(config).state_machine(machine or config.state_machine.backend).source()
     directory = DataDirectory(config.node.data_dir)

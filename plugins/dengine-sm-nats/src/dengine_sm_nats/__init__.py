@@ -33,7 +33,7 @@ def dengine_sm_commit_logs() -> list[LogBackend]:
 @hookimpl
 def dengine_sm_commands() -> list[CliCommand]:
     """Return the command."""
-    summary = "try a cluster on this machine, or begin one with the state of a node"
+    summary = "try a cluster on this host, or seed one with the state of a node"
     return [CliCommand("cluster", _create_command, summary=summary)]
 
 

@@ -1,4 +1,4 @@
-"""`dengine-sm cluster`: a whole cluster on this machine, and the beginning of a real one."""
+"""`dengine-sm cluster`: a whole cluster on this host, and the beginning of a real one."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _TEXTS = {
 
 @click.group()
 def cluster() -> None:
-    """Try a cluster on this machine, or begin one with the state of a node."""
+    """Try a cluster on this host, or seed one with the state of a node."""
 
 
 @cluster.command(
@@ -58,7 +58,7 @@ def cluster() -> None:
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("dengine-cluster"),
     show_default=True,
-    help="Keeps everything; the next `up` goes on with it.",
+    help="Holds the data of all servers and nodes; the next `up` reuses it.",
 )
 @click.option(
     "--backend",
@@ -86,7 +86,7 @@ def up(
     port: int,
     as_json: bool,
 ) -> None:
-    """Run three NATS servers and some nodes on this machine, until SIGTERM or Ctrl-C."""
+    """Run three NATS servers and some nodes on this host, until SIGTERM or Ctrl-C."""
     if len(backends) not in (0, 1, nodes):
         raise click.UsageError(
             f"--backend is given {len(backends)} times for {nodes} nodes; expected once for all, "
@@ -163,7 +163,7 @@ def check() -> None:
 )
 @json_option
 def seed(file: Path, source: Path | None, archive: Path | None, as_json: bool) -> None:
-    """Begin a new cluster with the newest snapshot of a node, or with a backup."""
+    """Seed a new cluster with the newest snapshot of a node, or with a backup."""
     origin = source or archive
     if origin is None or (source and archive):
         raise click.UsageError("expected either --from DIRECTORY or --archive FILE")
@@ -175,7 +175,7 @@ def seed(file: Path, source: Path | None, archive: Path | None, as_json: bool) -
     if as_json:
         print_json({"event": "seeded", "stream": options.stream, "term": term, "index": last.index})
     else:
-        click.echo(f"the stream {options.stream!r} begins behind {last}; start the nodes")
+        click.echo(f"the stream {options.stream!r} starts after {last}; start the nodes")
 
 
 def _newest_snapshot(origin: Path, work: Path) -> PublishedSnapshot:

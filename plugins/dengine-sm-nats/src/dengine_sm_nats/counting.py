@@ -91,7 +91,7 @@ class Mark:
     """A place where all nodes take a snapshot."""
 
     position: Position
-    """Of the newest mark behind this entry; reads may lie between marks."""
+    """Of the newest mark after this entry; reads may lie between marks."""
     bytes_before: int = 0
     """That were read before it."""
     uploader: str = ""
@@ -103,7 +103,7 @@ class Mark:
 
 
 class Counting:
-    """Reads the messages behind a position.
+    """Reads the messages after a position.
 
     Args:
         start: the position.
@@ -140,7 +140,7 @@ class Counting:
         Raises:
             CorruptionError: a message arrived damaged.
             CommitLogError: a message has a newer format.
-            StateDivergenceError: this node's state is not that of the others.
+            StateDivergenceError: this node's state has diverged from the others.
         """
         items: list[Committed | SnapshotMark] = []
         for message in messages:
@@ -183,7 +183,7 @@ class Counting:
     def _limit(self, stamped_ms: int, stored_ms: int) -> tuple[int, int]:
         """Return the elapsed time of a message, and the servers' lead over the latest possible.
 
-        The clock of a node that started alone is behind the others'. If one of those wrote next,
+        The clock of a node that started alone lags the others'. If one of those wrote next,
         time would jump, and leases would end early. So no more time passes between two messages
         than by the clock of the servers, nor than by those of the nodes: servers' clocks are set.
         """
@@ -226,9 +226,9 @@ class Counting:
         told = ", ".join(f"{node} {one.hex()[:12]}" for node, one in sorted(mark.told.items()))
         log_id = LogId(self._term, mark.position.index)
         raise StateDivergenceError(
-            f"the state of this node ({self._node}) at {log_id} is not that of the others: its "
+            f"the state of this node ({self._node}) at {log_id} has diverged from the others: its "
             f"snapshot has checksum {mark.checksum.hex()[:12]}, observed {told}. Keep a copy of "
-            "its data directory, delete it, and start again: the node takes over their snapshot",
+            "its data directory, delete it, and start again: the node installs their snapshot",
             log_id=log_id,
         )
 

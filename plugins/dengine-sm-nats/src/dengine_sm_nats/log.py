@@ -1,7 +1,7 @@
 """The commit log `nats`: a JetStream stream that every node follows by itself.
 
 The servers order and store the messages that `counting.py` describes. The term of all entries is
-the second in which the stream was made, so that a stream made anew is another log.
+the second in which the stream was made, so that a recreated stream is another log.
 """
 
 from __future__ import annotations
@@ -209,7 +209,7 @@ class NatsLog:
         return LogId(self.term, index) if index else LogId.ZERO
 
     def bytes_since(self, index: int) -> int:
-        """Return about how many bytes the messages behind an index take."""
+        """Return about how many bytes the messages after an index take."""
         mark = self._counting.marks.get(index)
         return self._counting.read_bytes - (mark.bytes_before if mark else 0)
 
@@ -258,7 +258,7 @@ class NatsLog:
             return
         room_bytes = await self._room_bytes()
         if room_bytes + reserve_bytes <= 0 and (published := await self._board.published()):
-            await self._purge_behind(published[0])  # else the one before is kept, too
+            await self._purge_up_to(published[0])  # else the one before is kept, too
             room_bytes = await self._room_bytes()
         if room_bytes + reserve_bytes <= 0:
             raise CommitLogError(
@@ -430,16 +430,16 @@ class NatsLog:
         """Drop what the older published snapshot makes superfluous."""
         self._published = await self._board.published()
         if len(self._published) > 1 and self._published[-1].position.index <= up_to:
-            await self._purge_behind(self._published[-1])
+            await self._purge_up_to(self._published[-1])
 
-    async def _purge_behind(self, published: Published) -> None:
+    async def _purge_up_to(self, published: Published) -> None:
         sequence = published.position.sequence + 1
         await self._servers.ask(
             "purge the log", lambda: self._servers.js.purge_stream(self._name, seq=sequence)
         )
 
     async def seed(self, metadata: SnapshotMetadata, directory: Path) -> None:
-        """Begin this log, which must be new, behind a snapshot of another one.
+        """Begin this log, which must be new, after a snapshot of another one.
 
         Raises:
             CommitLogError: it is not new, or the servers refused.

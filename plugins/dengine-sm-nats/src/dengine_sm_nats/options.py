@@ -64,7 +64,7 @@ class NatsLogOptions:
     credentials: Path | None = None
     """A .creds file, in place of user and password."""
     tls_ca: Path | None = None
-    """Certificates of the authority that signed the servers'; switches TLS on."""
+    """CA bundle for verifying the servers' certificates; enables TLS."""
     tls_cert: Path | None = None
     """This node's own certificate, if the servers ask for one."""
     tls_key: Path | None = None

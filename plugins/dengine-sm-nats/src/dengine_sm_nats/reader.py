@@ -88,7 +88,7 @@ class Reader:
         self._arrived.put_nowait(None)
 
     def announce(self, address: str) -> None:
-        """Go on with a consumer that has another address."""
+        """Switch to a consumer that has another address."""
         self._address = address
         self._arrived.put_nowait(None)
 
@@ -98,7 +98,7 @@ class Reader:
         Raises:
             PurgedError: the next message was purged.
             CorruptionError: no server has the next message.
-            DataLossError: the stream was deleted and made anew.
+            DataLossError: the stream was deleted and recreated.
             CommitLogError: the connection is closed for good, as after other credentials.
         """
         client = self._servers.client
@@ -136,7 +136,7 @@ class Reader:
         name = str(self._stream.config.name)
         info = await self._servers.js.stream_info(name)
         if info.created != self._stream.created:
-            raise DataLossError(f"the stream {name!r} was deleted and made anew")
+            raise DataLossError(f"the stream {name!r} was deleted and recreated")
         if info.state.first_seq > self._next:
             raise PurgedError(
                 f"messages {self._next} to {info.state.first_seq - 1} of the stream were purged"
@@ -204,7 +204,7 @@ class Reader:
         self._holes += 1
         if self._holes > _MOST_HOLES:
             raise CorruptionError(
-                f"no server that could be asked has {missing}: bring back the servers that are "
+                f"no reachable server has {missing}: bring back the servers that are "
                 "down; if none has them, a node with an empty data directory starts from the "
                 "newest snapshot"
             )

@@ -70,7 +70,7 @@ class Servers:
         """Connect; `close` is due also when this fails.
 
         Raises:
-            CommitLogError: no server lets this node in, they are too old, or do not sync.
+            CommitLogError: no server accepts a connection, they are too old, or do not sync.
         """
         options = self._options
         reasons: set[str] = set()
@@ -102,7 +102,7 @@ class Servers:
                 await asyncio.wait([connecting], timeout=_PAUSE_S)
         if connecting.cancelled() or connecting.exception():
             raise CommitLogError(
-                f"none of the servers {', '.join(options.servers)} let this node in within "
+                f"none of the servers {', '.join(options.servers)} accepted a connection within "
                 f"{options.timeout_s:g} s: {', '.join(sorted(reasons)) or 'no answer'}"
             )
         version = self.client.connected_server_version
@@ -292,7 +292,7 @@ class Servers:
                 break
             await asyncio.sleep(_PAUSE_S)
         if is_in_doubt:
-            text = f"the servers do not tell what became of a message ({error})"
+            text = f"the servers did not report the outcome of a message ({error})"
             raise InDoubtError(f"{text}; it may be committed") from error
         raise CommitLogError(f"nothing was committed: no server leads {subject!r}") from error
 

@@ -38,7 +38,7 @@ class Published:
 
     metadata: SnapshotMetadata
     position: Position
-    """Where reading the log goes on behind it."""
+    """Where reading the log resumes after it."""
     origin: LogId
     """Where the first snapshot ended; that of a seeded log has the term of another one."""
     upload: str
