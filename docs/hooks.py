@@ -1,0 +1,111 @@
+"""Adapts the repository's Markdown and docstrings to the site that `make docs` builds.
+
+Pages link to files outside `docs/` by relative paths, which work in a clone. The site gets a copy
+of each such file under `repository/`, so that the links work there too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+import griffe
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+
+DOCS = Path(__file__).resolve().parent
+ROOT = DOCS.parent
+CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?!\w+:)(?P<path>[^)#\s]+)", re.S | re.M)
+CLAUSE = re.compile(r"^    ([A-Z]+-\d+):", re.M)
+MODULES_FOR_USERS = {"dengine_sm.contract", "dengine_sm.kv", "dengine_sm.log.contract"}
+"""The docstrings of other modules are for contributors."""
+INTERNAL_MEMBERS = {
+    "Access": r".*",
+    "Application": r".*",
+    "Client": r"servers",
+    "Entry": r"timestamp_ms",
+    "Machine": r"converters|defined_at|dengine_sm_backends",
+    "MemoryEngine": r".*",
+    "Node": r"announce|entry_at_once|immediate_get",
+    "Operation": r"answer|belong_to|bind|copy_of|read_types|to_bytes",
+    "Rejected": r"decoded|encoded|kinds",
+}
+"""Members of public classes that have no underscore only because other modules use them."""
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Add the files that pages link to, and point the links at the copies."""
+    pending = [DOCS / page.src_uri for page in files.documentation_pages()]
+    seen = set(pending)
+    while pending:
+        source = pending.pop()
+        text, targets = _relink(source)
+        if page := files.get_file_from_path(_uri(source)):
+            page.content_string = text
+        else:
+            files.append(File.generated(config, _uri(source), content=text))
+        pending += targets - seen
+        seen |= targets
+    return files
+
+
+def _uri(path: Path) -> str:
+    if path.is_relative_to(DOCS):
+        return path.relative_to(DOCS).as_posix()
+    return f"repository/{path.relative_to(ROOT).as_posix().removesuffix('.md')}.md"
+
+
+def _markdown(path: Path) -> str:
+    if path.suffix == ".md":
+        return path.read_text(encoding="utf-8")
+    head = f"---\nsearch: {{exclude: true}}\n---\n# `{path.relative_to(ROOT)}`\n\n"
+    if path.is_dir():
+        shown = [one for one in sorted(path.iterdir()) if one.suffix in (".md", ".py", ".toml")]
+        return head + "".join(f"- [`{one.name}`]({one.name})\n" for one in shown)
+    return f"{head}````{path.suffix[1:]}\n{path.read_text(encoding='utf-8')}\n````\n"
+
+
+def _relink(source: Path) -> tuple[str, set[Path]]:
+    """Return the page of a file, and the files outside `docs/` that it links to."""
+    outside = set()
+
+    def replace(match: re.Match[str]) -> str:
+        if not match["path"]:
+            return match[0]
+        target = ((source if source.is_dir() else source.parent) / match["path"]).resolve()
+        if not target.exists():
+            return match[0]  # MkDocs reports it
+        if not target.is_relative_to(DOCS):
+            outside.add(target)
+        return f"]({os.path.relpath(_uri(target), Path(_uri(source)).parent)}"
+
+    text = _markdown(source)
+    has_links = source.suffix == ".md" or source.is_dir()
+    return CODE_OR_LINK.sub(replace, text) if has_links else text, outside
+
+
+class ManualDocstrings(griffe.Extension):
+    """Hides internal members, and turns plain-text module docstrings into Markdown."""
+
+    def on_class_members(self, *, cls: griffe.Class, **kwargs: Any) -> None:
+        """Drop internal members, and the labels that every attribute has."""
+        for name, member in list(cls.members.items()):
+            if not name.startswith("_") and re.fullmatch(INTERNAL_MEMBERS.get(cls.name, ""), name):
+                del cls.members[name]
+            elif not member.is_alias:
+                member.labels -= {"class-attribute", "instance-attribute"}
+
+    def on_module_instance(self, *, mod: griffe.Module, **kwargs: Any) -> None:
+        """List the contract's clauses, keep the exception tree, and hide other docstrings."""
+        if mod.docstring is None:
+            return
+        text = mod.docstring.value
+        if mod.path == "dengine_sm.errors":
+            summary, _, tree = text.partition("\n\n")
+            mod.docstring.value = f"{summary}\n\n```text\n{tree}\n```"
+        elif mod.path in MODULES_FOR_USERS:
+            mod.docstring.value = CLAUSE.sub(r"    - **\1**:", text)
+        else:
+            mod.docstring = None

@@ -1,0 +1,113 @@
+site_name: dengine_sm
+site_description: Write, test and run a replicated state machine in Python
+site_dir: build/site
+
+theme:
+  name: material
+  font: false # the default fonts come from another host
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}
+
+extra:
+  polyfills: [assets/iframe-worker.js] # without one, the offline plugin loads it from another host
+extra_css: [assets/manual.css]
+
+hooks: [docs/hooks.py]
+exclude_docs: |
+  /hooks.py
+  __pycache__/
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+not_in_nav: /repository/
+
+markdown_extensions:
+  - admonition
+  - attr_list
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+plugins:
+  - search:
+      separator: '[\s\-_.,:=()\[\]"`/]+' # so that "chunk" finds apply_chunk
+  - offline
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            extensions: ["docs/hooks.py:ManualDocstrings"]
+            docstring_options: {warnings: false} # docstrings leave out what annotations say
+            docstring_section_style: list
+            filters: ["!^_"]
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_if_no_docstring: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
+
+nav:
+  - Overview: index.md
+  - Get started:
+      - howto/install.md
+      - tutorial.md
+      - howto/choose-a-backend.md
+      - howto/test-an-application.md
+  - Write a plugin:
+      - tutorial-backend.md
+      - howto/engine-on-a-server.md
+      - howto/custom-state-machine.md
+      - howto/prove-a-backend.md
+  - Use the key-value store:
+      - howto/use-the-client.md
+      - howto/use-etcd-clients.md
+      - howto/use-transactions.md
+      - howto/watch-changes.md
+      - howto/use-leases.md
+      - howto/lock.md
+      - howto/elect-a-leader.md
+      - howto/exactly-once.md
+  - Operate:
+      - howto/operate-a-node.md
+      - howto/serve-other-machines.md
+      - howto/run-a-cluster.md
+      - howto/cluster-failures.md
+      - howto/upgrade.md
+  - Concepts:
+      - explanation/durability.md
+      - explanation/determinism.md
+      - explanation/cluster.md
+      - benchmarks.md
+  - Reference:
+      - reference/config.md
+      - reference/cli.md
+      - reference/machine.md
+      - reference/conformance.md
+      - reference/commands.md
+      - reference/formats.md
+  - Python API:
+      - api/index.md
+      - api/node.md
+      - api/application.md
+      - api/client.md
+      - api/kv.md
+      - api/engine.md
+      - api/contract.md
+      - api/plugins.md
+      - api/log.md
+      - api/conformance.md
+      - api/config.md
+      - api/errors.md
+  - Project:
+      - repository/CHANGELOG.md
+      - repository/CONTRIBUTING.md
