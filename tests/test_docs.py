@@ -1,7 +1,10 @@
-"""The Python code of README, documentation and examples runs, and links lead somewhere."""
+"""The manual: its code runs, its links resolve, and its site builds with the whole public API."""
 
 from __future__ import annotations
 
+import importlib
+import inspect
+import json
 import re
 import subprocess
 import sys
@@ -11,6 +14,19 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES += sorted(ROOT.glob("plugins/*/README.md"))
+PUBLIC_MODULES = [
+    "dengine_sm",
+    "dengine_sm.application",
+    "dengine_sm.client",
+    "dengine_sm.conformance",
+    "dengine_sm.contract",
+    "dengine_sm.errors",
+    "dengine_sm.kv",
+    "dengine_sm.log.contract",
+    "dengine_sm.node",
+    "dengine_sm.server",
+]
 
 
 def code_of(page: Path) -> str:
@@ -46,3 +62,67 @@ def test_links_of_a_page_lead_somewhere(page: Path) -> None:
     missing = [link for link in links if not (page.parent / link).exists()]
 
     assert missing == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_a_page_says_before_or_after(page: Path) -> None:
+    """In a log, "behind" and "go on from" can be read in either direction."""
+    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.S | re.M)
+
+    assert re.findall(r"\bbehind\b|\bgo(?:es)?\s+on\s+from\b", prose, re.I) == []
+
+
+def exports_of(module_name: str) -> dict[str, object]:
+    """Return the names in `__all__`, or else the public classes that the module defines."""
+    module = importlib.import_module(module_name)
+    defined = [
+        name
+        for name, value in inspect.getmembers(module, inspect.isclass)
+        if value.__module__ == module_name and not name.startswith("_")
+    ]
+    return {name: getattr(module, name) for name in vars(module).get("__all__", defined)}
+
+
+def undocumented_in(site: Path) -> list[str]:
+    exports = {module: exports_of(module) for module in PUBLIC_MODULES}
+    html = "".join(page.read_text() for page in site.glob("api/*.html"))
+    headings = re.findall(r'<h\d id="(dengine_sm[\w.]*)\.(\w+)"', html)
+    documented = {
+        (name, id(getattr(sys.modules[parent], name)))
+        for parent, name in headings
+        if parent in sys.modules
+    }
+    return [
+        f"{module}.{name}"
+        for module, values in exports.items()
+        for name, value in values.items()
+        if (name, id(value)) not in documented
+    ]
+
+
+def resources_of_other_hosts(site: Path) -> list[str]:
+    tag = r'<(?:script|link|img|iframe)\b[^>]*\b(?:src|href)="((?:https?:)?//[^"]*)'
+    style = r"""(?:url\(|@import )["']?((?:https?:)?//[^)"']*)"""
+    files = [*site.rglob("*.html"), *site.rglob("*.css")]
+    return [
+        url for file in files for one in (tag, style) for url in re.findall(one, file.read_text())
+    ]
+
+
+def test_the_site_builds_complete_and_self_contained(tmp_path: Path) -> None:
+    """One test, because parallel workers would each repeat a fixture's build."""
+    built = subprocess.run(
+        [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert built.returncode == 0, built.stderr
+    assert undocumented_in(tmp_path) == []
+    assert resources_of_other_hosts(tmp_path) == []
+    index = json.loads((tmp_path / "search/search_index.json").read_text())
+    text = " ".join(section["text"] for section in index["docs"])
+    terms = ["replay", "rollback", "atomic", "retry", "quorum", "failover", "apply_chunk"]
+    assert [term for term in terms if term not in text] == []
