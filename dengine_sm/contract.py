@@ -11,7 +11,7 @@ a machine may lose its state, but it must never present a wrong one.
 **What the node does**, and a machine relies on:
 
 - NODE-1: it locks its data directory. The machine's directory is private to it, and is empty or as
-  the machine left it.
+  the machine left it; with `SupportsDestroy`, it also holds the state's identity.
 - NODE-2: it calls `apply_chunk` from one task, never twice at a time. The first entry follows
   `last_applied()`, and a chunk has no gap and no repetition.
 - NODE-3: it replaces a state as a whole, by filling a new machine in an empty directory.
@@ -36,7 +36,7 @@ Applying:
     APPLY-3: if `apply_chunk` raises, nothing has changed, or the machine refuses everything until
         it is started again.
     APPLY-4: where the log is cut into chunks changes neither results nor state; an entry sees the
-        effects of earlier entries of its chunk.
+        effects of earlier entries of its chunk. Only `SupportsAnswerLimit` may omit a value.
     APPLY-5: a malformed or unknown command is `REJECTED`, and the next entry is applied. An entry
         without data only advances `last_applied()` and the time.
 
@@ -75,19 +75,26 @@ from __future__ import annotations
 import asyncio
 import enum
 import shutil
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
 import attrs
 
 from dengine_sm._compat import arguments, tables
 from dengine_sm._compat.names import old_arguments, old_members, old_names
+from dengine_sm._signatures import attribute, mismatches
 from dengine_sm.errors import CorruptionError, NotRunningError
 from dengine_sm.files import storage_errors, sync_tree
+from dengine_sm.identity import is_copy
 
 CONTRACT_VERSION = 2
 """Rises with every clause that is added or made stricter."""
+OLDEST_CONTRACT_VERSION = 2
+"""The oldest version that nodes load, and that of every plugin which declares none.
+
+It does not rise with `CONTRACT_VERSION`: such a plugin was not written for later clauses.
+"""
 
 
 @attrs.frozen(order=True)
@@ -204,11 +211,15 @@ class ReadConsistency(enum.Enum):
     """The newest entries: answered from the local state, without asking the log."""
 
 
+@runtime_checkable
 class StateMachine(Protocol):
     """A replicated state machine; the module's docstring has its promises.
 
     The node calls everything but the reads from one task, never two at a time; a snapshot being
     written goes on beside later applies. Any thread may read, and may call `flush`.
+
+    `isinstance(x, StateMachine)` tests that the twenty names exist; the loader also checks their
+    signatures.
     """
 
     def start(self) -> None:
@@ -320,6 +331,7 @@ class StateMachine(Protocol):
         ...
 
 
+@runtime_checkable
 class SupportsScan(Protocol):
     """A machine that lists keys in order."""
 
@@ -342,6 +354,7 @@ class SupportsScan(Protocol):
         ...
 
 
+@runtime_checkable
 class SupportsPreparing(Protocol):
     """A machine that computes while the log is synced."""
 
@@ -353,6 +366,7 @@ class SupportsPreparing(Protocol):
         ...
 
 
+@runtime_checkable
 class SupportsDeadlines(Protocol):
     """A machine in which something expires."""
 
@@ -368,13 +382,15 @@ class SupportsDeadlines(Protocol):
         ...
 
 
+@runtime_checkable
 class SupportsSettings(Protocol):
     """A machine with settings that change results or state (NODE-10)."""
 
     def settings_command(self, node: str) -> bytes | None:
         """Return a command that the node has to commit; None for nothing.
 
-        The node asks before it serves, and every minute.
+        The node asks before it serves, and every minute. It asks a machine with a `kv/` snapshot
+        format only before it serves: the limits of the node that started last stay in force.
 
         Args:
             node: name of this node among those of its log; empty if there are no others.
@@ -385,6 +401,35 @@ class SupportsSettings(Protocol):
         ...
 
 
+@runtime_checkable
+class SupportsAnswerLimit(Protocol):
+    """A machine whose answers can be far larger than its commands."""
+
+    def limit_answers(self, max_bytes: int) -> None:
+        """Bound the memory for the large answers of one chunk; called before `start`.
+
+        Beyond the limit, results keep their outcome and have no value. The state is not affected.
+        """
+        ...
+
+
+@runtime_checkable
+class SupportsDestroy(Protocol):
+    """A machine or engine that stores its state outside its directory, such as on a server.
+
+    It names that storage by `dengine_sm.kv.state_id(directory)`.
+    """
+
+    def destroy_state(self) -> None:
+        """Delete what is stored outside the directory; the caller then removes the directory.
+
+        Called on a stopped or newly constructed object. It must be idempotent, and harmless for a
+        state that was never opened. If it raises, a node keeps the directory and retries later.
+        """
+        ...
+
+
+@runtime_checkable
 class SupportsUsers(Protocol):
     """A machine that executes `SetUsers`, so that all nodes know the same users."""
 
@@ -393,6 +438,7 @@ class SupportsUsers(Protocol):
         ...
 
 
+@runtime_checkable
 class SupportsEngine(Protocol):
     """A machine on a storage engine; a `Machine` can use the engine of such a backend."""
 
@@ -467,6 +513,7 @@ class Evaluator(Protocol):
         ...
 
 
+@runtime_checkable
 class SupportsEvaluation(Protocol):
     """A machine that logs the effects of commands: no client's bytes become a log entry."""
 
@@ -475,6 +522,7 @@ class SupportsEvaluation(Protocol):
         ...
 
 
+@runtime_checkable
 class SupportsOperations(SupportsEvaluation, Protocol):
     """A machine with typed commands and queries, for `Node.execute` and `Node.query`."""
 
@@ -596,14 +644,22 @@ class BaseStateMachine:
         await asyncio.to_thread(self.flush)
 
     async def reset(self) -> None:
-        """Stop, delete everything in the machine's directory, and start again."""
+        """Stop, destroy the state, empty the machine's directory, and start again."""
         self.last_applied()
         self.stop()
+        if (destroy := destroy_method(self)) and not is_copy(self.directory):
+            destroy()
         if self.directory.exists():
             shutil.rmtree(self.directory)
             self.directory.mkdir()
         self._newest_snapshot = None
         self.start()
+
+
+def destroy_method(owner: object) -> Callable[[], None] | None:
+    """Return the `destroy_state` of a machine or an engine; None without `SupportsDestroy`."""
+    method = attribute(owner, "destroy_state")
+    return None if mismatches(SupportsDestroy.destroy_state, method) else method
 
 
 old_names(__name__, tables.CONTRACT)

@@ -28,7 +28,7 @@ import pluggy
 
 from dengine_sm._compat import arguments, tables
 from dengine_sm._compat.names import old_arguments, old_members
-from dengine_sm.contract import CONTRACT_VERSION, StateMachine, Survives
+from dengine_sm.contract import OLDEST_CONTRACT_VERSION, StateMachine, Survives
 from dengine_sm.errors import (
     BackendConflictError,
     BackendLoadError,
@@ -63,7 +63,8 @@ class Backend:
     """What the stored state survives."""
     options: type = NoOptions
     """An attrs class whose fields have defaults; the configuration's table becomes one."""
-    contract_version: int = CONTRACT_VERSION
+    contract_version: int = OLDEST_CONTRACT_VERSION
+    """The version that the plugin was written for, as a literal number."""
     summary: str = ""
     """One line for `dengine-sm backends`."""
     workload: Callable[[], Any] | None = None

@@ -13,8 +13,8 @@ PACKAGE = Path(__file__).parents[1] / "dengine_sm"
 
 LAYERS = [
     {"_compat", "rpc", "api"},
-    {"errors", "platform", "installation", "_processes"},
-    {"contract", "codec", "files", "structuring", "clock", "durations", "garbage"},
+    {"errors", "platform", "installation", "_processes", "_signatures"},
+    {"contract", "codec", "files", "identity", "structuring", "clock", "durations", "garbage"},
     {"entries", "snapshots", "config"},
     {"log"},
     {"plugins"},

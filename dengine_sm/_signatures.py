@@ -1,0 +1,65 @@
+"""Compares an object's methods with those of a protocol, without calling any."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+Method = Callable[..., Any]
+
+
+def methods_of(*protocols: type) -> dict[str, Method]:
+    """Return the methods that protocols declare themselves, by name."""
+    return {
+        name: method
+        for protocol in protocols
+        for name, method in vars(protocol).items()
+        if inspect.isfunction(method) and not name.startswith("_")
+    }
+
+
+def attribute(owner: object, name: str) -> Any:
+    """Return an attribute; None if it is missing, or a property that raises."""
+    try:
+        return getattr(owner, name)
+    except Exception:
+        return None
+
+
+def mismatches(expected: Method, method: Any) -> list[str]:
+    """Return why `method` cannot be called as a protocol's method is."""
+    name = expected.__name__
+    if not callable(method):
+        return [f"{name}: {'missing' if method is None else 'not a method'}"]
+    findings = []
+    wants_async = inspect.iscoroutinefunction(expected)
+    if wants_async != inspect.iscoroutinefunction(method) and not (
+        wants_async and _may_return_awaitable(method)
+    ):
+        findings.append(f"{name}: expected {'async def' if wants_async else 'def'}")
+    parameters = [*inspect.signature(expected).parameters.values()][1:]
+    positional = [one.name for one in parameters if one.kind is not one.KEYWORD_ONLY]
+    keywords = {one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
+    signature: object = "an unknown signature"
+    try:
+        signature = observed = inspect.signature(method)
+        observed.bind(*positional, **keywords)
+    except (TypeError, ValueError):
+        shown = ", ".join([*positional, *(["*", *keywords] if keywords else [])])
+        findings.append(f"{name}: expected ({shown}), observed {signature}")
+    return findings
+
+
+def _may_return_awaitable(method: Method) -> bool:
+    """Recognize a decorated coroutine function, a forwarder, and an annotated awaitable."""
+    try:
+        signature = inspect.signature(method)
+    except (TypeError, ValueError):
+        return False
+    returned = str(signature.return_annotation)
+    return (
+        inspect.iscoroutinefunction(inspect.unwrap(method))
+        or any(one.kind is one.VAR_POSITIONAL for one in signature.parameters.values())
+        or any(word in returned for word in ("Awaitable", "Coroutine", "Future", "Task"))
+    )
