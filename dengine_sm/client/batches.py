@@ -19,10 +19,14 @@ class Batcher(Generic[Q, A]):
 
     Args:
         send: returns an answer for each item, in order.
+        is_read: whether items may be sent again after the state machine raised for one of them.
     """
 
-    def __init__(self, send: Callable[[list[Q]], Awaitable[Sequence[A]]]) -> None:
+    def __init__(
+        self, send: Callable[[list[Q]], Awaitable[Sequence[A]]], *, is_read: bool = False
+    ) -> None:
         self._send = send
+        self._of_one_caller = _OF_ONE_CALLER | {"INTERNAL"} if is_read else _OF_ONE_CALLER
         self._waiting: list[_Caller[Q, A]] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -71,7 +75,7 @@ class Batcher(Generic[Q, A]):
         try:
             answers = await self._send([item for items, _ in batch for item in items])
         except Exception as exc:
-            if len(batch) > 1 and getattr(exc, "code", "") in _OF_ONE_CALLER:
+            if len(batch) > 1 and getattr(exc, "code", "") in self._of_one_caller:
                 for caller in batch:
                     self._start([caller])
                 return

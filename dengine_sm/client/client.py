@@ -94,7 +94,8 @@ class Client:
         self._commands = Batcher(self._apply)
         self._session_commands = Batcher(partial(self._apply, in_session=True))
         self._reads = {
-            consistency: Batcher(partial(self._get, consistency)) for consistency in _CONSISTENCY
+            consistency: Batcher(partial(self._get, consistency), is_read=True)
+            for consistency in _CONSISTENCY
         }
         self._idle: list[Session] = []
         """Sessions for `execute` that no task uses now."""
@@ -146,7 +147,7 @@ class Client:
 
     def _check(self, result: ApplyResult, what: str) -> None:
         if not result.succeeded:
-            reason = (result.value or b"no reason given").decode()
+            reason = (result.value or b"no reason given").decode(errors="replace")
             raise ClientError(
                 f"server {self.servers.name!r}: {what} was rejected: {reason}",
                 code="INVALID_REQUEST",
