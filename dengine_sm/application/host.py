@@ -39,7 +39,7 @@ from dengine_sm.storage.engine import Engine, View
 from dengine_sm.storage.memory import MemoryEngine
 from dengine_sm.storage.overlay import Overlay
 from dengine_sm.storage.rows import SNAPSHOT_FILE, blocks_of, install_rows
-from dengine_sm.storage.store import engine_errors
+from dengine_sm.storage.store import engine_errors, forward_destroy
 
 __all__ = ["Application", "answer_of", "error_of", "logger", "result_of"]
 
@@ -82,6 +82,7 @@ class Application(BaseStateMachine):
         self.state = ApplicationState(self, machine, directory, engine, _limits_in(options))
         self._newest = machine
         self._prepared: tuple[Sequence[Entry], _Plan] | None = None
+        forward_destroy(self, engine)
 
     def start(self) -> None:
         """Open the engine."""

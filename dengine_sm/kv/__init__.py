@@ -21,6 +21,7 @@ Reads and changes that others make come from the node:
 from __future__ import annotations
 
 from dengine_sm._compat.names import old_names
+from dengine_sm.identity import state_id
 from dengine_sm.kv.commands import (
     COMMAND_SET,
     Change,
@@ -106,6 +107,7 @@ __all__ = [
     "key_value_backend",
     "read_snapshot",
     "revision_of",
+    "state_id",
 ]
 
 old_names(

@@ -99,8 +99,8 @@ _KEPT_ANSWER_BYTES = 256 << 10
 """The same in a session, which keeps the answer."""
 _MOST_ROWS = 1 << 20
 """A transaction that has looked at more reads nothing else."""
-_LARGE_BYTES, _LARGE_ANSWERS_BYTES = 64 << 10, 64 << 20
-"""Answers of more than the one share the other, in a chunk."""
+_LARGE_BYTES = 64 << 10
+"""Larger answers count against the limit of `SupportsAnswerLimit`."""
 _MOST_PUTS = 1024
 _COLUMNS_PAY = 16
 """Fewer puts are faster one by one."""
@@ -174,6 +174,7 @@ class Execution:
         state: State,
         next_due: tuple[int, bytes],
         trimmed: bytes,
+        large_answers_bytes: int,
     ) -> None:
         self.state = state.copy()
         self.rows: dict[bytes, bytes | None] = {}
@@ -195,7 +196,8 @@ class Execution:
         """Rows and changes that the transaction has looked at."""
         self._ranges = 0
         """Ranges of more than one key that the command has met."""
-        self._large_answers_bytes = 0
+        self._room_bytes = large_answers_bytes
+        """What is left for large answers."""
         self._new_due: list[tuple[int, bytes]] = []
         self._stored_due: Iterator[tuple[int, bytes]] | None = None
         self._next_stored: tuple[int, bytes] | None = None
@@ -347,8 +349,8 @@ class Execution:
         """Tell whether a value can be returned; `decode_answer` tells if it was not."""
         if len(value) <= _LARGE_BYTES:
             return True
-        self._large_answers_bytes += len(value)
-        return self._large_answers_bytes <= _LARGE_ANSWERS_BYTES
+        self._room_bytes -= len(value)
+        return self._room_bytes >= 0
 
     def _attempt(self, command: Command) -> tuple[bool, bytes | None]:
         """Execute a command; return whether it succeeded, and the value of its result."""

@@ -15,6 +15,7 @@ from dengine_sm._compat.constructors import accepts_store, apply_new
 from dengine_sm._compat.names import old_members
 from dengine_sm.codec import decode, encode
 from dengine_sm.contract import (
+    OLDEST_CONTRACT_VERSION,
     ApplyResult,
     BaseStateMachine,
     Entry,
@@ -71,7 +72,7 @@ from dengine_sm.storage.rows import (
     look_up_all,
     read_rows,
 )
-from dengine_sm.storage.store import engine_errors, refuse, store_of
+from dengine_sm.storage.store import engine_errors, forward_destroy, refuse, store_of
 
 _FEW = 16
 """Results that are made while the log syncs; more would take longer than that."""
@@ -130,6 +131,8 @@ class KeyValueStateMachine(BaseStateMachine):
         self._users = NO_USERS
         self._prepared: tuple[Sequence[Entry], Execution] | None = None
         """What was executed before it is applied."""
+        self._answers_bytes = NEVER
+        forward_destroy(self, engine)
 
     # Starting and stopping
 
@@ -228,6 +231,10 @@ class KeyValueStateMachine(BaseStateMachine):
 
     # Applying
 
+    def limit_answers(self, max_bytes: int) -> None:
+        """Omit the answers over 64 KiB that exceed `max_bytes` in one chunk."""
+        self._answers_bytes = max_bytes
+
     def prepare(self, chunk: Sequence[Entry]) -> None:
         """Execute entries that may be applied next; nothing is written."""
         self._prepared = None
@@ -238,7 +245,9 @@ class KeyValueStateMachine(BaseStateMachine):
             self._prepared = chunk, execution
 
     def _execute(self, block: EntryBlock) -> Execution:
-        execution = Execution(self._engine, self._state, self._next_due, self._trimmed)
+        execution = Execution(
+            self._engine, self._state, self._next_due, self._trimmed, self._answers_bytes
+        )
         execution.run(block)
         return execution
 
@@ -551,6 +560,7 @@ def key_value_backend(
     survives: Survives,
     options: type[KeyValueOptions] = KeyValueOptions,
     summary: str = "",
+    contract_version: int = OLDEST_CONTRACT_VERSION,
 ) -> Backend:
     """Return a backend for the hook `dengine_sm_backends`.
 
@@ -560,6 +570,7 @@ def key_value_backend(
         survives: what the engine's files survive.
         options: a subclass of `KeyValueOptions` if the engine has options of its own.
         summary: one line for `dengine-sm backends`.
+        contract_version: that the engine was written for, as a literal number.
     """
 
     def create(directory: Path, given: KeyValueOptions) -> KeyValueStateMachine:
@@ -568,4 +579,11 @@ def key_value_backend(
         arguments = () if options is KeyValueOptions else (given,)
         return KeyValueStateMachine(directory, engine(directory, *arguments), given)
 
-    return Backend(name, create, survives=survives, options=options, summary=summary)
+    return Backend(
+        name,
+        create,
+        survives=survives,
+        options=options,
+        summary=summary,
+        contract_version=contract_version,
+    )

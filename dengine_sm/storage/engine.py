@@ -43,6 +43,9 @@ class Engine(Reader, Protocol):
 
     An exception of an engine is taken for damage, and the node rebuilds the state. For a full disk
     and the like, raise `StorageError` or an `OSError`.
+
+    An engine on a server names its storage by `state_id(directory)`, and adds `destroy_state()`;
+    see `dengine_sm.contract.SupportsDestroy`.
     """
 
     max_key_bytes: int | None = None

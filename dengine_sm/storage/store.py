@@ -12,6 +12,7 @@ from typing import NoReturn, TypeAlias
 from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as that of `zlib`
 
 from dengine_sm.codec import encode
+from dengine_sm.contract import BaseStateMachine, destroy_method
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
 from dengine_sm.storage.engine import Engine, View
@@ -240,6 +241,21 @@ Store: TypeAlias = StoredEngine | MemoryEngine
 def store_of(engine: Engine) -> Store:
     """Wrap an engine, unless it is in memory."""
     return engine if isinstance(engine, MemoryEngine) else StoredEngine(engine)
+
+
+def forward_destroy(machine: BaseStateMachine, engine: Engine) -> None:
+    """Give a machine `SupportsDestroy` if its engine has it, and its class does not."""
+    destroy = destroy_method(engine)
+    if destroy is None or hasattr(machine, "destroy_state"):
+        return
+
+    def destroy_state() -> None:
+        if machine.is_running():
+            raise DEngineError(f"{machine.directory}: the state is in use; stop the machine first")
+        with engine_errors(machine.directory, "destroy the state"):
+            destroy()
+
+    vars(machine)["destroy_state"] = destroy_state
 
 
 @contextmanager
