@@ -9,23 +9,26 @@ from typing import Any, NoReturn, Protocol
 import attrs
 
 from dengine_sm._compat import arguments
+from dengine_sm._signatures import attribute, methods_of, mismatches
 from dengine_sm.contract import (
     EvaluationHost,
     Evaluator,
     ScanResult,
     StateMachine,
+    SupportsAnswerLimit,
     SupportsDeadlines,
+    SupportsDestroy,
     SupportsEvaluation,
     SupportsOperations,
     SupportsPreparing,
+    SupportsScan,
     SupportsSettings,
+    SupportsUsers,
 )
 from dengine_sm.errors import DEngineError
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer
 
-CALLED_BY_THE_NODE = (SupportsPreparing, SupportsDeadlines, SupportsSettings, SupportsEvaluation)
-"""The loader checks these: the node calls them without being asked."""
-_OPERATIONS = ("open_evaluator", "machine_class", "request_for", "run_query", "describe_machine")
+_OPERATIONS = ("open_evaluator", *methods_of(SupportsOperations))
 
 
 class SupportsMultiGet(Protocol):
@@ -47,12 +50,49 @@ class SupportsRevisions(Protocol):
     def lease(self, lease: int) -> Lease | None: ...
 
 
+class _ScansWithoutMaxBytes(Protocol):
+    """The least that a `scan_prefix` has to accept; release d706cf8 had no `max_bytes`."""
+
+    def scan_prefix(self, prefix: bytes, *, limit: int, start_after: bytes) -> ScanResult: ...
+
+
+_STRICT = (SupportsPreparing, SupportsDeadlines, SupportsSettings, SupportsEvaluation)
+"""A node cannot do without these, so it refuses a machine in which they do not fit."""
+_LENIENT = (
+    SupportsScan,
+    SupportsMultiGet,
+    SupportsRevisions,
+    SupportsUsers,
+    SupportsOperations,
+    SupportsAnswerLimit,
+    SupportsDestroy,
+)
+"""A machine may use names such as `events` or `users` for methods of its own."""
+_DECLARED = methods_of(*_STRICT, *_LENIENT, _ScansWithoutMaxBytes)
+
+
+def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
+    """Compare a machine's optional methods with their protocols.
+
+    Returns:
+        The mismatches that break the contract, and those of methods that the node ignores. A class
+        that inherits from a protocol has declared its intent, and gets the former.
+    """
+    broken: list[str] = []
+    ignored: list[str] = []
+    for protocol in (*_STRICT, *_LENIENT):
+        is_strict = protocol in _STRICT or protocol in type(machine).__mro__
+        for name in methods_of(protocol):
+            if callable(method := attribute(machine, name)):
+                (broken if is_strict else ignored).extend(mismatches(_DECLARED[name], method))
+    return broken, ignored
+
+
 @attrs.frozen
 class Capabilities:
     """A machine's optional methods. A missing read raises; any other missing method is None."""
 
     machine: StateMachine
-    get_many: Callable[[Sequence[bytes]], list[bytes | None]]
     scan_prefix: Callable[..., ScanResult]
     range: Callable[[Range, int | None], RangeAnswer]
     revisions: Callable[[], tuple[int, int]]
@@ -61,6 +101,7 @@ class Capabilities:
     lease: Callable[[int], Lease | None]
     query: Callable[[bytes], Any]
     """Of release d706cf8."""
+    get_many: Callable[[Sequence[bytes]], list[bytes | None]] | None
     entry_at_once: Callable[[bytes], tuple[int, KeyValue | None] | None] | None
     prepare: Callable[[Any], None] | None
     next_deadline: Callable[[], int | None] | None
@@ -68,6 +109,7 @@ class Capabilities:
     settings_command: Callable[[str], bytes | None] | None
     users: Callable[[], bytes] | None
     open_evaluator: Callable[[EvaluationHost], Evaluator] | None
+    limit_answers: Callable[[int], None] | None
     operations: SupportsOperations | None
     is_key_value: bool
 
@@ -76,27 +118,28 @@ class Capabilities:
         """Look the methods up; `name` is for messages."""
 
         def optional(method: str) -> Any:
-            found = getattr(machine, method, None)
-            return found if callable(found) else None
+            found = attribute(machine, method)
+            fits = method not in _DECLARED or not mismatches(_DECLARED[method], found)
+            return found if fits and callable(found) else None
 
-        def read(method: str, *old_names: str) -> Any:
-            found = filter(None, map(optional, (method, *old_names)))
-            return next(found, partial(_lacks, name, method))
+        def read(method: str) -> Any:
+            return optional(method) or partial(_lacks, name, method)
 
         scan_prefix = read("scan_prefix")
         if arguments.lacks_max_bytes(optional("scan_prefix")):
             scan_prefix = partial(_without_max_bytes, scan_prefix)
         return cls(
             machine,
-            read("get_many", "get_multi"),
             scan_prefix,
             *map(read, ("range", "revisions", "events", "leases", "lease", "query")),
+            get_many=optional("get_many") or optional("get_multi"),
             **{
                 one: optional(one) for one in ("entry_at_once", "prepare", "next_deadline", "times")
             },
             **{one: optional(one) for one in ("settings_command", "users", "open_evaluator")},
+            limit_answers=optional("limit_answers"),
             operations=machine if all(map(optional, _OPERATIONS)) else None,
-            is_key_value=getattr(machine, "snapshot_format", "").startswith("kv/"),
+            is_key_value=str(attribute(machine, "snapshot_format")).startswith("kv/"),
         )  # type: ignore[misc]  # mypy does not count the positional arguments
 
 

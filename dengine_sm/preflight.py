@@ -1,4 +1,4 @@
-"""Checks a state machine before a node trusts it: its methods, its engine, and a short run.
+"""Checks what a node is given: methods of machine and log, the engine, and a short run.
 
 This takes milliseconds and finds gross mistakes; the conformance kit finds the others.
 """
@@ -7,22 +7,34 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._capabilities import CALLED_BY_THE_NODE
-from dengine_sm.contract import Entry, LogId, SnapshotMetadata, StateMachine, Survives
+from dengine_sm._capabilities import check_capabilities
+from dengine_sm._signatures import attribute, methods_of, mismatches
+from dengine_sm.contract import (
+    Entry,
+    LogId,
+    SnapshotMetadata,
+    StateMachine,
+    Survives,
+    destroy_method,
+)
 from dengine_sm.errors import ContractViolationError, NotRunningError
+from dengine_sm.identity import create_identity
+from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage.engine import Engine
 from dengine_sm.storage.memory import MemoryEngine
 
 _TIMEOUT_S = 20.0
+"""For one call, or one row of a scan; a slow engine may take longer in all."""
 
 _KEYS = (b"\0", b"\0S", b"\1", b"A", b"B", b"a", b"a\0", b"a\0b", b"aa", b"b", b"\xff", b"\xff\xff")
 _LOOKED_AT = (*_KEYS, b"absent", b"c", b"empty", b"large")
@@ -33,9 +45,11 @@ _VALUE_BYTES = 250_000
 _LAST = LogId(1, 2)
 """Of the entries that a whole machine gets."""
 
+logger = logging.getLogger("dengine_sm.node")
+
 
 def check_machine(name: str, create: Callable[[Path], StateMachine], survives: Survives) -> None:
-    """Check a state machine in a temporary directory.
+    """Check a state machine in temporary directories, and destroy the states that it made there.
 
     Args:
         name: for the error.
@@ -50,100 +64,209 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
     ) as root:
         try:
             machine = create(Path(root) / "structure")
-            findings = check_structure(machine)
+            findings = _check_and_warn(name, machine)
         except Exception as exc:
             findings = [f"constructing it: {type(exc).__name__}: {exc}"]
         if not findings and _engine_of(machine):
-            directory = Path(root) / "engine"
-            directory.mkdir()
-            findings = _findings_of(_EngineRun(lambda: _engine_of(create(directory)), survives))
+            findings = _EngineRun(create, survives, Path(root, "engine"), machine).check()
         if not findings:
-            findings = _findings_of(_Run(create, survives, Path(root)))
-    if findings:
-        places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
-        text = f"the state machine {name!r} breaks the contract in {places}:"
-        raise ContractViolationError("\n  - ".join([text, *findings]), name=name, findings=findings)
+            findings = _MachineRun(create, survives, Path(root, "machine"), machine).check()
+    _refuse("state machine", name, findings)
+
+
+def check_instance(name: str, machine: object) -> None:
+    """Check the methods of a machine that may hold data; none of them is called.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    _refuse("state machine", name, _check_and_warn(name, machine))
+
+
+def check_log(name: str, log: object, *, is_open: bool = False) -> None:
+    """Check the methods of a commit log, and its attributes once it is open.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    protocols = (CommitLog, SharedCommitLog) if attribute(log, "is_shared") else (CommitLog,)
+    findings = _missing_in(log, *protocols)
+    names = [
+        name for of in protocols for name, one in vars(of).items() if isinstance(one, property)
+    ]
+    for one in names if is_open else ["is_shared"]:
+        value = attribute(log, one)
+        if value is None or callable(value):
+            findings.append(f"{one}: {'missing' if value is None else 'expected a property'}")
+    _refuse("commit log", name, findings)
 
 
 def check_structure(machine: Any) -> list[str]:
     """Compare a machine's methods with the contract's; return what differs."""
-    findings = []
-    declared = {
-        name: one for of in (*CALLED_BY_THE_NODE, StateMachine) for name, one in vars(of).items()
-    }
-    for name, expected in declared.items():
-        if name.startswith("_") or not inspect.isfunction(expected):
-            continue
-        method = getattr(machine, name, None)
-        if not callable(method) and name not in vars(StateMachine):
-            continue
-        if not callable(method):
-            findings.append(f"{name}: {'missing' if method is None else 'not a method'}")
-            continue
-        wants_async = inspect.iscoroutinefunction(expected)
-        if wants_async != inspect.iscoroutinefunction(method):
-            findings.append(f"{name}: expected {'async def' if wants_async else 'def'}")
-        parameters = list(inspect.signature(expected).parameters)[1:]
-        signature: object = "an unknown signature"
-        try:
-            signature = observed = inspect.signature(method)
-            observed.bind(*parameters)
-        except (TypeError, ValueError):
-            findings.append(f"{name}: expected ({', '.join(parameters)}), observed {signature}")
-    return findings
+    return check_capabilities(machine)[0] + _missing_in(machine, StateMachine)
 
 
-def _findings_of(run: _EngineRun | _Run) -> list[str]:
-    """Run something in a thread, which may block."""
-    thread = threading.Thread(target=run.run, daemon=True)  # in a loop of its own
-    thread.start()
-    thread.join(_TIMEOUT_S)
-    if thread.is_alive():
-        return [*run.findings, f"{run.step}: still busy after {_TIMEOUT_S:g} s"]
-    return run.findings
+def _check_and_warn(name: str, machine: object) -> list[str]:
+    for finding in check_capabilities(machine)[1]:
+        logger.warning("the node ignores a method of the state machine %r: %s", name, finding)
+    return check_structure(machine)
+
+
+def _missing_in(owner: object, *protocols: type) -> list[str]:
+    return [
+        finding
+        for name, expected in methods_of(*protocols).items()
+        for finding in mismatches(expected, attribute(owner, name))
+    ]
+
+
+def _refuse(kind: str, name: str, findings: list[str]) -> None:
+    if findings:
+        places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
+        text = f"the {kind} {name!r} breaks the contract in {places}:"
+        raise ContractViolationError("\n  - ".join([text, *findings]), name=name, findings=findings)
 
 
 def _engine_of(machine: Any) -> Any:
     """Return the storage engine of a machine, unless it is the built-in one; else None."""
-    engine = getattr(machine, "storage_engine", None)
-    return None if isinstance(engine, MemoryEngine) else engine
+    engine = attribute(machine, "storage_engine")
+    is_engine = hasattr(engine, "max_key_bytes")  # the machine may mean something else by the name
+    return engine if is_engine and not isinstance(engine, MemoryEngine) else None
 
 
-class _EngineRun:
+class _Run:
+    """Runs a plugin's code in a thread, where it may block, and cleans up after it.
+
+    Args:
+        create: constructs a machine on a directory.
+        survives: as declared.
+        root: for the directories of this run.
+        sample: a machine from `create`.
+    """
+
+    def __init__(
+        self, create: Callable[[Path], StateMachine], survives: Survives, root: Path, sample: object
+    ) -> None:
+        self.findings: list[str] = []
+        self.step = "starting"
+        self._progress = 0
+        self._create = create
+        self._survives = survives
+        self._root = root
+        self._destroys = destroy_method(sample) is not None
+        self._cleanup = ExitStack()
+
+    def check(self) -> list[str]:
+        """Return the findings."""
+        thread = threading.Thread(target=self._run_and_clean_up, daemon=True)
+        thread.start()
+        while True:
+            progress = self._progress
+            thread.join(_TIMEOUT_S)
+            if not thread.is_alive():
+                return self.findings
+            if progress == self._progress:
+                return [*self.findings, f"{self.step}: still busy after {_TIMEOUT_S:g} s"]
+
+    def _run(self) -> None:
+        raise NotImplementedError
+
+    def _run_and_clean_up(self) -> None:
+        for work in (self._run, self._cleanup.close):
+            try:
+                work()
+            except Exception as exc:
+                self.findings.append(f"{self.step}: {type(exc).__name__}: {exc}")
+
+    def _begin(self, step: str) -> None:
+        self.step = step
+        self._progress += 1
+
+    def _new_machine(self, name: str) -> StateMachine:
+        directory = self._root / name
+        if not directory.exists():
+            directory.mkdir(parents=True)
+            if self._destroys:
+                create_identity(directory)
+                self._cleanup.callback(self._destroy, directory)
+        return self._create(directory)
+
+    def _destroy(self, directory: Path) -> None:
+        for step in ("destroy_state()", "destroy_state() a second time"):
+            self._begin(step)
+            if destroy := destroy_method(self._create(directory)):
+                destroy()
+
+
+class _EngineRun(_Run):
     """Compares a storage engine with a dict, by the engine's own methods.
 
     The machine above it would answer from the rows that it keeps in memory.
     """
 
-    def __init__(self, create: Callable[[], Engine], survives: Survives) -> None:
-        self.findings: list[str] = []
-        self.step = ""
-        self._create = create
-        self._survives = survives
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self._when = ""
         self._wrong: set[tuple[type, str]] = set()
         self._unclosed: list[Any] = []
         """The engine, and its view."""
-
-    def run(self) -> None:
-        try:
-            self._run()
-        except Exception as exc:
-            self.findings.append(f"{self.step}: {type(exc).__name__}: {exc}")
-        for one in reversed(self._unclosed):
-            with suppress(Exception):  # there is a finding already
-                one.close()
+        self._written: list[bytes] = []
 
     def _run(self) -> None:
-        engine = self._create()
+        try:
+            if engine := self._open_empty("first"):
+                self._exercise(engine)
+                self._open_empty("second")
+        finally:
+            self._close_all()
+            if self._written and not self._destroys:
+                self._delete_rows()
+
+    def _open(self, name: str) -> Engine:
+        engine: Engine = _engine_of(self._new_machine(name))
+        self._call(engine, "open")
+        return engine
+
+    def _open_empty(self, name: str) -> Engine | None:
+        """Open an engine in a new directory; None if it has rows, which may be real data."""
+        self._when = " in a new directory"
+        engine = self._open(name)
+        view = self._call(engine, "view")
+        row = next(iter(self._call(view, "scan", b"", None)), None)
+        if row is not None:
+            self.findings.append(
+                f"{self.step}: expected no rows, observed the key {_shown(row[0])}; each directory "
+                "needs storage of its own, see dengine_sm.kv.state_id"
+            )
+        self._call(view, "close")
+        self._when = ""
+        return engine if row is None else None
+
+    def _close_all(self) -> None:
+        while self._unclosed:
+            with suppress(Exception):  # `_exercise` reports what `close` raises
+                self._unclosed.pop().close()
+
+    def _delete_rows(self) -> None:
+        """Leave no test rows on a server, even if the engine cannot destroy its state."""
+        step = self.step
+        with suppress(Exception):
+            self._call(self._open("first"), "write", dict.fromkeys(self._written))
+        self._close_all()
+        self.step = step
+
+    def _exercise(self, engine: Engine) -> None:
         rows: dict[bytes, bytes | None] = {key: b"value of " + key for key in _KEYS}
         rows |= {b"empty": b"", b"large": b"v" * _VALUE_BYTES}
         rows[b"k" * (engine.max_key_bytes or _KEY_BYTES)] = b"value of the longest key"
         rows |= {b"n%d" % number: b"%d" % number for number in range(1100)}
         changes = {b"a": b"changed", b"b": None, b"c": b"new"}
-        self._call(engine, "open")
+        self._written = [*(rows | changes)]
         self._call(engine, "write", rows)
         self._compare(engine, rows)
+        if getattr(engine.get_many, "__func__", None) is not Engine.get_many:  # that calls `get`
+            keys = [*_LOOKED_AT, *rows][:1024]
+            self._expect(map(rows.get, keys), engine, "get_many", keys)
         view = self._call(engine, "view")
         self._when = " while a view is open"
         self._call(engine, "write", changes)
@@ -158,16 +281,14 @@ class _EngineRun:
         self._call(engine, "close")
         if self._survives is not Survives.NOTHING:
             self._when = " after close() and open()"
-            engine = self._create()
-            self._call(engine, "open")
+            engine = self._open("first")
             self._compare(engine, rows)
             self._call(engine, "close")
 
     def _compare(self, engine: Engine, rows: Mapping[bytes, bytes | None]) -> None:
         for key in _LOOKED_AT:
             self._expect([rows.get(key)], engine, "get", key)
-        keys = [*_LOOKED_AT, *rows][:1024]
-        self._expect(map(rows.get, keys), engine, "get_many", keys)
+        self._expect(map(rows.get, _LOOKED_AT), engine, "get_many", [*_LOOKED_AT])
         self._compare_view(self._call(engine, "view"), rows)
 
     def _compare_view(self, view: Any, rows: Mapping[bytes, bytes | None]) -> None:
@@ -186,6 +307,7 @@ class _EngineRun:
         try:
             returned = self._call(owner, method, *arguments)
             for one, observed in zip_longest(expected, [returned] if method == "get" else returned):
+                self._progress += 1
                 if one != observed:
                     problem = f"expected {_shown(one)}, observed {_shown(observed)}"
                     break
@@ -198,7 +320,7 @@ class _EngineRun:
 
     def _call(self, owner: Any, method: str, *arguments: Any) -> Any:
         shown = ", ".join(map(_shown, arguments))
-        self.step = f"{type(owner).__name__}.{method}({shown}){self._when}"
+        self._begin(f"{type(owner).__name__}.{method}({shown}){self._when}")
         if method == "close":
             self._unclosed.pop()
         if inspect.iscoroutinefunction(getattr(owner, method)):
@@ -214,41 +336,46 @@ def _shown(value: object) -> str:
     return text if len(text) <= 60 else f"{text[:50]}... ({len(text)} characters)"
 
 
-class _Run:
+class _MachineRun(_Run):
     """Applies entries without data, takes a snapshot, and installs it."""
 
-    def __init__(
-        self, create: Callable[[Path], StateMachine], survives: Survives, root: Path
-    ) -> None:
-        self.findings: list[str] = []
-        self.step = "starting"
-        self._create = create
-        self._survives = survives
-        self._root = root
+    def _run(self) -> None:
+        asyncio.run(self._run_and_stop())
 
-    def run(self) -> None:
+    async def _run_and_stop(self) -> None:
+        self._running: list[StateMachine] = []
         try:
-            asyncio.run(self._run())
-        except Exception as exc:
-            self.findings.append(f"{self.step}: {type(exc).__name__}: {exc}")
+            await self._exercise()
+        finally:
+            for machine in self._running:
+                with suppress(Exception):  # there is a finding already
+                    machine.stop()
+
+    def _start(self, machine: StateMachine) -> StateMachine:
+        self._running.append(machine)
+        machine.start()
+        return machine
+
+    def _stop(self) -> None:
+        self._running.pop().stop()
 
     def _expect(self, clause: str, what: str, expected: object, observed: object) -> None:
         if expected != observed:
             text = f"{clause}: {what}: expected {expected}, observed {observed}"
             self.findings.append(text)
 
-    async def _run(self) -> None:
+    async def _exercise(self) -> None:
         machine = self._new_machine("first")
         try:
             machine.last_applied()
             self.findings.append("START-3: last_applied() answers before start()")
         except NotRunningError:
             pass
-        machine.start()
-        self._expect(
-            "APPLY-2", "last_applied() of a new machine", LogId.ZERO, machine.last_applied()
-        )
-        self.step = "apply_chunk"
+        applied = self._start(machine).last_applied()
+        self._expect("APPLY-2", "last_applied() of a new machine", LogId.ZERO, applied)
+        if applied != LogId.ZERO:
+            return  # it ignores its directory, and this may be real data
+        self._begin("apply_chunk")
         results = [
             result
             for index in (1, _LAST.index)
@@ -256,29 +383,22 @@ class _Run:
         ]
         self._expect("APPLY-1", "indices of results", [1, 2], [one.index for one in results])
         self._check_last(machine, "apply_chunk", "APPLY-2")
-        self.step = "generate_snapshot_data"
+        self._begin("generate_snapshot_data")
         snapshot = self._root / "snapshot"
         snapshot.mkdir()
         checksum = await machine.generate_snapshot_data(snapshot, machine.last_applied())
         self._expect("SNAP-1", "checksum", checksum_of(snapshot).hex(), bytes(checksum).hex())
-        self.step = "apply_snapshot_from_file"
-        other = self._new_machine("second")
-        other.start()
+        self._begin("apply_snapshot_from_file")
+        other = self._start(self._new_machine("second"))
         await other.apply_snapshot_from_file(SnapshotMetadata(_LAST, checksum), snapshot)
         self._check_last(other, "a snapshot", "SNAP-2")
-        other.stop()
-        self.step = "starting again"
-        machine.stop()
+        self._stop()
+        self._begin("starting again")
+        self._stop()
         if self._survives is not Survives.NOTHING:
-            machine = self._new_machine("first")
-            machine.start()
+            machine = self._start(self._new_machine("first"))
             self._check_last(machine, "stop and start", "CRASH-2")
-            machine.stop()
-
-    def _new_machine(self, name: str) -> StateMachine:
-        directory = self._root / name
-        directory.mkdir(exist_ok=True)
-        return self._create(directory)
+            self._stop()
 
     def _check_last(self, machine: StateMachine, after: str, clause: str) -> None:
         self._expect(clause, f"last_applied() after {after}", _LAST, machine.last_applied())

@@ -6,14 +6,14 @@ import asyncio
 import gc
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.nodes import JournalEngine, source_of
+from support.nodes import JournalEngine, node_on, source_of
 
 from dengine_sm.conformance.key_value_model import KeyValueModel
 from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
@@ -323,20 +323,33 @@ def test_expired_keys_outside_a_range_wait_for_their_turn(tmp_path: Path) -> Non
     machine.stop()
 
 
-def test_small_transactions_cannot_fill_the_memory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dengine_sm.kv.execution._LARGE_ANSWERS_BYTES", 5 << 20)
+def test_large_answers_do_not_depend_on_chunks(tmp_path: Path) -> None:
     machine = machine_on("file", tmp_path / "state")
-    reads = [Transaction((), (Range(b"big"),) * count) for count in (3000, 2, 2, 2, 1)]
-    commands = [Put(b"big", bytes(1 << 20)), *reads, Put(b"big", b"")]
+    commands = [Put(b"big", bytes(1 << 20)), *[Transaction((), (Range(b"big"),))] * 70]
     log = [(encode_command(command), 0) for command in commands]
 
-    _, refused, *answered, dropped, _, last = asyncio.run(machine.apply_chunk(entries_of(log)))
+    _, *reads = asyncio.run(machine.apply_chunk(entries_of(log)))
+
+    assert [reads[0].value] * 70 == [one.value for one in reads]
+    machine.stop()
+
+
+def test_small_transactions_cannot_fill_the_memory_of_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dengine_sm.node.host._ANSWERS_BYTES", 5 << 20)
+    reads = [Transaction((), (Range(b"big"),) * count) for count in (3000, 2, 2, 2, 1)]
+    commands = [*reads, Put(b"big", b"")]
+
+    async def propose() -> Sequence[ApplyResult]:
+        async with node_on(tmp_path) as node:
+            await node.propose(encode_command(Put(b"big", bytes(1 << 20))))
+            return await node.propose_many([*map(encode_command, commands)])
+
+    refused, *answered, dropped, _, last = asyncio.run(propose())
 
     assert (refused.succeeded, refused.value) == (False, TOO_LARGE)
     assert [len(decode_answer(one.value).answers) for one in answered] == [2, 2]
     with pytest.raises(DEngineError, match="is applied, but too many large answers"):
         decode_answer(dropped.value)
     assert revision_of(last.value) == 3
-    machine.stop()

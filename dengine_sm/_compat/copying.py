@@ -16,6 +16,7 @@ from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine, Survives
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors, sync_path, sync_tree
+from dengine_sm.identity import states_under
 from dengine_sm.log.worker import in_thread
 from dengine_sm.node.builder import NodeBuilder, backend_source
 from dengine_sm.node.host import MachineSource, format_of
@@ -171,9 +172,14 @@ async def _snapshot_of_node(
     config = NodeConfig(
         NodeSection(data_dir=data_dir), StateMachineSection(source.backend, dict(source.options))
     )
-    async with NodeBuilder(config).build() as node:
-        await node.take_snapshot()
-        entries = await node.count()
+    builder = NodeBuilder(config)
+    try:
+        async with builder.build() as node:
+            await node.take_snapshot()
+            entries = await node.count()
+    finally:
+        for state in states_under(data_dir):
+            await in_thread(builder.source().discard, state)
     for newest in SnapshotStore(data_dir / "snapshots").list():
         return newest.metadata, newest.directory, entries
     raise _no_state(source)

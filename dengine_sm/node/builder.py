@@ -8,17 +8,26 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import attrs
+
 from dengine_sm._compat.names import old_parameters
+from dengine_sm._signatures import attribute
 from dengine_sm.application import Machine
 from dengine_sm.clock import Clock, SystemClock
 from dengine_sm.config import NodeConfig, StateMachineSection
-from dengine_sm.contract import CONTRACT_VERSION, StateMachine, Survives
-from dengine_sm.errors import ConfigError, ContractViolationError
+from dengine_sm.contract import (
+    CONTRACT_VERSION,
+    OLDEST_CONTRACT_VERSION,
+    StateMachine,
+    Survives,
+    destroy_method,
+)
+from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node.host import MachineSource, format_of
 from dengine_sm.node.node import Node
 from dengine_sm.plugins import Backend, LogBackend, find, structure_options
-from dengine_sm.preflight import check_machine
+from dengine_sm.preflight import check_instance, check_log, check_machine
 
 ON = " on "
 """Joins the names of a `Machine` and its storage, in the status and in the data directory."""
@@ -75,16 +84,33 @@ class NodeBuilder:
         """Find and check both; nothing is opened.
 
         Raises:
-            PluginError: no such backend, or it breaks the contract.
+            PluginError: no such backend or log, or one of them breaks the contract.
             ConfigError: its options are wrong.
         """
-        config = self._config
-        log = self._log
-        if isinstance(log, str):
-            backend = find(LogBackend, log)
-            table = config.log.options if log == config.log.engine else {}
-            log = backend.factory(config.node.data_dir / "log", structure_options(backend, table))
-        return Node(self.source(), log, config, self._clock, shutdown_event=self._shutdown_event)
+        log = self._checked_log()
+        return Node(
+            self.source(), log, self._config, self._clock, shutdown_event=self._shutdown_event
+        )
+
+    def _checked_log(self) -> CommitLog:
+        name, config = self._log, self._config
+        if not isinstance(name, str):
+            check_log(type(name).__name__, name)
+            return name
+        backend = find(LogBackend, name)
+        options = structure_options(
+            backend, config.log.options if name == config.log.engine else {}
+        )
+        try:
+            log = backend.factory(config.node.data_dir / "log", options)
+        except DEngineError:
+            raise
+        except Exception as exc:
+            finding = f"constructing it: {type(exc).__name__}: {exc}"
+            text = f"the commit log {name!r} breaks the contract: {finding}"
+            raise ContractViolationError(text, name=name, findings=[finding]) from exc
+        check_log(name, log)
+        return log
 
     def source(self) -> MachineSource:
         """Find and check the state machine alone."""
@@ -101,7 +127,9 @@ class NodeBuilder:
                     "storage of its own; remove this setting"
                 )
             return backend_source(machine, section.options if machine == section.backend else {})
-        is_instance = hasattr(machine, "apply_chunk") and not isinstance(machine, type)
+        is_instance = not isinstance(machine, type) and (
+            hasattr(machine, "apply_chunk") or not callable(machine)
+        )
         name = (
             type(machine).__name__
             if is_instance
@@ -110,10 +138,11 @@ class NodeBuilder:
         if section != StateMachineSection():
             logger.warning("[state_machine] has no effect: the program has chosen %s", name)
         if is_instance:
+            check_instance(name, machine)
             return MachineSource(name, lambda _: machine, Survives.NOTHING, is_one_instance=True)
-        survives = getattr(machine, "survives", Survives.NOTHING)
-        check_machine(name, machine, survives)
-        return MachineSource(name, machine, survives)
+        declared = attribute(machine, "survives")
+        survives = next((one for one in Survives if declared in (one, one.value)), Survives.NOTHING)
+        return _checked(MachineSource(name, machine, survives))
 
     def _hosted(self, name: str, guest: Backend) -> MachineSource:
         """Put a machine on the engine of the configured backend."""
@@ -149,8 +178,7 @@ class NodeBuilder:
             return MachineSource(guest.name, create, survives)
         source = MachineSource(f"{name}{ON}{storage}", create, survives)
         source.formats()  # raises what is wrong with the choice, before the plugin is blamed
-        check_machine(source.name, create, survives)
-        return source
+        return _checked(source)
 
 
 def backend_source(name: str, table: Any = None) -> MachineSource:
@@ -164,14 +192,18 @@ def backend_source(name: str, table: Any = None) -> MachineSource:
     def create(directory: Path) -> StateMachine:
         return backend.create(directory, options)
 
-    check_machine(name, create, survives)
-    return MachineSource(name, create, survives)
+    return _checked(MachineSource(name, create, survives))
+
+
+def _checked(source: MachineSource) -> MachineSource:
+    check_machine(source.name, source.create, source.survives)
+    return attrs.evolve(source, destroys=destroy_method(source.sample()) is not None)
 
 
 def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
     """Return a backend, its options, and what its state survives with these."""
     backend = find(Backend, name)
-    if backend.contract_version != CONTRACT_VERSION:
+    if backend.contract_version not in range(OLDEST_CONTRACT_VERSION, CONTRACT_VERSION + 1):
         raise ContractViolationError(
             f"backend {name!r} was made for version {backend.contract_version} of the contract, "
             f"this is version {CONTRACT_VERSION}: see its changelog for what changed",

@@ -9,6 +9,7 @@ snapshots/     see `snapshots.py`
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,12 +26,12 @@ from dengine_sm.files import (
     DirectoryLock,
     make_directory,
     read_file,
-    remove_directory,
     storage_errors,
     sync_path,
     sync_tree,
     write_file,
 )
+from dengine_sm.identity import identity_of, is_copy
 from dengine_sm.platform import boot_id as _boot_id
 from dengine_sm.snapshots import _unknown_version
 
@@ -123,7 +124,9 @@ class DataDirectory:
         """An entry that was applied here; a log that ends before it has lost something."""
         return _reached(self._record)
 
-    def why_not_reusable(self, backend: str, survives: Survives) -> str | None:
+    def why_not_reusable(
+        self, backend: str, survives: Survives, needs_identity: bool
+    ) -> str | None:
         """Return why the stored state must be rebuilt; None if it can be used."""
         record = self._record
         if record is None:
@@ -137,6 +140,8 @@ class DataDirectory:
         path = self.path / record.name
         if not path.is_dir():
             return "its directory is missing"
+        if is_copy(path) or (needs_identity and identity_of(path) is None):
+            return "its directory was copied, or has lost its identity"
         if record.was_closed:
             return None
         status = path.stat()
@@ -146,20 +151,21 @@ class DataDirectory:
             return "the machine was restarted, and this backend may not survive that"
         return None
 
-    def new_state(self) -> Path:
-        """Return an empty directory for another state; unfinished ones are deleted."""
-        path = self.path / f"state-{_number_of(self.state) + 1 if self.state else 1}"
-        self.discard_others()
+    def new_state(self, discard: Callable[[Path], None]) -> Path:
+        """Return an empty directory for another state; unfinished ones are discarded."""
+        self.discard_others(discard)
+        taken = filter(None, [self.state, *self._states()])
+        path = self.path / f"state-{max(map(_number_of, taken), default=0) + 1}"
         with storage_errors(path, "create"):
             path.mkdir(mode=0o700)
         return path
 
-    def discard_others(self) -> None:
-        """Delete every state but the one in use."""
+    def discard_others(self, discard: Callable[[Path], None]) -> None:
+        """Pass every state but the one in use to `MachineSource.discard`."""
         with storage_errors(self.path, "delete an old state"):
             for path in self._states():
                 if path != self.state:
-                    remove_directory(path)
+                    discard(path)
 
     def use_state(self, path: Path, backend: str, format: str = "") -> None:
         """Make a state the one in use, durably."""

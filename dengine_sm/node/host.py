@@ -14,7 +14,7 @@ from typing import cast
 import attrs
 
 from dengine_sm._capabilities import Capabilities
-from dengine_sm.contract import ApplyResult, LogId, StateMachine, Survives
+from dengine_sm.contract import ApplyResult, LogId, StateMachine, Survives, destroy_method
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     ConfigError,
@@ -28,6 +28,7 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import is_full_disk, remove_directory
+from dengine_sm.identity import create_identity, identity_of, states_under
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.files import FileLog
 from dengine_sm.log.worker import in_thread
@@ -36,6 +37,8 @@ from dengine_sm.node.directory import DataDirectory, stored_by
 from dengine_sm.snapshots import SnapshotStore
 
 _PROGRESS_S = 5.0
+_ANSWERS_BYTES = 64 << 20
+"""For the large answers of one chunk: a few small commands must not exhaust the memory."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -54,11 +57,56 @@ class MachineSource:
     survives: Survives
     is_one_instance: bool = False
     """Whether `create` returns the same machine each time."""
+    destroys: bool = False
+    """Whether its machines have `SupportsDestroy`; never for an instance, which `reset` empties."""
+
+    def sample(self) -> StateMachine:
+        """Return a machine to look at; it must not be started."""
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+            return self.create(Path(scratch))
 
     def formats(self) -> list[str]:
         """Return the snapshot formats that the machine reads; it writes the first."""
-        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
-            return _formats_of(self.create(Path(scratch)))
+        return _formats_of(self.sample())
+
+    def for_node(self, directory: Path) -> StateMachine:
+        """Construct a machine that a node applies entries to."""
+        machine = self.create(directory)
+        if limit_answers := Capabilities.of(machine, self.name).limit_answers:
+            limit_answers(_ANSWERS_BYTES)
+        return machine
+
+    def claim(self, directory: Path) -> None:
+        """Give a new state its identity, before anything is stored outside its directory."""
+        if self.destroys:
+            create_identity(directory, self.name)
+
+    def discard(self, directory: Path) -> None:
+        """Destroy a stopped state and remove its directory; keep it for a retry if that fails.
+
+        A copied directory is only removed: its data on the server belongs to the original.
+        """
+        identity = identity_of(directory)
+        if identity and self.destroys and identity.backend == self.name:
+            try:
+                if destroy := destroy_method(self.create(directory)):
+                    destroy()
+            except Exception as exc:
+                logger.warning("%s: cannot destroy the state %s: %s", directory, identity.id, exc)
+                return
+        elif identity:
+            logger.warning(
+                "%s: %r cannot destroy the state %s of the backend %r; delete its data on the "
+                "server manually",
+                *(directory, self.name, identity.id, identity.backend or "unknown"),
+            )
+        remove_directory(directory)
+
+    def discard_tree(self, root: Path) -> None:
+        """Remove a scratch directory, after destroying the states that were left in it."""
+        for directory in states_under(root):
+            self.discard(directory)
+        remove_directory(root)
 
 
 @attrs.define
@@ -158,10 +206,10 @@ class MachineHost:
         if not self._log.is_shared:
             self._refuse_ahead("the stored state", directory.reached)
         path = directory.state
-        reason = directory.why_not_reusable(source.name, source.survives)
+        reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
         until = self._log.last_log_id.index
         if reason is None and path is not None:
-            self._use(machine := source.create(path))
+            self._use(machine := source.for_node(path))
             await in_thread(directory.use_state, path, source.name, format_of(machine))
             try:
                 await in_thread(machine.start)
@@ -176,7 +224,8 @@ class MachineHost:
             else:
                 await self._check_applied(applied)
                 if applied.index + 1 >= self._log.first_index:
-                    await in_thread(directory.discard_others)  # such as that of a refused start
+                    # Such as that of a refused start.
+                    await in_thread(directory.discard_others, source.discard)
                     return
                 reason = f"it ends at {applied}, and the log begins behind that"
                 until = max(until, applied.index)
@@ -275,7 +324,7 @@ class MachineHost:
         with suppress(Exception):  # the old state is damaged
             if old is not None:
                 await in_thread(old.stop)
-            await in_thread(self._directory.discard_others)
+            await in_thread(self._directory.discard_others, self._source.discard)
         duration_s = time.monotonic() - rebuild.began_s
         if applied != LogId.ZERO:
             logger.info("the state is rebuilt up to %s, in %.1f s", applied, duration_s)
@@ -324,6 +373,12 @@ class MachineHost:
         text = f"the state machine {self._source.name!r} breaks the contract: {finding}"
         return ContractViolationError(text, name=self._source.name, findings=[finding])
 
+    async def settings_command(self, node: str) -> bytes | None:
+        """Ask the machine for its settings, between two chunks."""
+        async with self.turn:
+            ask = self.can.settings_command if self.can else None
+            return ask(node) if ask else None
+
     # Closing
 
     async def close(self, applied: LogId, *, is_sound: bool) -> None:
@@ -361,8 +416,9 @@ async def begin_state(
 ) -> tuple[StateMachine, Path]:
     """Return a new machine, with the newest snapshot that it can read, and its directory."""
     for snapshot in (*await in_thread(snapshots.list), None):
-        path = await in_thread(directory.new_state)
-        machine = source.create(path)
+        path = await in_thread(directory.new_state, source.discard)
+        await in_thread(source.claim, path)
+        machine = source.for_node(path)
         readable = _formats_of(machine)
         _check_kind(readable, source, directory.path, directory.format)
         _check_kind(readable, source, directory.path, snapshot.metadata.format if snapshot else "")

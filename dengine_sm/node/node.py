@@ -29,7 +29,14 @@ from dengine_sm.contract import (
     SnapshotMetadata,
     SupportsOperations,
 )
-from dengine_sm.errors import CorruptionError, DataLossError, DEngineError, NotRunningError
+from dengine_sm.errors import (
+    CommitLogError,
+    CorruptionError,
+    DataLossError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+)
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.worker import in_thread
@@ -42,6 +49,7 @@ from dengine_sm.node.proposer import Proposer
 from dengine_sm.node.reads import Reads
 from dengine_sm.node.snapshotter import Snapshotter
 from dengine_sm.node.status import NodeStatistics, NodeStatus
+from dengine_sm.preflight import check_log
 from dengine_sm.session import Session, open_session
 from dengine_sm.snapshots import SnapshotStore, send_files
 
@@ -54,6 +62,7 @@ _FEW_REVISIONS = 100
 """Reading their events takes less time than waiting for a thread under load."""
 _FINISH_S = 15.0
 """Servers that are gone keep a node no longer from stopping; an election takes up to 10."""
+_SETTINGS_S = 60.0
 _NOTHING: Any = object()
 
 P = ParamSpec("P")
@@ -153,6 +162,7 @@ class Node:
         config = self.config
         await self._host.open_directory(config.node.require_data, self._clock_source.wall_ms())
         await self._log.open(self._clock, is_new=self._directory.is_new)
+        check_log(type(self._log).__name__, self._log, is_open=True)
         await in_thread(self._store.open)
         await in_thread(self._snapshotter.open)
         await self._host.open()
@@ -173,6 +183,9 @@ class Node:
         self._proposer.accept()
         await self._unless_failed(self._commit_settings())
         await self._unless_failed(self._start_evaluator())
+        # Key-value nodes with different limits would overwrite each other's every minute.
+        if self._running().settings_command and not self._is_key_value():
+            self._spawn(self._repeat_settings())
         self._spawn(self._snapshotter.run())
         self._spawn(timer.run_timer(follower, self._front.propose_many, self._clock))
         if self._shutdown_event is not None:
@@ -184,10 +197,17 @@ class Node:
         self._begin_stop()
 
     async def _commit_settings(self) -> None:
-        if settings := self._running().settings_command:
-            command = settings(self._shared.node_name if self._shared else "")
-            if command is not None:
-                await self._proposer.propose(command)
+        command = await self._host.settings_command(self._shared.node_name if self._shared else "")
+        if command is not None:
+            await self._proposer.propose(command)
+
+    async def _repeat_settings(self) -> None:
+        while True:
+            await asyncio.sleep(_SETTINGS_S)
+            # The next round retries.
+            with suppress(CommitLogError, NotRunningError, ProposalOutcomeUnknown):
+                if not self._host.is_rebuilding:
+                    await self._commit_settings()
 
     async def _start_evaluator(self) -> None:
         if (open_evaluator := self._running().open_evaluator) is None:
@@ -507,7 +527,7 @@ class Node:
         self, keys: Sequence[bytes], *, consistency: ReadConsistency = _LINEARIZABLE
     ) -> list[bytes | None]:
         """Read several values, at one point in time."""
-        return await self._reads.run(consistency, lambda can: can.get_many(keys))
+        return await self._reads.get_many(consistency, keys)
 
     async def scan(
         self,
@@ -534,7 +554,8 @@ class Node:
     def users(self) -> bytes | None:
         """Return the latest `SetUsers`, see `dengine_sm.users`; None if no state machine has it."""
         can = self._host.can
-        return can.users() if can and can.users else None
+        users = can.users() if can and can.users else None
+        return users if isinstance(users, bytes) else None  # else the method is the machine's own
 
     # The key-value store
 

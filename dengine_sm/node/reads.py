@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext, suppress
 from typing import TypeVar
 
 from dengine_sm._capabilities import Capabilities
@@ -47,7 +47,23 @@ class Reads:
         if self._shared is not None:
             await self._rounds.wait()
 
-    async def run(self, consistency: ReadConsistency, read: Callable[[Capabilities], T]) -> T:
+    async def get_many(
+        self, consistency: ReadConsistency, keys: Sequence[bytes]
+    ) -> list[bytes | None]:
+        """Read values at one point in time; without `get_many`, one by one between two chunks."""
+
+        def read(can: Capabilities) -> list[bytes | None]:
+            return can.get_many(keys) if can.get_many else [*map(can.machine.get, keys)]
+
+        return await self.run(consistency, read, pauses_applying=not self._running().get_many)
+
+    async def run(
+        self,
+        consistency: ReadConsistency,
+        read: Callable[[Capabilities], T],
+        *,
+        pauses_applying: bool = False,
+    ) -> T:
         """Read in a thread; damage starts a rebuild, and the read is repeated."""
         if consistency is ReadConsistency.LINEARIZABLE:
             await self.barrier()
@@ -55,7 +71,8 @@ class Reads:
         while True:
             can = self._running()
             try:
-                return await asyncio.to_thread(read, can)
+                async with self._host.turn if pauses_applying else nullcontext():
+                    return await asyncio.to_thread(read, can)
             except NotRunningError:
                 if self._host.machine is can.machine:
                     raise  # otherwise a new state has taken its place

@@ -9,13 +9,14 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 import attrs
 
+from dengine_sm._capabilities import Capabilities
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageError
@@ -86,13 +87,17 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
         if is_first_release(directory.path):
             return await _recover_first_release(directory.path, source, from_state)
         found = await (_from_state if from_state else _from_log)(directory, source)
-        last = found.last_applied()
-        store = SnapshotStore(directory.snapshots)
-        written = store.new_directory("recovered")
-        checksum = await found.generate_snapshot_data(written, last)
-        metadata = SnapshotMetadata(last, checksum, format_of(found))
-        times = found.times() if hasattr(found, "times") else (0, 0)
-        await in_thread(found.stop)
+        try:
+            last = found.last_applied()
+            store = SnapshotStore(directory.snapshots)
+            written = store.new_directory("recovered")
+            checksum = await found.generate_snapshot_data(written, last)
+            metadata = SnapshotMetadata(last, checksum, format_of(found))
+            read_times = Capabilities.of(found, source.name).times
+            times = read_times() if read_times else (0, 0)
+        finally:
+            await in_thread(found.stop)
+        await in_thread(directory.discard_others, source.discard)
         aside = directory.path / f"before-recovery-{datetime.now():%Y%m%d-%H%M%S-%f}"
         # From here on the snapshot has everything, so that a recovery can be repeated.
         published = store.publish(written, metadata).directory
@@ -151,12 +156,12 @@ async def _opened(
                 make_directory(directory.snapshots)
         yield directory, source
     finally:
-        directory.discard_others()
-        directory.close()
+        with closing(directory):
+            directory.discard_others(source.discard)
 
 
 async def _from_state(directory: DataDirectory, source: MachineSource) -> StateMachine:
-    reason = directory.why_not_reusable(source.name, source.survives)
+    reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
     if reason is not None or directory.state is None:
         raise DataLossError(f"{directory.path}: the stored state cannot be used: {reason}")
     machine = source.create(directory.state)
@@ -167,14 +172,17 @@ async def _from_state(directory: DataDirectory, source: MachineSource) -> StateM
 async def _from_log(directory: DataDirectory, source: MachineSource) -> StateMachine:
     snapshots = SnapshotStore(directory.snapshots)
     machine, _ = await begin_state(source, directory, snapshots)
-    for block in read_sound(directory.log, machine.last_applied().index + 1):
-        skipped = machine.last_applied().index + 1 - block.first_index
-        if skipped < 0:
-            break
-        if skipped < len(block):
-            await machine.apply_chunk(block[skipped:])
-    if machine.last_applied() == LogId.ZERO:
+    try:
+        for block in read_sound(directory.log, machine.last_applied().index + 1):
+            skipped = machine.last_applied().index + 1 - block.first_index
+            if skipped < 0:
+                break
+            if skipped < len(block):
+                await machine.apply_chunk(block[skipped:])
+        if machine.last_applied() == LogId.ZERO:
+            text = "neither a snapshot nor the log from entry 1 on is readable"
+            raise DataLossError(f"{directory.path}: {text}")
+    except BaseException:
         await in_thread(machine.stop)
-        text = "neither a snapshot nor the log from entry 1 on is readable"
-        raise DataLossError(f"{directory.path}: {text}")
+        raise
     return machine

@@ -134,15 +134,16 @@ async def _replay_machine(
 async def _started(source: MachineSource, store: SnapshotStore) -> AsyncGenerator[StateMachine]:
     """Yield an empty machine in a scratch directory."""
     directory = store.new_directory("state")
-    machine = source.create(directory)
-    await in_thread(machine.start)
+    await in_thread(source.claim, directory)
+    machine = source.for_node(directory)
     try:
+        await in_thread(machine.start)
         if source.is_one_instance:
             await machine.reset()
         yield machine
     finally:
         await in_thread(machine.stop)
-        await in_thread(remove_directory, directory)
+        await in_thread(source.discard, directory)
 
 
 def _told(blocks: Iterable[EntryBlock]) -> Iterator[EntryBlock]:

@@ -181,11 +181,11 @@ async def migrate(
         if not _is_committed(data_dir):
             logger.warning("%s: written by release d706cf8; upgrading it", data_dir)
             _refuse_other_disks(data_dir)
-            await in_thread(remove_directory, work)
+            await in_thread(source.discard_tree, work)
             try:
                 await _build(data_dir, source, now_ms, is_recovery)
             except BaseException:
-                await in_thread(remove_directory, work)
+                await in_thread(source.discard_tree, work)
                 raise
             make_directory(data_dir / "log")
             _move(data_dir / "log", work / "log")
