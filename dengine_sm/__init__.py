@@ -1,4 +1,4 @@
-"""Write, prove and run a replicated state machine in Python."""
+"""Write, test and run a replicated state machine in Python."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ A replicated state machine applies committed log entries in order, answers reads
 installs snapshots. A class is one by having the twenty methods of `StateMachine`; it need not
 inherit. `BaseStateMachine` supplies the twelve that most machines would write alike.
 
-**Where the truth is.** The node's commit log and its snapshots are durable and checksummed. What a
+**Source of truth.** The node's commit log and its snapshots are durable and checksummed. What a
 machine stores is derived from them: a missing, damaged or outdated state is rebuilt by the node. So
 a machine may lose its state, but it must never present a wrong one.
 
@@ -64,7 +64,7 @@ Reading:
     READ-4: a storage failure raises; it is never reported as "absent".
 
 Determinism:
-    DET-1: equal logs give equal states and results, on every machine, Python and hash seed.
+    DET-1: equal logs give equal states and results, on every host, Python and hash seed.
     DET-2: applying looks at the entry and the state only: no clock, randomness, environment, files
         or network.
     DET-3: expiry follows the time of the log; every command and read agrees on what has expired.

@@ -102,7 +102,7 @@ class Machine:
         definition.check_body(cls, Machine, _RESERVED)
         if version <= cls.version:
             raise TypeError(
-                f"{cls.__name__}: goes on with the data of {cls.data_name}, whose version "
+                f"{cls.__name__}: inherits the data of {cls.data_name}, whose version "
                 f"{cls.version} has to stay as it is: expected version={cls.version + 1} or more"
             )
         cls.version = version

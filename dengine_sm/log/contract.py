@@ -172,7 +172,7 @@ class CommitLog(Protocol):
         Raises:
             PurgedError: entries from `first_index` on were purged; a snapshot may help.
             CorruptionError: an entry is damaged.
-            StateDivergenceError: this node's state is not that of the others.
+            StateDivergenceError: this node's state has diverged from the others.
         """
         ...
 

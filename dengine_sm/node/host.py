@@ -227,7 +227,7 @@ class MachineHost:
                     # Such as that of a refused start.
                     await in_thread(directory.discard_others, source.discard)
                     return
-                reason = f"it ends at {applied}, and the log begins behind that"
+                reason = f"it ends at {applied}, and the log starts after that"
                 until = max(until, applied.index)
         await self.rebuild(reason or "it is not there", until)
 
@@ -251,7 +251,7 @@ class MachineHost:
             raise DataLossError(
                 f"{self._directory.path}: {what} ends at {last}, but the log ends at {end}: it has "
                 "lost committed entries, or is an older copy; nothing was changed. 'dengine-sm "
-                "recover' shows what is left and how to go on",
+                "recover' shows what is left and how to recover it",
                 path=self._directory.log,
             )
 
@@ -278,7 +278,7 @@ class MachineHost:
             raise DataLossError(
                 f"{self._directory.path}: the log begins at index {self._log.first_index}, and no "
                 f"sound snapshot reaches that (the newest ends at {applied}); nothing was changed. "
-                "'dengine-sm recover' shows what is left and how to go on",
+                "'dengine-sm recover' shows what is left and how to recover it",
                 path=self._snapshots.directory,
             )
         self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)

@@ -50,7 +50,7 @@ class NodeStatistics:
     failed: int
     """Commands that ended with an error."""
     replay_bytes: int
-    """Size of the log behind the newest snapshot."""
+    """Size of the log after the newest snapshot."""
     snapshot_bytes: int
     free_bytes: int
     """Room on the disk of the data directory."""

@@ -197,7 +197,7 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         ),
         "etcd_server_proposals_pending": ("Commands without a result yet.", counted.pending),
         "dengine_sm_log_replay_bytes": (
-            "Size of the log behind the newest snapshot.",
+            "Size of the log after the newest snapshot.",
             counted.replay_bytes,
         ),
         "dengine_sm_free_bytes": ("Room on the disk of the data directory.", counted.free_bytes),

@@ -57,7 +57,7 @@ class Engine(Reader, Protocol):
     """
 
     def __init__(self, directory: Path) -> None:
-        """Remember the directory; touch nothing."""
+        """Do nothing. An engine's own constructor keeps the directory, and touches no file."""
 
     @abstractmethod
     def open(self) -> None:

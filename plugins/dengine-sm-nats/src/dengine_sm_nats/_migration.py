@@ -84,7 +84,8 @@ class Migration:
             if not await self.board.published():  # the winner purges what the others still use
                 raise
         finally:
-            await asyncio.to_thread(remove_directory, self._work)
+            discard = self.source.discard_tree if self.source else remove_directory
+            await asyncio.to_thread(discard, self._work)
 
     async def _refuse_other_stream(self, info: StreamInfo) -> None:
         known, read = known_stream(self.directory)
@@ -131,7 +132,7 @@ class Migration:
         self, old: FirstStream, base: Base, end: int
     ) -> tuple[PublishedSnapshot, int]:
         assert self.source is not None
-        await asyncio.to_thread(remove_directory, self._work)
+        await asyncio.to_thread(self.source.discard_tree, self._work)
         make_directory(self._work)
         archive = None
         if base.archive is not None:
