@@ -209,8 +209,11 @@ def findings(tmp_path):
 @pytest.mark.parametrize(
     ("machine", "message"),
     [
-        (Careless, r"note\(\)\n.*\n.*:\d+: .* declares no field 'latest'(.|\n)*ms: note\('"),
-        (FailsLater, r"scheduled end\(\)\n.*\n.*:\d+: KeyError: 'rare'(.|\n)*ms: begin\(\)"),
+        (Careless, r"note\(\)\n.*\n.*:\d+: .* declares no field 'latest'(.|\n)*note\(text="),
+        (
+            FailsLater,
+            r"scheduled end\(\)\n.*\n.*:\d+: KeyError: 'rare'(.|\n)*begin\(\)\n +wait 1000 ms\n",
+        ),
     ],
 )
 def test_names_the_line_that_fails(findings, machine, message) -> None:

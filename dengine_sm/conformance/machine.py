@@ -3,33 +3,27 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import functools
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
-from decimal import Decimal
 from pathlib import Path
-from types import UnionType
-from typing import Any, ClassVar, Literal, Union, get_args, get_origin, get_type_hints
-from uuid import UUID
+from types import MappingProxyType
+from typing import Any, ClassVar
 
 import attrs
 import pytest
-from hypothesis import reject
 from hypothesis import strategies as st
 
-from dengine_sm.application import Application, Command, CommandFailed, Machine, Operation
-from dengine_sm.application.host import error_of, logger
-from dengine_sm.application.records import fields_of
+from dengine_sm.application import Application, Command, Machine, Operation
 from dengine_sm.codec import decode_any, encode
+from dengine_sm.conformance.arguments import Arguments, Strategies, check_strategies, parts_of
 from dengine_sm.conformance.case import Case
 from dengine_sm.conformance.checks.determinism import DeterminismChecks
 from dengine_sm.conformance.checks.snapshot import SnapshotChecks
 from dengine_sm.conformance.findings import differ
 from dengine_sm.conformance.history import changes
 from dengine_sm.conformance.reference import Reference
+from dengine_sm.conformance.sequences import Search
 from dengine_sm.conformance.subject import Subject
 from dengine_sm.conformance.suite import Fixtures
 from dengine_sm.conformance.trial import Trial, check, not_bound
@@ -37,17 +31,13 @@ from dengine_sm.conformance.tripwire import Tripwire
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine
 
-# Few values, so that commands meet each other's items.
-_VALUES: Mapping[Any, st.SearchStrategy[Any]] = {
-    str: st.sampled_from(["a", "b", "c", "d", ""]),
-    bytes: st.sampled_from([b"a", b"b", b""]),
-    int: st.integers(-2, 12),
-    float: st.sampled_from([0.0, 0.1, -1.5, 1e300]),
-    Decimal: st.sampled_from([Decimal(text) for text in ("0", "0.10", "-1.5", "12")]),
-    UUID: st.sampled_from([UUID(int=1), UUID(int=2)]),
-    timedelta: st.sampled_from([timedelta(milliseconds=n) for n in (0, 1, 10, 1000, 100_000)]),
-    datetime: st.datetimes(datetime(2023, 11, 1), datetime(2024, 1, 1), timezones=st.just(UTC)),
+PROMISES: Mapping[str, str] = {
+    "COMMANDS": "a command returns, or raises Rejected; a query changes nothing",
+    "INVARIANTS": "the invariants hold after every call",
+    "UPGRADE": "an upgrade converts what earlier versions have stored",
+    "HISTORIES": "changed code gives recorded calls their results and changes",
 }
+"""What `MachineTests` checks besides the contract, by its name in reports."""
 
 
 class MachineTests(Fixtures):
@@ -55,45 +45,49 @@ class MachineTests(Fixtures):
 
     class TestInventory(MachineTests):
         machine = Inventory
+        strategies = {"reserve.quantity": st.integers(1, 5)}  # optional
         histories = [Path("tests/may.history")]  # optional, see `dengine-sm record`
+
+        def invariant_stock_is_not_negative(self, inventory):  # optional
+            assert all(left >= 0 for left in inventory.stock.values())
     """
 
     machine: ClassVar[type[Machine]]
     histories: ClassVar[Sequence[Path]] = ()
     """Files that `dengine-sm record` wrote: the results and changes of their calls must stay."""
+    strategies: ClassVar[Strategies] = MappingProxyType({})
+    """Hypothesis strategies that replace the default arguments.
+
+    A key is a type, `"method.argument"`, or `"method"` for a dict of all its keyword arguments.
+    """
 
     def __init_subclass__(cls) -> None:
         """Draw the commands from the class."""
         super().__init_subclass__()
-        cls.workload = machine_workload(cls.machine)
+        check_strategies(cls.__qualname__, cls.machine, cls.strategies)
+        cls.workload = machine_workload(cls.machine, cls.strategies)
 
     @pytest.fixture
     def open_state_machine(self) -> Callable[[Path], StateMachine]:
         """Return what runs the machine."""
         return functools.partial(Application, self.machine)
 
-    @check("a command returns, or raises Rejected")
+    @check(PROMISES["COMMANDS"])
     def test_commands_do_not_fail(self, trial: Trial) -> None:
-        """Run random commands, and look for other exceptions."""
+        """Make random calls, look for other exceptions, and note what never succeeded."""
+        search = Search(trial, self.machine, self.strategies)
+        search.run()
+        if never_succeeded := search.never_succeeded():
+            trial.properties.append(("never_succeeded", never_succeeded))
 
-        def run(case: Case) -> None:
-            failed = [(name, one) for name, one in scheduled.failed if type(one) is CommandFailed]
-            scheduled.failed.clear()
-            for command, result in case.answers:
-                case.note_command(command)
-                error = error_of(result.value) if result and not result.succeeded else None
-                if isinstance(error, CommandFailed):
-                    name = _describe(command.data).partition("(")[0]
-                    case.expect(f"{name}()", "a result, or Rejected", str(error))
-            for name, failure in failed:
-                case.expect(f"scheduled {name}()", "a result, or Rejected", str(failure))
-
-        scheduled = _ScheduledCommands()
-        logger.addHandler(scheduled)
-        try:
-            trial.explore(run)
-        finally:
-            logger.removeHandler(scheduled)
+    @check(PROMISES["INVARIANTS"])
+    def test_invariants_hold(self, trial: Trial) -> None:
+        """Make random calls; after each, pass the machine to the methods named `invariant_*`."""
+        members = {name: getattr(self, name) for name in dir(self) if name.startswith("invariant_")}
+        invariants = {name: member for name, member in members.items() if callable(member)}
+        if not invariants:
+            not_bound("there are no invariants")
+        Search(trial, self.machine, self.strategies, invariants).run()
 
     test_a_new_process_agrees = DeterminismChecks.test_det_1_replicas_agree
     test_applying_looks_at_the_log_alone = (
@@ -103,7 +97,7 @@ class MachineTests(Fixtures):
         SnapshotChecks.test_snap_2_a_snapshot_and_the_rest_give_the_whole
     )
 
-    @check("an upgrade converts what earlier versions have stored")
+    @check(PROMISES["UPGRADE"])
     def test_an_upgrade_converts_the_state(self, trial: Trial) -> None:
         """Run commands of each earlier version, go to the newest one, and read every field."""
         *earlier, newest = self.machine.versions.values()
@@ -126,12 +120,12 @@ class MachineTests(Fixtures):
 
         for old in earlier:
             of_old = copy.copy(trial)  # shares the findings
-            of_old.workload = machine_workload(old)
+            of_old.workload = machine_workload(old, self.strategies)
             create = functools.partial(Application, old)
             of_old.subject = Subject(create, trial.subject.survives, of_old.workload)
             of_old.explore(run)
 
-    @check("changed code gives recorded calls their results and changes")
+    @check(PROMISES["HISTORIES"])
     def test_recorded_results_stay(self, trial: Trial) -> None:
         """Run the calls of recorded histories again, and compare."""
         if not self.histories:
@@ -165,23 +159,10 @@ def _expect_pure_converters(
                 values = [one for one, _ in pairs]
 
 
-class _ScheduledCommands(logging.Handler):
-    """Collects the errors of scheduled commands, which the machine only logs."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.failed: list[tuple[str, Exception]] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Note the arguments of the warning: name and error."""
-        if record.levelno == logging.WARNING:
-            self.failed.append(record.args)  # type: ignore[arg-type]  # always both
-
-
-def machine_workload(machine: type[Machine]) -> Workload:
+def machine_workload(machine: type[Machine], given: Strategies = MappingProxyType({})) -> Workload:
     """Return commands of a class, and reads of its fields."""
     calls = [
-        st.builds(functools.partial(_call, call), _arguments(call))
+        st.builds(functools.partial(_call, call), *parts_of(call, given))
         for call in machine.operations.values()
         if isinstance(call, Command)
     ]
@@ -191,8 +172,10 @@ def machine_workload(machine: type[Machine]) -> Workload:
     return Workload(machine.__qualname__, commands, reads, describe=_describe)
 
 
-def _call(call: Operation[Any, Any, Any], arguments: tuple[Any, ...]) -> bytes:
-    return call.to_bytes(arguments, {})
+def _call(call: Operation[Any, Any, Any], *parts: Arguments) -> bytes:
+    # An earlier version lacks the arguments that were added since.
+    known = {name: part[name] for part in parts for name in part if name in call.arguments}
+    return call.to_bytes((), known)
 
 
 def _read(name: bytes, application: Any) -> Any:
@@ -209,41 +192,3 @@ def _describe(command: bytes) -> str:
         return repr(call)
     except ValueError:
         return repr(command)
-
-
-def _arguments(call: Operation[Any, Any, Any]) -> st.SearchStrategy[tuple[Any, ...]]:
-    hints = get_type_hints(call.function, None, dict(call.names))
-    return st.tuples(*(_strategy_of(hints[name], call.names) for name in call.arguments))
-
-
-def _strategy_of(annotation: Any, names: Mapping[str, Any]) -> st.SearchStrategy[Any]:
-    """Return few values of an annotation that `codec_of` accepts."""
-    if annotation in _VALUES:
-        return _VALUES[annotation]
-    if supertype := getattr(annotation, "__supertype__", None):
-        return _strategy_of(supertype, names)
-    origin = get_origin(annotation)
-    if origin is None and (attrs.has(annotation) or dataclasses.is_dataclass(annotation)):
-        fields = {
-            argument: _strategy_of(hint, names)
-            for _, argument, hint in fields_of(annotation, names)
-            if argument
-        }
-        return st.fixed_dictionaries(fields).map(functools.partial(_record, annotation))
-    if origin is None or origin is Literal:
-        return st.from_type(annotation)
-    parts = [_strategy_of(part, names) for part in get_args(annotation) if part is not ...]
-    if origin in (Union, UnionType):
-        return st.one_of(parts)
-    if origin is dict:
-        return st.dictionaries(*parts, max_size=3)
-    if origin is tuple and ... not in get_args(annotation):
-        return st.tuples(*parts)
-    return st.lists(parts[0], max_size=3).map(origin)
-
-
-def _record(cls: Any, fields: dict[str, Any]) -> Any:
-    try:
-        return cls(**fields)
-    except (TypeError, ValueError):  # of its validators
-        reject()
