@@ -1,4 +1,4 @@
-"""`conformance`: runs the conformance kit over an installed backend, in pytest."""
+"""`conformance`: runs the conformance kit over an installed backend or a class, in pytest."""
 
 from __future__ import annotations
 
@@ -28,10 +28,16 @@ _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
         "dengine-sm conformance file",
         "dengine-sm conformance file --profile quick --report page.html",
         "dengine-sm conformance file -- -k 'crash or snap' -n 2",
+        "dengine-sm conformance --machine shop.stock:Inventory",
     ),
 )
-@click.argument("name")
+@click.argument("name", required=False)
 @click.argument("pytest_args", nargs=-1, type=click.UNPROCESSED, metavar="[-- PYTEST_ARGS...]")
+@click.option(
+    "--machine",
+    metavar="MODULE:CLASS",
+    help="Instead of NAME: a Machine class, or the MachineTests class that tests it.",
+)
 @click.option(
     "--option",
     "options",
@@ -65,31 +71,42 @@ _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
 @click.pass_context
 def conformance(
     ctx: click.Context,
-    name: str,
+    name: str | None,
     pytest_args: tuple[str, ...],
+    machine: str | None,
     options: tuple[str, ...],
     profile: str,
     reports: tuple[Path, ...],
     json_path: Path | None,
     seed: int | None,
 ) -> None:
-    """Prove that the backend NAME keeps the state machine contract.
+    """Test that the backend NAME keeps the state machine contract.
+
+    For a Machine class, also test its commands, queries and upgrades.
 
     Begins as `check` does, and ends there if that finds anything. Exit code 0 if no check failed.
     What follows `--` goes to pytest, which runs the checks.
     """
+    if name is not None and name.startswith("-"):  # the first word after `--`
+        pytest_args = (name, *pytest_args)
+        name = None
+    name = _target(name, machine)
     with needs_extra("conformance"):
         import hypothesis  # noqa: F401 - the kit needs it
         import jinja2  # noqa: F401 - the page needs it
         import pytest
     from dengine_sm.config import parse_options
+    from dengine_sm.conformance.applications import machine_tests_of, names_a_class
     from dengine_sm.node.builder import backend_source
 
     outputs = _outputs(reports, json_path)
     for earlier in outputs.values():
         if earlier.is_file() and not earlier.is_symlink():
             earlier.unlink()  # a run that ends early must not leave an old certificate
-    backend_source(name, parse_options(options))
+    if names_a_class(name):
+        machine_tests_of(name)
+    else:
+        backend_source(name, parse_options(options))
     arguments = ["--pyargs", "dengine_sm.conformance", "-v"]
     arguments += [] if seed is None else [f"--hypothesis-seed={seed}"]
     # The present directory may belong to a project with a configuration of its own.
@@ -106,6 +123,17 @@ def conformance(
     if code == pytest.ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
     ctx.exit({0: exit_codes.OK, 1: exit_codes.NEGATIVE}.get(int(code), exit_codes.USAGE))
+
+
+def _target(name: str | None, machine: str | None) -> str:
+    """Return the one of them that is given."""
+    if machine is None and name is not None:
+        return name
+    if machine is None or name is not None:
+        raise click.UsageError("expected either NAME or --machine MODULE:CLASS")
+    if ":" not in machine:
+        raise click.UsageError(f"--machine {machine}: expected MODULE:CLASS")
+    return machine
 
 
 def _outputs(reports: tuple[Path, ...], json_path: Path | None) -> dict[str, Path]:

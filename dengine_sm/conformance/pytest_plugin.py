@@ -19,7 +19,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--state-machine",
         metavar="NAME",
-        help="installed backend that `pytest --pyargs dengine_sm.conformance` checks",
+        help="backend or MODULE:CLASS that `pytest --pyargs dengine_sm.conformance` checks",
     )
     group.addoption(
         "--state-machine-option",
@@ -54,6 +54,33 @@ def pytest_configure(config: pytest.Config) -> None:
             config.pluginmanager.register(Reporter(config))
         except DEngineError as exc:
             raise pytest.UsageError(str(exc)) from exc
+
+
+def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: Any) -> Any:
+    """Collect the checks of the application that `--state-machine` names."""
+    if name != "TestApplication" or getattr(obj, "__module__", "") != f"{__package__}.test_backend":
+        return None
+    backend = collector.config.getoption("--state-machine")
+    tests = obj.with_checks_for(backend) if backend else None
+    if tests is None:
+        return []
+    collected = pytest.Class.from_parent(collector, name=name)
+    collected.obj = tests
+    return collected
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Name the methods that never succeeded; a warning would fail a run with `-W error`."""
+    stats = terminalreporter.stats
+    lines = [
+        f"{report.nodeid.split('::')[-2]}: {one['name']}() in {one['calls']} calls: {one['error']}"
+        for report in (*stats.get("passed", ()), *stats.get("failed", ()))
+        for one in dict(getattr(report, "user_properties", ())).get("never_succeeded", ())
+    ]
+    if lines:
+        terminalreporter.section("commands and queries that never succeeded", yellow=True)
+        for line in (*lines, "To test them, give valid arguments in MachineTests.strategies."):
+            terminalreporter.write_line(line)
 
 
 @pytest.fixture(scope="session")

@@ -12,8 +12,11 @@ from typing import Any
 import pytest
 
 from dengine_sm.config import parse_options
+from dengine_sm.conformance.applications import machine_tests_of, names_a_class
 from dengine_sm.conformance.findings import CLAUSES
-from dengine_sm.contract import CONTRACT_VERSION
+from dengine_sm.conformance.machine import PROMISES
+from dengine_sm.contract import CONTRACT_VERSION, Survives
+from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import GROUP, Backend, find, structure_options
 
 OUTCOMES = ("failed", "skipped", "not bound", "passed")
@@ -26,16 +29,16 @@ class Reporter:
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
         name = config.getoption("--state-machine")
-        backend = find(Backend, name)
         options = parse_options(config.getoption("--state-machine-option"))
-        structure_options(backend, options)
-        (point,) = entry_points(group=GROUP, name=name)
+        distribution, survives = _origin(name, options)
+        self._promises = {**(PROMISES if machine_tests_of(name) else {}), **CLAUSES}
+        self._never_succeeded: list[dict[str, Any]] = []
         self._clauses: dict[str, dict[str, Any]] = {}
         self._facts = {
             "backend": name,
-            "distribution": f"{point.dist.name} {point.dist.version}" if point.dist else "",
+            "distribution": distribution,
             "options": options,
-            "survives": backend.survives.value,
+            "survives": survives.value,
             "contract_version": CONTRACT_VERSION,
             "profile": config.getoption("--conformance-profile"),
             "date": datetime.now(UTC).isoformat(timespec="seconds"),
@@ -44,24 +47,25 @@ class Reporter:
 
     def pytest_report_header(self) -> str:
         """Say what is checked."""
-        return (
-            "state machine: {backend} ({distribution}), survives {survives}; contract "
-            "{contract_version}, profile {profile}".format_map(self._facts)
-        )
+        origin = " ({distribution})" if self._facts["distribution"] else ""
+        rest = ", survives {survives}; contract {contract_version}, profile {profile}"
+        return ("state machine: {backend}" + origin + rest).format_map(self._facts)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Note the outcome of a check."""
-        properties = dict(report.user_properties)
+        properties: dict[str, Any] = dict(report.user_properties)
         clause = str(properties.get("clause", ""))
-        if not clause or (report.when != "call" and report.outcome == "passed"):
+        clause = next((name for name in PROMISES if PROMISES[name] == clause), clause)
+        if clause not in self._promises or (report.when != "call" and report.outcome == "passed"):
             return
+        self._never_succeeded = properties.get("never_succeeded", self._never_succeeded)
         reason = ""
         if report.outcome == "skipped" and isinstance(report.longrepr, tuple):
             reason = report.longrepr[2].removeprefix("Skipped: ")
         is_bound = not reason.startswith("not bound: ")
         self._clauses[clause] = {
             "clause": clause,
-            "promise": CLAUSES[clause],
+            "promise": self._promises[clause],
             "outcome": report.outcome if is_bound else "not bound",
             "seconds": round(report.duration, 2),
             "reason": reason.removeprefix("not bound: "),
@@ -71,11 +75,12 @@ class Reporter:
 
     def result(self) -> dict[str, Any]:
         """Return the JSON document."""
-        clauses = [self._clauses[clause] for clause in CLAUSES if clause in self._clauses]
+        clauses = [self._clauses[clause] for clause in self._promises if clause in self._clauses]
         outcomes = {clause["outcome"] for clause in clauses}
-        is_whole = len(clauses) == len(CLAUSES) and "skipped" not in outcomes
+        is_whole = len(clauses) == len(self._promises) and "skipped" not in outcomes
         verdict = "failed" if "failed" in outcomes else "passed" if is_whole else "incomplete"
-        return {**self._facts, "verdict": verdict, "clauses": clauses}
+        found = {"verdict": verdict, "clauses": clauses, "never_succeeded": self._never_succeeded}
+        return self._facts | found
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         """List the clauses by outcome, and write the files that were asked for."""
@@ -93,6 +98,18 @@ class Reporter:
             Path(path).write_text(json.dumps(result, indent=2) + "\n")
         if path := self._config.getoption("--conformance-report"):
             Path(path).write_text(page(result))
+
+
+def _origin(name: str, options: dict[str, Any]) -> tuple[str, Survives]:
+    """Return the distribution of a backend and what its state survives; check the options."""
+    if names_a_class(name):
+        if options:
+            raise ConfigError(f"{name!r} takes no options, observed {', '.join(options)}")
+        return "", Survives.NOTHING
+    backend = find(Backend, name)
+    structure_options(backend, options)
+    (point,) = entry_points(group=GROUP, name=name)
+    return f"{point.dist.name} {point.dist.version}" if point.dist else "", backend.survives
 
 
 def page(result: dict[str, Any]) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dengine_sm.config import parse_options
+from dengine_sm.conformance.applications import class_subject, machine_tests_of, names_a_class
+from dengine_sm.conformance.machine import PROMISES
 from dengine_sm.conformance.subject import Subject, installed_subject
 from dengine_sm.conformance.suite import StateMachineTests
 
@@ -20,10 +22,41 @@ def installed(request: pytest.FixtureRequest) -> Subject:
     )
 
 
+def _subject_of(request: pytest.FixtureRequest) -> Subject:
+    name = request.config.getoption("--state-machine")
+    if name and names_a_class(name):
+        return class_subject(name)
+    subject: Subject = request.getfixturevalue("installed")
+    return subject
+
+
+class TestApplication:
+    """The checks of `MachineTests`, if the backend is a `Machine`; the plugin adds them."""
+
+    @pytest.fixture
+    def subject(self, request: pytest.FixtureRequest) -> Subject:
+        """Return it."""
+        return _subject_of(request)
+
+    @classmethod
+    def with_checks_for(cls, name: str) -> type | None:
+        """Return a subclass with the checks that `TestBackend` lacks; None for other backends."""
+        tests = machine_tests_of(name)
+        if tests is None:
+            return None
+        others = [
+            member
+            for member in dir(tests)
+            if member.startswith("test")
+            and getattr(getattr(tests, member), "clause", None) not in PROMISES.values()
+        ]
+        return type(cls.__name__, (cls, tests), dict.fromkeys(others))
+
+
 class TestBackend(StateMachineTests):
     """The checks over that backend."""
 
     @pytest.fixture
-    def subject(self, installed: Subject) -> Subject:
+    def subject(self, request: pytest.FixtureRequest) -> Subject:
         """Return it."""
-        return installed
+        return _subject_of(request)
