@@ -43,10 +43,11 @@ def installed_subject(name: str, options: Mapping[str, Any]) -> Subject:
     """Return the subject for an installed backend."""
     backend = find(Backend, name)
     structured = structure_options(backend, dict(options))
+    workload: Any = backend.workload
     return Subject(
         lambda directory: backend.create(directory, structured),
         backend.survives,
-        backend.workload() if backend.workload else None,
+        workload() if callable(workload) else workload,
         partial(installed_subject, name, options),
     )
 
