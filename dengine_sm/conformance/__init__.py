@@ -8,6 +8,9 @@
 `reference.py` turns commands into entries for a machine that logs effects. `machine.py` has
 MachineTests for applications; `history.py` and `rerun.py` compare a node's log with changed code.
 
+`methods.py` tests the twelve small methods. `engine_runs.py` and `engine_faults.py` test a
+machine's storage engine directly, against the dict of `engine_model.py`.
+
 Tests that need more than calls: `observers.py` reads from threads, `processes.py` runs functions
 elsewhere, `kills.py`, `power.py` and `full_disk.py` break off writes, `tripwire.py` notices clocks.
 """

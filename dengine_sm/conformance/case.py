@@ -109,7 +109,7 @@ class Case:
             call = next((line for line in reversed(self.history) if line[0] != " "), "the machine")
             is_elsewhere = isinstance(error, ProcessFailedError)
             observed = str(error) if is_elsewhere else describe_error(error)
-            self._add(f"{call.partition('(')[0]} fails", "no exception", observed)
+            self.add(f"{call.partition('(')[0]} fails", "no exception", observed)
         for driver in self._drivers:
             with suppress(Exception):  # a broken machine may not stop; its check says so
                 driver.close()
@@ -133,7 +133,7 @@ class Case:
         return driver
 
     def _construct(self, directory: Path | None = None) -> Driver:
-        driver = self.trial.subject.open(directory or self.trial.directory(), start=False)
+        driver = self.trial.subject.open(self.trial.state_directory(directory), start=False)
         self._drivers.append(driver)
         return driver
 
@@ -144,7 +144,8 @@ class Case:
         driver.start()
         return _OneByOne(driver)
 
-    def _add(self, what: str, expected: str, observed: str) -> None:
+    def add(self, what: str, expected: str, observed: str) -> None:
+        """Note a finding, with the calls that led to it."""
         history = self.history[-_MOST_CALLS:]
         if len(history) < len(self.history):
             history.insert(0, f"({len(self.history) - _MOST_CALLS} earlier lines)")
@@ -153,7 +154,7 @@ class Case:
     def expect(self, what: str, expected: Any, observed: Any) -> None:
         """Note a finding if two values differ; the check goes on."""
         if expected != observed:
-            self._add(what, shown(expected), shown(observed))
+            self.add(what, shown(expected), shown(observed))
 
     def expect_results(self, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         """Compare the results of entries with those that are due."""
@@ -189,7 +190,7 @@ class Case:
                 "\n".join(f"{name} = {shown(of.get(name))}" for name in wrong)
                 for of in (due, state)
             )
-            self._add(f"{what}, compared at its last_applied()", expected, observed)
+            self.add(f"{what}, compared at its last_applied()", expected, observed)
 
     def id_at(self, index: int) -> LogId | None:
         """Return the id of an entry; None if the log has no such index."""

@@ -8,7 +8,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from dengine_sm.contract import ApplyResult, Entry, LogId, SnapshotMetadata, StateMachine
+from dengine_sm.contract import (
+    ApplyResult,
+    BaseStateMachine,
+    Entry,
+    LogId,
+    SnapshotMetadata,
+    StateMachine,
+)
 from dengine_sm.errors import StorageError
 from dengine_sm.kv import Range
 
@@ -25,6 +32,15 @@ class Driver:
         machine: as its factory made it.
         reads: show its state.
     """
+
+    FLUSHES = (
+        "flush",
+        "flush_async",
+        "save_hard_state",
+        "persist_last_applied",
+        "persist_last_snapshot_metadata",
+    )
+    """The methods that make everything applied durable."""
 
     def __init__(
         self,
@@ -69,6 +85,30 @@ class Driver:
         """Apply a chunk."""
         self.note_chunk(entries)
         return list(self.run(self.machine.apply_chunk(entries)))
+
+    def flush(self, name: str = "flush") -> None:
+        """Call one of `FLUSHES`."""
+        self.note(f"{name}()")
+        method = getattr(self.machine, name)
+        if name == "flush_async":
+            self.run(method())
+        elif name == "persist_last_applied":
+            method(self.last_applied())
+        elif name == "persist_last_snapshot_metadata":
+            method(SnapshotMetadata(self.last_applied(), bytes(32)))
+        else:
+            method()
+
+    def own_flushes(self) -> list[str]:
+        """Return the `FLUSHES` that need a test of their own: inherited ones call `flush`."""
+        cls = type(self.machine)
+        others = self.FLUSHES[1:]
+        return [one for one in others if getattr(cls, one, 0) is not vars(BaseStateMachine)[one]]
+
+    def reset(self) -> None:
+        """Return to the empty state."""
+        self.note("reset()")
+        self.run(self.machine.reset())
 
     def last_applied(self) -> LogId:
         """Return the id of the last entry applied."""

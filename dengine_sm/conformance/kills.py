@@ -9,10 +9,14 @@ from pathlib import Path
 
 import attrs
 
+from dengine_sm.conformance.driver import Driver
 from dengine_sm.conformance.processes import Process
 from dengine_sm.conformance.subject import Subject
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
+
+_RUNNING: list[Driver] = []
+"""Kept until the process ends, so that no finalizer writes what a machine has held back."""
 
 
 @attrs.frozen
@@ -28,7 +32,7 @@ class Step:
     @property
     def is_durable(self) -> bool:
         """Whether it promises that everything applied is kept."""
-        return self.call in ("flush", "stop")
+        return self.call in (*Driver.FLUSHES, "stop")
 
 
 def work(
@@ -54,6 +58,18 @@ def work(
                 driver.stop()
                 yield Step("stop", last)
                 driver.start()
+
+
+def flush_each(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], names: Sequence[str]
+) -> Iterator[Step]:
+    """Apply a chunk for each of some `Driver.FLUSHES`, and call it; the machine is not stopped."""
+    driver = subject.open(directory)
+    for chunk, name in zip(chunks, names, strict=False):
+        driver.apply(chunk)
+        driver.flush(name)
+        yield Step(name, driver.last_applied())
+    _RUNNING.append(driver)
 
 
 def kill_somewhere(process: Process, rng: random.Random) -> list[Step]:

@@ -10,22 +10,20 @@ from __future__ import annotations
 import os
 import random
 import re
-import shutil
 import signal
 import stat
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import pytest
 
 from dengine_sm._processes import thread_ids
-from dengine_sm.conformance.kills import Step, work
+from dengine_sm.conformance.kills import Step
 from dengine_sm.conformance.subject import Subject
 from dengine_sm.conformance.trial import Trial
-from dengine_sm.entries import EntryBlock
 from dengine_sm.platform import IS_LINUX, allow_tracing
 
 _SYNCS = "fsync,fdatasync"
@@ -97,9 +95,9 @@ def _mix(durable: bytes, present: bytes, rng: random.Random) -> bytes:
 
 
 def fail_power(
-    trial: Trial, chunks: Sequence[EntryBlock]
+    trial: Trial, work: Callable[..., Iterator[Step]], *args: Any
 ) -> Iterator[tuple[str, Path, list[Step]]]:
-    """Let a machine work, and the power fail at each sync.
+    """Run `work(subject, directory, *args)`, and let the power fail at each sync.
 
     Yields:
         What happened, a directory with what is left, and the steps that had returned by then.
@@ -108,17 +106,17 @@ def fail_power(
         pytest.skip("strace is needed to follow syncs, and only Linux has it")
     directory = Path(os.path.realpath(trial.directory())) / "state"
     directory.mkdir()
-    process = trial.spawn(_work_traced, directory, chunks)
+    process = trial.spawn(_work_traced, directory, work, *args)
     next(process)
     with closing(_Disk(directory)) as disk, _trace(process.pid) as log:
         steps: list[Step] = []
         try:
             for path in _syncs(log, process.pid):
                 steps += process.available()
-                left = trial.directory() / "state"
                 for rng in (None, trial.rng):
+                    left = trial.directory() / "state"
                     yield f"power fails while {path.name} is synced", disk.leave(left, rng), steps
-                    shutil.rmtree(left)
+                    trial.retire_copy(left)
                 disk.sync(path)
             steps += process.available()
             yield "power fails", disk.leave(trial.directory() / "state"), steps
@@ -127,14 +125,14 @@ def fail_power(
 
 
 def _work_traced(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
+    subject: Subject, directory: Path, work: Callable[..., Iterator[Step]], *args: Any
 ) -> Iterator[Step | None]:
     """Work on a log when the kit says that strace is there."""
     allow_tracing()
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     yield None
     signal.sigwait([signal.SIGUSR1])
-    yield from work(subject, directory, chunks, 0)
+    yield from work(subject, directory, *args)
 
 
 @contextmanager

@@ -12,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
@@ -83,6 +84,14 @@ class Process:
                 for value in self:
                     rest.append(value)
         return rest
+
+    def wait(self) -> None:
+        """Return when an ended process has released its locks; its connection closes earlier."""
+        end_s = time.monotonic() + _TIMEOUT_S
+        with suppress(ProcessLookupError, PermissionError):
+            while time.monotonic() < end_s:
+                os.kill(self.pid, 0)
+                time.sleep(0.001)
 
 
 def open_files(directory: Path) -> list[str]:

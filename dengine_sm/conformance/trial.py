@@ -8,6 +8,7 @@ import math
 import random
 import shutil
 import time
+import timeit
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -22,16 +23,19 @@ from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
 from dengine_sm.conformance.case import Case, Chunks
+from dengine_sm.conformance.engine_model import engine_of
 from dengine_sm.conformance.findings import Finding, failure_text
 from dengine_sm.conformance.key_value import key_value_workload, puts
 from dengine_sm.conformance.processes import ForkServer, Process
 from dengine_sm.conformance.subject import Subject
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import Survives
-from dengine_sm.kv import Configure, Limits, decode_command
+from dengine_sm.kv import Configure, Limits, MemoryEngine, decode_command
 
 _WAITS_MS = st.sampled_from([0, 0, 0, 1, 9, 10, 1000, 3_600_000])
 _MOST_FINDINGS = 10
+_SMALL_BYTES = 4096
+_SLOW_READ_S = 0.002
 
 
 class Trial:
@@ -70,16 +74,63 @@ class Trial:
         self._numbers = itertools.count(1)
         self._server = server
         self._processes: list[Process] = []
+        self._states: set[Path] = set()
 
     def effort(self, quick: int, standard: int, deep: int) -> int:
         """Return the number for the profile."""
         return {"quick": quick, "standard": standard, "deep": deep}[self.profile]
+
+    def if_fast(self, count: int) -> int:
+        """Return a number of calls; a fifth of it for a slow machine, to end in time."""
+        return max(count // 5, 1) if self._is_slow else count
+
+    @functools.cached_property
+    def _is_slow(self) -> bool:
+        """Whether even the fastest of some reads takes as long as over a network."""
+        with Case(self, ()) as case:
+            driver = case.open()
+            seconds = min(timeit.repeat(driver.state, number=1, repeat=5))
+            return seconds > _SLOW_READ_S * len(driver.reads)
+        return False  # it does not start, which the check will say
+
+    @functools.cached_property
+    def has_engine(self) -> bool:
+        """Whether the machine has a storage engine to test; an application's default is none."""
+        with Case(self, ()) as case:
+            engine = engine_of(case.open(start=False).machine)
+            return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
+        return False  # it cannot be constructed, which the check will say
 
     def directory(self) -> Path:
         """Return a new, empty directory."""
         directory = self._root / str(next(self._numbers))
         directory.mkdir()
         return directory
+
+    def state_directory(self, directory: Path | None = None) -> Path:
+        """Return a directory, by default a new one, whose state `discard` will destroy."""
+        directory = directory or self.directory()
+        self._states.add(directory)
+        return directory
+
+    def retire_copy(self, directory: Path) -> None:
+        """Free most of the space of a copied state.
+
+        Its small files stay until `discard`: they may name tables that the original still uses.
+        """
+        for path in list(directory.rglob("*")):
+            if path.is_file() and path.stat().st_size > _SMALL_BYTES:
+                path.unlink()
+
+    def discard(self) -> None:
+        """Destroy every state, also what it has on a database server, and remove all files."""
+        while self._states:
+            with suppress(Exception):  # the machine may be broken, or its files damaged
+                machine = self.subject.create(self._states.pop())
+                if destroy := getattr(machine, "destroy_state", None):
+                    destroy()
+        for path in self._root.iterdir():
+            shutil.rmtree(path, ignore_errors=True)
 
     @property
     def load(self) -> Callable[[], Subject]:
@@ -92,7 +143,11 @@ class Trial:
         return self.subject.load
 
     def spawn(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
-        """Run `function(subject, *args)` in another process, which ends with the check."""
+        """Run `function(subject, *args)` in another process, which ends with the check.
+
+        Each argument that is a path is the directory of a state.
+        """
+        self._states.update(one for one in args if isinstance(one, Path))
         process = self._server(self.load).start(function, *args)
         self._processes.append(process)
         return process
@@ -147,8 +202,7 @@ class Trial:
                 raise _ShortEnoughError
             with Case(self, self._with_settings(chunks)) as case:
                 run(case)
-            for path in self._root.iterdir():
-                shutil.rmtree(path)
+            self.discard()
             for finding in case.findings:
                 if finding.what not in self.findings and (
                     shortest is None or finding.what == shortest.what
@@ -157,8 +211,9 @@ class Trial:
                     end_s = min(end_s, time.monotonic() + self.shrinking_s)
                     raise _FoundError
 
+        count = self.if_fast(self.effort(10, 80, 2000))
         with suppress(_FoundError, _ShortEnoughError, Flaky):
-            _for_each(histories, self.effort(10, 80, 2000), self._seed, attempt)
+            _for_each(histories, count, self._seed, attempt)
         return shortest
 
     def _with_settings(self, chunks: Chunks) -> Chunks:
@@ -261,6 +316,7 @@ def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]
                     raise
             finally:
                 trial.end_processes()
+                trial.discard()
             if trial.findings:
                 findings = [attrs.asdict(finding) for finding in trial.findings.values()]
                 trial.properties.append(("findings", findings))

@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 
 import attrs
 from conformance.machines import JournalEngine
@@ -159,11 +160,20 @@ class WritesAChunkInTwoSteps(Machine):
     survives = Survives.KILL
 
     class Engine(JournalEngine):
+        second = MappingProxyType({})
+
         def write(self, rows):
+            # The second step waits for the next write, so that no kill can miss the gap.
             rows = dict(rows)
-            super().write({STATE: rows.pop(STATE)})
-            time.sleep(0.001)
-            super().write(rows)
+            first = {STATE: rows.pop(STATE)} if STATE in rows else {}
+            super().write(self.second | first)
+            MemoryEngine.write(self, rows)
+            self.second = rows
+
+        def close(self):
+            super().write(self.second)
+            self.second = {}
+            super().close()
 
 
 class KeepsABufferWhenItFlushes(Machine):
@@ -429,6 +439,67 @@ class KnowsNoDeadline(Machine):
 
     def next_deadline(self):
         return None
+
+
+class IsNeverEmpty(Machine):
+    clause = "APPLY-2"
+
+    def is_empty(self):
+        return False
+
+
+class KnowsOnlyTheLatestTerm(Machine):
+    clause = "APPLY-2"
+
+    def entry_term(self, entry_id):
+        return self.last_applied().term
+
+
+class MovesItsIdWhenToldTo(Machine):
+    clause = "APPLY-2"
+    told: LogId | None = None
+
+    def update_last_applied(self, last_applied):
+        self.told = last_applied
+
+    def last_applied(self):
+        return max(self.told or LogId.ZERO, super().last_applied())
+
+
+class KeepsTheFirstSnapshotMetadata(Machine):
+    clause = "SNAP-1"
+
+    def update_last_snapshot_metadata(self, snapshot_metadata):
+        super().update_last_snapshot_metadata(self.snapshot_metadata() or snapshot_metadata)
+
+
+class ResetsByRestarting(Machine):
+    clause = "SNAP-2"
+    survives = Survives.KILL
+    Engine = JournalEngine
+
+    async def reset(self):
+        self.stop()
+        self.start()
+
+
+class SavesNoHardState(KeepsABufferWhenItFlushes):
+    class Engine(KeepsABufferWhenItFlushes.Engine):
+        def flush(self):
+            JournalEngine.append(self, self.buffer)
+            self.buffer = b""
+
+    def save_hard_state(self):
+        self.last_applied()
+
+
+class SyncsOnlyWhenBlocking(Machine):
+    clause = "CRASH-3"
+    survives = Survives.POWER_LOSS
+    Engine = JournalEngine
+
+    async def flush_async(self):
+        self.last_applied()
 
 
 BROKEN = {

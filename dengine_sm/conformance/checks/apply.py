@@ -6,7 +6,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from dengine_sm.conformance import engine_runs, methods
 from dengine_sm.conformance.case import Case
+from dengine_sm.conformance.engine_runs import run_on_engine
 from dengine_sm.conformance.full_disk import SIZES, Failure, fill_disk
 from dengine_sm.conformance.observers import matching_ends, observe
 from dengine_sm.conformance.trial import Trial, check, not_bound
@@ -32,6 +34,8 @@ class ApplyChecks:
     @check("APPLY-2")
     def test_apply_2_state_and_last_applied_change_together(self, trial: Trial) -> None:
         """Read from threads while entries are applied; compare with `last_applied()` around it."""
+        with trial.case(trial.sample(trial.if_fast(trial.effort(60, 300, 3000)))) as case:
+            methods.expect_bookkeeping(case)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             ends = {LogId.ZERO, *(chunk.last_id for chunk in case.chunks)}
             for sight in observe(case):
@@ -67,7 +71,9 @@ class ApplyChecks:
 
     @check("APPLY-4")
     def test_apply_4_chunks_do_not_matter(self, trial: Trial) -> None:
-        """Compare results and states with those of single entries."""
+        """Compare results and states with those of single entries; vary an engine's writes."""
+        run_on_engine(trial, engine_runs.many_writes)
+        run_on_engine(trial, engine_runs.large_writes)
 
         def run(case: Case) -> None:
             driver = case.open()

@@ -9,7 +9,9 @@ from itertools import accumulate, compress, product
 from pathlib import Path
 from typing import Any
 
+from dengine_sm.conformance import engine_faults, engine_runs
 from dengine_sm.conformance.case import Case
+from dengine_sm.conformance.engine_runs import run_on_engine
 from dengine_sm.conformance.key_value import KEYS
 from dengine_sm.conformance.observers import matching_ends, observe
 from dengine_sm.conformance.subject import Subject
@@ -25,6 +27,8 @@ class ReadChecks:
     @check("READ-1")
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
         """Read from threads while entries are applied; compare with the state at chunk ends."""
+        run_on_engine(trial, engine_runs.other_threads)
+        run_on_engine(trial, engine_runs.concurrent_writes)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             for sight in observe(case):
                 if sight.error:
@@ -36,6 +40,7 @@ class ReadChecks:
     @check("READ-2")
     def test_read_2_a_scan_is_one_point_in_time(self, trial: Trial) -> None:
         """Scan from threads while entries are applied; then scan ranges of every kind."""
+        run_on_engine(trial, engine_runs.ranges)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             machine = case.open().machine
             if not hasattr(machine, "scan_prefix"):
@@ -48,7 +53,7 @@ class ReadChecks:
                     case.expect_state_at(what, found.last_applied, {_SCAN: found.entries})
 
         options = product(KEYS, (None, *KEYS), (None, 0, 2), (None, 1, 9))
-        ranges = trial.rng.sample(list(options), 80)
+        ranges = trial.rng.sample(list(options), trial.if_fast(80))
 
         def run(case: Case) -> None:
             driver = case.open()
@@ -77,13 +82,18 @@ class ReadChecks:
     @check("READ-3")
     def test_read_3_keys_and_values_are_any_bytes(self, trial: Trial) -> None:
         """Put odd, empty and longest keys and values, and some that are too long."""
+        run_on_engine(trial, engine_runs.edges)
         if not trial.is_key_value:
+            if trial.has_engine:
+                return
             not_bound("the machine is not key-value")
         most_key, most_value = trial.limits.max_key_bytes, trial.limits.max_value_bytes
         rows = {bytes([number]) * 3: bytes([number]) for number in range(256)}
         rows |= dict.fromkeys(KEYS, b"")
-        rows |= {b"k" * size: b"long key" for size in (most_key, most_key + 1)}
-        rows |= {b"v%d" % more: bytes(most_value + more) for more in (0, 1)}
+        # Random bytes: a limit may apply after compression.
+        rows |= {trial.rng.randbytes(size): b"long key" for size in (most_key, most_key + 1)}
+        noise = trial.rng.randbytes(min(most_value, trial.effort(5, 64, 1024) << 20))
+        rows |= {b"v0": noise.ljust(most_value, b"\0"), b"v1": bytes(most_value + 1)}
         with trial.case([[(encode_command(Put(*row)), 0) for row in rows.items()]]) as case:
             driver = case.open()
 
@@ -105,6 +115,7 @@ class ReadChecks:
     @check("READ-4", needs=Survives.KILL)
     def test_read_4_damage_is_never_read_as_data(self, trial: Trial) -> None:
         """Cut files short, and flip bits in keys and values; each read is right or raises."""
+        engine_faults.fail_reads(trial)
         # Engines may pass over a damaged block as a whole: there must be sound ones behind it.
         # Random values cannot be compressed, and so are found in the files.
         rows = [(b"key %d" % number, trial.rng.randbytes(750)) for number in range(100, 200)]

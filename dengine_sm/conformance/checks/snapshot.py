@@ -12,8 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._processes import anonymous_memory
+from dengine_sm.conformance import engine_faults, engine_runs, methods
 from dengine_sm.conformance.case import Case
 from dengine_sm.conformance.driver import Driver
+from dengine_sm.conformance.engine_model import engine_of
+from dengine_sm.conformance.engine_runs import run_on_engine
 from dengine_sm.conformance.findings import describe_error
 from dengine_sm.conformance.processes import Process, open_files
 from dengine_sm.conformance.subject import Subject
@@ -32,6 +35,9 @@ class SnapshotChecks:
     @check("SNAP-1")
     def test_snap_1_a_snapshot_holds_the_state_at_its_label(self, trial: Trial) -> None:
         """Apply entries while a snapshot is written, and install it."""
+        run_on_engine(trial, engine_runs.old_views)
+        with trial.case(trial.sample(50)) as case:
+            methods.expect_snapshot_metadata(case)
 
         def run(case: Case) -> None:
             driver = case.open()
@@ -67,6 +73,8 @@ class SnapshotChecks:
             case.expect_state("the state", other, case.id_at(len(case.log)))
 
         trial.explore(run)
+        with trial.case(trial.sample(40)) as case:
+            methods.expect_reset(case)
         if trial.is_key_value:  # a key that expires after the snapshot: chance may have none
             expiring = encode_command(Put(b"a", b"1", 10))
             with trial.case([[(expiring, 0)], [(b"", 1000)]]) as case:
@@ -108,17 +116,21 @@ class SnapshotChecks:
             process = trial.spawn(_fill, directory, size)
             # Engines have buffers, which applying fills, too.
             most = _growth(process) + size * 2 // 3
-            process = trial.spawn(_copy, directory)
+            process = trial.spawn(_copy, directory, trial.directory())
             if next(process) > size // 2:
                 not_bound("the state is in memory")
+            # A page of these large rows may be most of the state; small rows test the engine below.
+            page = next(process)
+            most += 2 * page
             for call in ("generate_snapshot_data", "apply_snapshot_from_file"):
                 growth = _growth(process)
                 if growth > most:
                     expected = f"at most {most >> 20} MiB for a state of {size >> 20} MiB"
                     case.expect(f"memory for {call}()", expected, f"{growth >> 20} MiB")
-            if (peak := next(process)) > size * 2 // 3:  # the buffers could hide a `fetchall`
+            if (peak := next(process)) > size * 2 // 3 + page:  # buffers could hide a copy
                 expected = f"well below the state's {size >> 20} MiB"
                 case.expect("Python objects to read all rows", expected, f"{peak >> 20} MiB")
+        engine_faults.scan_in_bounded_memory(trial)
 
     @check("SNAP-5")
     def test_snap_5_a_failed_snapshot_changes_nothing(self, trial: Trial) -> None:
@@ -189,18 +201,21 @@ def _fill(subject: Subject, directory: Path, size: int) -> Iterator[int]:
     yield 0
 
 
-def _copy(subject: Subject, directory: Path) -> Iterator[int]:
+def _copy(subject: Subject, directory: Path, empty: Path) -> Iterator[int]:
     """Start on a large state, write its snapshot, and install it.
 
     Yields:
-        The bytes of Python objects after the start; the memory of the process before the snapshot,
-        and before it is installed; the peak of Python objects up to then.
+        The bytes of Python objects after the start, and of those in a scan of the engine; the
+        memory of the process before the snapshot, and before it is installed; the peak of Python
+        objects up to then.
     """
-    other = subject.open(Path(tempfile.mkdtemp(dir=directory.parent)))
+    other = subject.open(empty)
     snapshot = Path(tempfile.mkdtemp(dir=directory.parent)) / "snapshot"
     tracemalloc.start()
     driver = subject.open(directory)
     yield tracemalloc.get_traced_memory()[0]
+    engine = engine_of(driver.machine)
+    yield 0 if engine is None else engine_faults.page_bytes(engine)
     yield anonymous_memory(os.getpid())
     metadata = driver.snapshot(snapshot)
     _, peak = tracemalloc.get_traced_memory()

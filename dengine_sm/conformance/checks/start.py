@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._processes import held_resources
+from dengine_sm.conformance import engine_faults
 from dengine_sm.conformance.findings import describe_error
 from dengine_sm.conformance.processes import open_files
 from dengine_sm.conformance.subject import Subject
@@ -58,6 +59,7 @@ class StartChecks:
                 if early[kind] < middle[kind] < end[kind]:
                     more = end[kind] - middle[kind]
                     case.expect(f"{kind} after 25 more starts and stops", "no more", f"{more} more")
+        engine_faults.leak_views(trial)
 
     @check("START-3")
     def test_start_3_a_stopped_machine_refuses(self, trial: Trial) -> None:

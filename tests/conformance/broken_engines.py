@@ -1,0 +1,469 @@
+"""Storage engines with one plausible mistake each, which loses data or stops a node."""
+
+from __future__ import annotations
+
+import os
+import threading
+import zlib
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+from conformance.engines import CreatedInSteps, DictEngine, DictView, OnDisk, Paged
+from conformance.machines import JournalEngine
+
+from dengine_sm import Survives
+from dengine_sm.conformance import engine_faults, engine_runs
+from dengine_sm.kv import MemoryEngine
+
+
+def _failing_writes(trial):
+    with engine_faults.failing_writes(trial):
+        pass
+
+
+def _run(name):
+    return partial(engine_runs.run_on_engine, run=getattr(engine_runs, name))
+
+
+PARTS = {
+    "many_writes": ("APPLY-4", _run("many_writes")),
+    "large_writes": ("APPLY-4", _run("large_writes")),
+    "edges": ("READ-3", _run("edges")),
+    "ranges": ("READ-2", _run("ranges")),
+    "old_views": ("SNAP-1", _run("old_views")),
+    "other_threads": ("READ-1", _run("other_threads")),
+    "concurrent_writes": ("READ-1", _run("concurrent_writes")),
+    "kill_during_writes": ("CRASH-1", engine_faults.kill_during_writes),
+    "failing_writes": ("CRASH-4", _failing_writes),
+    "fail_reads": ("READ-4", engine_faults.fail_reads),
+    "leak_views": ("START-2", engine_faults.leak_views),
+}
+"""The parts of the kit that test an engine, each with the clause whose check runs it."""
+BROKEN_ENGINES: dict[type, str] = {}
+
+
+def found_by(part):
+    def register(engine):
+        BROKEN_ENGINES[engine] = part
+        return engine
+
+    return register
+
+
+def require(condition):
+    if not condition:
+        raise ValueError("limit exceeded")
+
+
+@found_by("many_writes")
+class DropsRowsWhenItCompacts(DictEngine):
+    writes = 0
+
+    def write(self, rows):
+        self.writes += 1
+        if self.writes % 1000 == 0:
+            self.rows = {}
+        super().write(rows)
+
+
+@found_by("many_writes")
+class CachesAbsentKeys(DictEngine):
+    def open(self):
+        super().open()
+        self.absent = set()
+
+    def get(self, key):
+        if key not in self.rows:
+            self.absent.add(key)
+        return None if key in self.absent else self.rows[key]
+
+
+@found_by("many_writes")
+class IgnoresWritesThatOnlyDelete(DictEngine):
+    def write(self, rows):
+        if any(value is not None for value in rows.values()):
+            super().write(rows)
+
+
+@found_by("many_writes")
+class NeverRevivesADeletedKey(DictEngine):
+    deleted = frozenset()
+
+    def write(self, rows):
+        self.deleted |= {key for key in self.rows.keys() & rows if rows[key] is None}
+        super().write({**rows, **dict.fromkeys(self.deleted)})
+
+
+@found_by("many_writes")
+class OverwritesInPlace(DictEngine):
+    def write(self, rows):
+        old = self.rows.get
+        super().write({key: row and row + old(key, b"")[len(row) :] for key, row in rows.items()})
+
+
+@found_by("many_writes")
+class LosesDeletesWhenReopened(JournalEngine):
+    survives = Survives.KILL
+
+    def write(self, rows):
+        super().write({key: row for key, row in rows.items() if row is not None})
+        MemoryEngine.write(self, {key: row for key, row in rows.items() if self.get(key) != row})
+
+
+@found_by("many_writes")
+class RefusesAnEmptyWrite(DictEngine):
+    def write(self, rows):
+        require(rows)
+        super().write(rows)
+
+
+@found_by("many_writes")
+class EmptiesItsArgument(DictEngine):
+    def write(self, rows):
+        super().write(rows)
+        rows.clear()
+
+
+@found_by("large_writes")
+class HasTooFewParameters(DictEngine):
+    def write(self, rows):
+        require(2 * len(rows) <= 65_535)
+        super().write(rows)
+
+
+@found_by("large_writes")
+class DeletesInOneStatement(DictEngine):
+    def write(self, rows):
+        require(sum(row is None for row in rows.values()) <= 32_766)
+        super().write(rows)
+
+
+@found_by("large_writes")
+class EvictsOldRows(DictEngine):
+    def write(self, rows):
+        super().write(rows)
+        self.rows = dict(list(self.rows.items())[-20_000:])
+
+
+@found_by("large_writes")
+class ScansOnePage(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            return islice(super().scan(start, stop), 10_000)
+
+
+@found_by("large_writes")
+class GetsAtMost999Keys(DictEngine):
+    def get_many(self, keys):
+        require(len(keys) <= 999)
+        return super().get_many(keys)
+
+
+@found_by("large_writes")
+class GetsRepeatedKeysOnce(DictEngine):
+    def get_many(self, keys):
+        return super().get_many([*dict.fromkeys(keys)])
+
+
+@found_by("edges")
+class LimitsKeysAfterCompression(DictEngine):
+    def write(self, rows):
+        require(all(len(zlib.compress(key)) <= 2700 for key in rows if len(key) > 2000))
+        super().write(rows)
+
+
+@found_by("edges")
+class LimitsValuesAfterCompression(DictEngine):
+    def write(self, rows):
+        require(all(len(zlib.compress(row)) < 1 << 16 for row in rows.values() if row))
+        super().write(rows)
+
+
+@found_by("edges")
+class DeclaresOneByteTooMany(DictEngine):
+    max_key_bytes = 512
+
+    def write(self, rows):
+        require(all(len(key) < 512 for key in rows))
+        super().write(rows)
+
+
+class Folding(DictEngine):
+    """Takes keys for equal if `fold` does."""
+
+    def write(self, rows):
+        stored = {self.fold(key): key for key in self.rows}
+        super().write({stored.setdefault(self.fold(key), key): row for key, row in rows.items()})
+
+
+@found_by("edges")
+class IgnoresTrailingSpaces(Folding):
+    fold = staticmethod(lambda key: key.rstrip(b" ") if key[:1] == b"a" else key)
+
+
+@found_by("edges")
+class IndexesAPrefixOfKeys(Folding):
+    fold = staticmethod(lambda key: key[:3072])
+
+
+@found_by("edges")
+class IndexesAChecksumOfKeys(Folding):
+    fold = staticmethod(zlib.crc32)
+
+
+@found_by("edges")
+class EndsKeysAtNul(Folding):
+    fold = staticmethod(lambda key: key.partition(b"\0")[0])
+
+
+@found_by("edges")
+class TakesKeysForNumbers(Folding):
+    fold = staticmethod(lambda key: int(key) if key.isdigit() else key)
+
+
+@found_by("edges")
+class SortsSignedBytes(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            return iter(sorted(super().scan(start, stop), key=lambda row: row[0][0] ^ 128))
+
+
+@found_by("edges")
+class HasATombstoneValue(DictEngine):
+    def write(self, rows):
+        super().write({key: None if row == b"\0" * 4 else row for key, row in rows.items()})
+
+
+@found_by("edges")
+class ScansNoEmptyValues(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            return (row for row in super().scan(start, stop) if row[1])
+
+
+@found_by("edges")
+class ReturnsBuffers(DictEngine):
+    def get(self, key):
+        return memoryview(self.rows[key]) if key in self.rows else None
+
+
+@found_by("edges")
+class CannotDeleteAnAbsentKey(DictEngine):
+    def write(self, rows):
+        require(all(row is not None or key in self.rows for key, row in rows.items()))
+        super().write(rows)
+
+
+@found_by("ranges")
+class SkipsKeysBetweenPages(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            while page := list(islice(super().scan(start, stop), 1000)):
+                yield from page
+                start = page[-1][0] + b"\1"
+
+
+@found_by("ranges")
+class EndsAtAPageOfTombstones(DictEngine):
+    def write(self, rows):
+        self.rows = self.rows | rows
+
+    class View(DictView):
+        def scan(self, start, stop):
+            rows = super().scan(start, stop)
+            while page := [row for row in islice(rows, 500) if row[1] is not None]:
+                yield from page
+
+
+@found_by("ranges")
+class TakesAnEmptyStopForNone(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            return super().scan(start, stop or None)
+
+
+@found_by("ranges")
+class SharesOneCursor(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            self.cursor = super().scan(start, stop)
+            return iter(lambda: next(self.cursor, None), None)
+
+
+@found_by("old_views")
+class KeepsFewVersions(DictEngine):
+    versions = ()
+
+    def write(self, rows):
+        self.versions = (*self.versions[-100:], self.rows)
+        super().write(rows)
+
+    class View(DictView):
+        def scan(self, start, stop):
+            if not any(rows is self.rows for rows in self.engine.versions):
+                self.rows = self.engine.rows
+            return super().scan(start, stop)
+
+
+@found_by("old_views")
+class PinsAtTheFirstRead(DictEngine):
+    class View(DictView):
+        def __init__(self, engine):
+            self.engine = engine
+
+        def __getattr__(self, name):
+            self.rows = self.engine.rows
+            return self.rows
+
+
+@found_by("old_views")
+class SharesOneView(DictEngine):
+    shared = None
+
+    def view(self):
+        self.shared = self.shared or DictView(self)
+        self.shared.rows = self.rows
+        return self.shared
+
+
+@found_by("old_views")
+class EndsViewsWhenItFlushes(DictEngine):
+    views = ()
+
+    def view(self):
+        self.views = (*self.views, super().view())
+        return self.views[-1]
+
+    def flush(self):
+        for view in self.views:
+            view.rows = self.rows
+
+
+@found_by("other_threads")
+class FlushesInItsOwnThreadOnly(DictEngine):
+    def open(self):
+        super().open()
+        self.thread = threading.current_thread()
+
+    def flush(self):
+        require(self.thread is threading.current_thread())
+
+
+@found_by("other_threads")
+class BindsViewsToTheirThread(DictEngine):
+    class View(DictView):
+        def __init__(self, engine):
+            super().__init__(engine)
+            self.thread = threading.current_thread()
+
+        def close(self):
+            require(self.thread is threading.current_thread())
+
+
+@found_by("concurrent_writes")
+class ShowsLargeWritesInParts(DictEngine):
+    def open(self):
+        super().open()
+        self.was_viewed = threading.Event()
+
+    def view(self):
+        view = super().view()
+        self.was_viewed.set()
+        return view
+
+    def write(self, rows):
+        super().write(dict(islice(rows.items(), 2000)))
+        if len(rows) > 2000 and self.get(b"row 02002"):
+            for _ in range(2):  # the first view may be older than the part
+                self.was_viewed.clear()
+                self.was_viewed.wait(0.5)
+        super().write(rows)
+
+
+@found_by("kill_during_writes")
+class CommitsLargeWritesInParts(OnDisk):
+    rest = None
+
+    def write(self, rows):
+        # The second part waits for the next write, so that no kill can miss the gap.
+        items = list(rows.items())
+        super().write((self.rest or {}) | dict(items[:2000]))
+        self.rest = dict(items[2000:])
+
+
+@found_by("failing_writes")
+class SwallowsIOErrorsOfWrites(OnDisk):
+    def open(self):
+        super().open()
+        self._writer.execute("PRAGMA busy_timeout = 0")
+
+    def write(self, rows):
+        try:
+            super().write(rows)
+        except Exception as exc:
+            if isinstance(exc, OSError):
+                raise
+
+
+@found_by("fail_reads")
+class TakesAnErrorForAbsent(OnDisk):
+    def _connect(self):
+        connection = super()._connect()
+        connection.execute("PRAGMA busy_timeout = 0")
+        return connection
+
+    def open(self):
+        super().open()
+        self.file = os.open(self._path.with_name("index"), os.O_RDWR | os.O_CREAT)
+
+    def get(self, key):
+        with suppress(OSError):
+            os.pread(self.file, 1, 0)
+            return super().get(key)
+
+
+@found_by("fail_reads")
+class EndsAScanAtAnError(Paged):
+    page_rows = 10
+
+    def pages(self, scan, start, stop):
+        with suppress(Exception):
+            yield from super().pages(scan, start, stop)
+
+
+@found_by("fail_reads")
+class ClaimsChecksums(OnDisk):
+    has_checksums = True
+
+
+@found_by("leak_views")
+class NeverFreesAReaderSlot(DictEngine):
+    slots = 1024
+
+    def view(self):
+        self.slots -= 1
+        require(self.slots >= 0)
+        return super().view()
+
+
+@found_by("leak_views")
+class LeaksTheCursorOfAnUnfinishedScan(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            cursor = os.open(os.devnull, os.O_RDONLY)
+            yield from super().scan(start, stop)
+            os.close(cursor)
+
+
+class NeverOpensAfterAPowerFailure(CreatedInSteps):
+    """Rewrites its mark in place with every flush."""
+
+    def flush(self):
+        mark = self.path.with_name("CURRENT")
+        super().flush()
+        for text in ("", "journal"):
+            with mark.open("w") as file:
+                file.write(text)
+                file.flush()
+                os.fsync(file.fileno())

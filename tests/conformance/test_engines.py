@@ -1,0 +1,99 @@
+"""The kit fails broken storage engines, and passes sound ones with unusual habits."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+
+import pytest
+from conformance import engines
+from conformance.broken_engines import BROKEN_ENGINES, PARTS, NeverOpensAfterAPowerFailure
+from conformance.engines import subject_of
+
+from dengine_sm import Backend
+from dengine_sm.conformance import Workload, subject
+from dengine_sm.conformance.key_value import key_value_workload
+from dengine_sm.conformance.processes import ForkServer
+from dengine_sm.conformance.suite import CHECKS
+from dengine_sm.conformance.trial import Trial
+
+ONE_OF_EACH_PART = {part: engine for engine, part in reversed(BROKEN_ENGINES.items())}
+
+
+@pytest.fixture
+def trial_of(tmp_path, conformance_server):
+    def create(engine):
+        trial = Trial(subject_of(engine), "quick", tmp_path, server=conformance_server)
+        trial.shrinking_s = 0.0
+        return trial
+
+    return create
+
+
+@pytest.mark.parametrize("engine", BROKEN_ENGINES)
+def test_a_broken_engine_is_found(engine, trial_of):
+    trial, part = trial_of(engine), BROKEN_ENGINES[engine]
+    clause, run = PARTS[part]
+
+    run(trial)
+
+    assert trial.findings
+    if engine is ONE_OF_EACH_PART[part]:  # the whole check takes longer
+        found, trial.findings = set(trial.findings), {}
+        with pytest.raises(pytest.fail.Exception, match=f"^{clause} is broken"):
+            CHECKS[clause](None, trial)
+        assert found & set(trial.findings)
+
+
+def test_the_base_of_the_broken_engines_is_sound(trial_of):
+    trial = trial_of(engines.DictEngine)
+
+    for clause, run in PARTS.values():
+        if not clause.startswith("CRASH") and clause != "READ-4":  # it has no files
+            run(trial)
+
+    assert trial.findings == {}
+
+
+def test_scans_may_be_paged(trial_of):
+    CHECKS["SNAP-4"](None, trial_of(engines.Paged))
+
+
+def test_a_power_failure_may_break_the_very_first_open(trial_of):
+    CHECKS["CRASH-3"](None, trial_of(engines.CreatedInSteps))
+
+
+def test_a_power_failure_may_not_break_a_flushed_store(trial_of):
+    with pytest.raises(pytest.fail.Exception, match="CURRENT is empty"):
+        CHECKS["CRASH-3"](None, trial_of(NeverOpensAfterAPowerFailure))
+
+
+def test_a_slow_engine_gets_fewer_calls(trial_of):
+    class Slow(engines.DictEngine):
+        def get(self, key):
+            time.sleep(0.01)
+            return super().get(key)
+
+    assert trial_of(Slow).if_fast(1000) == 200
+
+
+def test_no_state_is_left_on_a_server(tmp_path, monkeypatch):
+    server, root = tmp_path / "server", tmp_path / "root"
+    server.mkdir()
+    root.mkdir()
+    monkeypatch.setenv("TEST_SERVER", str(server))
+    on_server = subject_of(engines.OnAServer)
+
+    with closing(ForkServer(on_server.load)) as forks:
+        for clause in ("START-2", "APPLY-1", "CRASH-2", "READ-4"):
+            CHECKS[clause](None, Trial(on_server, "quick", root, server=lambda _: forks))
+
+            assert list(server.iterdir()) == [], clause
+
+
+@pytest.mark.parametrize("workload", [key_value_workload, key_value_workload()])
+def test_a_backend_gives_its_workload_or_a_function(workload, monkeypatch):
+    backend = Backend("mine", subject_of(engines.DictEngine).create, workload=workload)
+    monkeypatch.setattr(subject, "find", lambda kind, name: backend)
+
+    assert isinstance(subject.installed_subject("mine", {}).workload, Workload)
