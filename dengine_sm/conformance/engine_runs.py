@@ -110,14 +110,48 @@ def large_writes(trial: Trial, engine: ModelledEngine) -> None:
     rows = numbered(rng, trial.if_fast(trial.effort(34_000, 110_000, 1_100_000)))
     keys = list(rows)
     some = [keys[0], keys[-1], *rng.sample(keys, 20)]
-    engine.write(rows)
+    _write_watched(engine, rows)
     _compare_twice(trial, engine, some)
     kept = keys[::50]
-    engine.write(dict.fromkeys(keys) | {key: rng.randbytes(8) for key in kept})
+    _write_watched(engine, dict.fromkeys(keys) | {key: rng.randbytes(8) for key in kept})
     asked = [*kept[:500], *kept[:12], *rng.sample(keys, MOST_KEYS)][:MOST_KEYS]
     rng.shuffle(asked)
     engine.get_many(asked)
     _compare_twice(trial, engine, some)
+
+
+def large_values(trial: Trial, engine: ModelledEngine) -> None:
+    """Write megabytes at once beside an open view; then shrink and delete the values."""
+    engine.write({b"small": b"1"})
+    old = engine.view()
+    most = min(trial.limits.max_value_bytes if trial.is_key_value else 1 << 20, 1 << 20)
+    noise = trial.rng.randbytes(most)
+    keys = [b"large %03d" % number for number in range(trial.effort(12, 80, 600))]
+    _write_watched(engine, {key: key + noise[at:] for at, key in enumerate(keys)})
+    old.scan()
+    engine.compare(keys[:2])
+    engine.write({key: noise[: most >> at] if at < 5 else None for at, key in enumerate(keys)})
+    _compare_twice(trial, engine, keys[:7])
+
+
+def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
+    """Write while another thread tests that the first and the last row change together."""
+    ends, has_ended = [next(iter(rows)), list(rows)[-1]], threading.Event()
+    whole = [[*map(of.get, ends)] for of in (engine.rows, rows)]
+
+    def watch() -> None:
+        while not has_ended.wait(0.0005):
+            with closing(engine.engine.view()) as view:
+                if [*map(view.get, ends)] not in whole:
+                    raise MismatchError("a view during a large write", "all or none", "a part")
+
+    with ThreadPoolExecutor(1) as pool:
+        watching = pool.submit(watch)
+        try:
+            engine.write(rows)
+        finally:
+            has_ended.set()
+        watching.result()
 
 
 def edges(trial: Trial, engine: ModelledEngine) -> None:

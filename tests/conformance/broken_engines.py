@@ -29,6 +29,7 @@ def _run(name):
 PARTS = {
     "many_writes": ("APPLY-4", _run("many_writes")),
     "large_writes": ("APPLY-4", _run("large_writes")),
+    "large_values": ("APPLY-4", _run("large_values")),
     "edges": ("READ-3", _run("edges")),
     "ranges": ("READ-2", _run("ranges")),
     "old_views": ("SNAP-1", _run("old_views")),
@@ -164,6 +165,30 @@ class GetsAtMost999Keys(DictEngine):
 class GetsRepeatedKeysOnce(DictEngine):
     def get_many(self, keys):
         return super().get_many([*dict.fromkeys(keys)])
+
+
+@found_by("large_values")
+class LimitsTheBytesOfAWrite(DictEngine):
+    def write(self, rows):
+        require(sum(len(row or b"") for row in rows.values()) < 10_000_000)
+        super().write(rows)
+
+
+@found_by("large_values")
+class KeepsOldChunksOfAValue(DictEngine):
+    def write(self, rows):
+        old = {key: row for key, row in self.rows.items() if len(rows.get(key) or b"") > 100_000}
+        super().write(rows | {key: rows[key] + row[len(rows[key]) :] for key, row in old.items()})
+
+
+@found_by("large_values")
+class TakesAShortPageForTheLast(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            size = 0
+            for key, row in super().scan(start, stop):
+                if (size := size + len(row)) < 4 << 20:
+                    yield key, row
 
 
 @found_by("edges")
@@ -363,6 +388,8 @@ class BindsViewsToTheirThread(DictEngine):
 
 @found_by("concurrent_writes")
 class ShowsLargeWritesInParts(DictEngine):
+    part_rows = 2000
+
     def open(self):
         super().open()
         self.was_viewed = threading.Event()
@@ -373,12 +400,17 @@ class ShowsLargeWritesInParts(DictEngine):
         return view
 
     def write(self, rows):
-        super().write(dict(islice(rows.items(), 2000)))
-        if len(rows) > 2000 and self.get(b"row 02002"):
+        if len(rows) > self.part_rows and self.rows:
+            super().write(dict(islice(rows.items(), self.part_rows)))
             for _ in range(2):  # the first view may be older than the part
                 self.was_viewed.clear()
-                self.was_viewed.wait(0.5)
+                self.was_viewed.wait(1)
         super().write(rows)
+
+
+@found_by("large_writes")
+class ShowsHugeWritesInParts(ShowsLargeWritesInParts):
+    part_rows = 20_000
 
 
 @found_by("kill_during_writes")

@@ -74,6 +74,7 @@ class ApplyChecks:
         """Compare results and states with those of single entries; vary an engine's writes."""
         run_on_engine(trial, engine_runs.many_writes)
         run_on_engine(trial, engine_runs.large_writes)
+        run_on_engine(trial, engine_runs.large_values)
 
         def run(case: Case) -> None:
             driver = case.open()

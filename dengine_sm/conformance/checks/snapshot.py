@@ -135,7 +135,8 @@ class SnapshotChecks:
     @check("SNAP-5")
     def test_snap_5_a_failed_snapshot_changes_nothing(self, trial: Trial) -> None:
         """Cancel snapshots, write one into no directory, and install a damaged one."""
-        with trial.case(trial.large_sample(trial.effort(3000, 12_000, 120_000))) as case:
+        count = trial.if_fast(trial.effort(3000, 12_000, 120_000))
+        with trial.case(trial.large_sample(count)) as case:
             driver = case.open()
             for chunk in case.chunks:
                 driver.apply(chunk)
