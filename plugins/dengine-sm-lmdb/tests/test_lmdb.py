@@ -10,6 +10,7 @@ import pytest
 from dengine_sm_lmdb import LMDBEngine, LMDBOptions
 
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
+from dengine_sm.conformance.processes import open_files
 from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node import Node, NodeBuilder
@@ -75,8 +76,18 @@ def test_a_newer_layout_of_long_keys_is_refused(tmp_path: Path) -> None:
     with lmdb.open(str(tmp_path)) as environment, environment.begin(write=True) as transaction:
         transaction.put(b"\0\0dengine-long/2/row", b"")
 
+    engine = LMDBEngine(tmp_path)
     with pytest.raises(StorageError, match="unknown format 'dengine-long/2'"):
-        LMDBEngine(tmp_path).open()
+        engine.open()
+
+    assert open_files(tmp_path) == []
+
+
+def test_commits_do_not_sync(tmp_path: Path) -> None:
+    engine = LMDBEngine(tmp_path)
+    engine.open()
+    with closing(engine):
+        assert not engine._environment.flags()["sync"]
 
 
 def test_max_readers_limits_the_views(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import random
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -59,6 +60,8 @@ def test_both_bindings_pin_and_check_what_they_read(tmp_path: Path, binding: str
         list(cursor.rows(b""))
     with pytest.raises(Exception, match=r"[Cc]orruption"):
         list(map(database.get, rows))
+    with pytest.raises(Exception, match=r"[Cc]orruption"):
+        database.get_many(list(rows))
     cursor.close()
     database.close()
 
@@ -76,3 +79,40 @@ def test_both_bindings_follow_the_options(tmp_path: Path, binding: str, compress
     is_plain = max(tmp_path.glob("*.sst")).stat().st_size > 100_000
     assert is_plain == (compression is Compression.NONE)
     assert f"write_buffer_size={3 << 20}" in max(tmp_path.glob("OPTIONS-*")).read_text()
+
+
+def test_the_engine_passes_its_options_on(tmp_path: Path) -> None:
+    engine = RocksDBEngine(tmp_path, RocksDBOptions(write_buffer_bytes=3 << 20))
+    engine.open()
+    engine.close()
+
+    assert f"write_buffer_size={3 << 20}" in max(tmp_path.glob("OPTIONS-*")).read_text()
+
+
+def test_a_page_of_large_rows_is_bounded_by_bytes(tmp_path: Path) -> None:
+    engine = RocksDBEngine(tmp_path)
+    engine.open()
+    engine.write({b"%02d" % number: bytes(200_000) for number in range(64)})
+    with closing(engine), closing(engine.view()) as view:
+        assert len(view._page(b"", None, 64)) == 6
+
+
+def test_writes_have_no_log_and_flushes_leave_no_checkpoint(tmp_path: Path) -> None:
+    engine = RocksDBEngine(tmp_path)
+    engine.open()
+    with closing(engine):
+        engine.write({b"key": bytes(1000)})
+        assert sum(log.stat().st_size for log in tmp_path.glob("*.log")) == 0
+        engine.flush()
+        assert not (tmp_path / "flushed").exists()
+
+        (tmp_path / "flushed").mkdir()  # as a kill within a flush leaves it
+        engine.flush()
+
+
+def test_zstd_falls_back_with_a_warning(tmp_path: Path, caplog) -> None:
+    module = pytest.importorskip("dengine_sm_rocksdb.on_python_rocksdb", exc_type=ImportError)
+
+    module.Database(tmp_path, RocksDBOptions(compression=Compression.ZSTD)).close()
+
+    assert "using 'lz4'" in caplog.text

@@ -1,13 +1,17 @@
 from __future__ import annotations
 
+import errno
 import os
 import shutil
-from collections.abc import Callable
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from dengine_sm_sqlite import SQLiteEngine, SQLiteOptions
 
+from dengine_sm.conformance.processes import open_files
 from dengine_sm.errors import CorruptionError, PluginError
 
 ROWS = {b"%03d" % i: b"new" * 100 for i in range(300)}
@@ -91,3 +95,82 @@ def test_checkpoint_bytes_bounds_the_log(tmp_path: Path) -> None:
     engine.close()
 
     assert size < 128 << 10
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[SQLiteEngine]:
+    engine = SQLiteEngine(tmp_path, SQLiteOptions(cache_bytes=1 << 20))
+    engine.open()
+    engine.write(ROWS)
+    yield engine
+    engine.close()
+
+
+def test_a_full_database_is_not_taken_for_damage(engine: SQLiteEngine) -> None:
+    engine._writer.execute("PRAGMA max_page_count = 1")
+
+    with pytest.raises(OSError, match="full") as raised:
+        engine.write({b"large": bytes(100_000)})
+
+    assert raised.value.errno == errno.ENOSPC
+
+
+def test_cache_bytes_reaches_sqlite(engine: SQLiteEngine) -> None:
+    assert engine._writer.execute("PRAGMA cache_size").fetchone() == (-1024,)
+
+
+def test_a_view_is_pinned_before_its_first_read(engine: SQLiteEngine) -> None:
+    with closing(engine.view()) as view:
+        engine.write({b"000": b"later"})
+
+        assert view.get(b"000") == ROWS[b"000"]
+
+
+def test_an_unfinished_scan_does_not_pin_later_reads(engine: SQLiteEngine) -> None:
+    with closing(engine.view()) as view:
+        rows = view.scan(b"", None)
+        next(rows)
+    engine.write({b"000": b"later"})
+
+    assert engine.get(b"000") == b"later"
+
+
+def test_reads_reuse_one_connection_until_close(engine: SQLiteEngine) -> None:
+    engine.get(b"000")
+    (connection,) = engine._idle
+    engine.view().close()
+    assert engine._idle == [connection]
+
+    engine.close()
+    engine.open()
+
+    with pytest.raises(sqlite3.ProgrammingError, match="closed"):
+        connection.execute("SELECT 1")
+
+
+def test_a_file_cut_within_its_last_page_is_refused_and_closed(tmp_path: Path) -> None:
+    engine, file = SQLiteEngine(tmp_path), tmp_path / "state.sqlite"
+    engine.open()
+    engine.write({b"large": b"v" * 50_000})
+    engine.close()
+    os.truncate(file, file.stat().st_size - 1000)
+
+    with pytest.raises(CorruptionError, match="was cut"):
+        engine.open()
+
+    assert open_files(tmp_path) == []
+
+
+def test_a_checkpoint_is_marked_before_it_begins(engine: SQLiteEngine, tmp_path: Path) -> None:
+    def read_mark(sql: str) -> None:
+        if "wal_checkpoint" in sql:
+            marks.append((tmp_path / "checkpoint").read_text().split())
+
+    marks: list[list[str]] = []
+    engine._writer.set_trace_callback(read_mark)
+
+    engine.close()
+    read_mark("wal_checkpoint")
+    engine.open()
+
+    assert marks == [["1", "0"], ["1", "1"]]
