@@ -17,7 +17,7 @@ PYTEST_ARGS ?= -n $(WORKERS) --dist worksteal
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-all test-latest test-lowest docs bench lint format lock upgrade proto clean
+.PHONY: run test test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
 
 run: $(INSTALLED)
 	$(BIN)/python examples/run_demo.py --backend $(BACKEND)
@@ -63,6 +63,10 @@ docs: $(INSTALLED)
 
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
+
+# Mutation testing of the engine plugins; `make mutants ENGINES=lmdb` for one of them.
+mutants: $(INSTALLED)
+	$(BIN)/python tests/conformance/mutants.py $(ENGINES)
 
 # `make lock` adds what a changed pyproject.toml needs, and keeps the other versions; `make upgrade`
 # takes the newest version of everything. setuptools has a file of its own: it must be there before
