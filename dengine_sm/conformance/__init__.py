@@ -1,4 +1,4 @@
-"""The conformance kit proves that a state machine keeps the contract of `dengine_sm.contract`.
+"""The conformance kit tests that a state machine keeps the contract of `dengine_sm.contract`.
 
     suite.py      StateMachineTests, the class to inherit from
     checks/       a test for each clause
@@ -7,6 +7,7 @@
 
 `reference.py` turns commands into entries for a machine that logs effects. `machine.py` has
 MachineTests for applications; `history.py` and `rerun.py` compare a node's log with changed code.
+`applications.py`, `sequences.py` and `arguments.py` draw, run and shrink an application's calls.
 
 `methods.py` tests the twelve small methods. `engine_runs.py` and `engine_faults.py` test a
 machine's storage engine directly, against the dict of `engine_model.py`.

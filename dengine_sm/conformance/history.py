@@ -177,7 +177,7 @@ def _start(
             files = {path.name: path.read_bytes() for path in snapshot.directory.iterdir()}
             return [last.term, last.index, metadata.checksum, metadata.format, files]
     raise DataLossError(
-        f"{data_dir}: has no log, or no snapshot that the log goes on from; expected "
+        f"{data_dir}: has no log, or no snapshot that the log continues; expected "
         "the directory of a single node: a cluster keeps its log on its servers"
     )
 
