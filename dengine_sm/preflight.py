@@ -12,6 +12,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
+from hashlib import shake_128
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
@@ -258,11 +259,15 @@ class _EngineRun(_Run):
     def _exercise(self, engine: Engine) -> None:
         rows: dict[bytes, bytes | None] = {key: b"value of " + key for key in _KEYS}
         rows |= {b"empty": b"", b"large": b"v" * _VALUE_BYTES}
-        rows[b"k" * (engine.max_key_bytes or _KEY_BYTES)] = b"value of the longest key"
+        # Incompressible, because some limits apply after compression.
+        longest = b"k" + shake_128().digest((engine.max_key_bytes or _KEY_BYTES) - 1)
+        rows[longest] = b"value of the longest key"
         rows |= {b"n%d" % number: b"%d" % number for number in range(1100)}
         changes = {b"a": b"changed", b"b": None, b"c": b"new"}
         self._written = [*(rows | changes)]
+        self._when = f" with a key of {len(longest)} bytes (declare a limit as max_key_bytes)"
         self._call(engine, "write", rows)
+        self._when = ""
         self._compare(engine, rows)
         if getattr(engine.get_many, "__func__", None) is not Engine.get_many:  # that calls `get`
             keys = [*_LOOKED_AT, *rows][:1024]

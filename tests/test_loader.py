@@ -6,6 +6,7 @@ import asyncio
 import functools
 import json
 import threading
+import zlib
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -258,6 +259,17 @@ def test_a_shared_table_is_refused_and_left_as_it_was(tmp_path, monkeypatch, row
     engine.open()
     assert rows == dict(engine.view().scan(b"", None))
     engine.close()
+
+
+def test_a_key_limit_behind_compression_is_found() -> None:
+    class Compressing(JournalEngine):
+        def write(self, rows):
+            if any(len(zlib.compress(key)) > 2700 for key in rows):
+                raise ValueError("too long for the index")
+            super().write(rows)
+
+    with pytest.raises(PluginError, match=r"max_key_bytes.*too long for the index"):
+        check_machine("mine", lambda at: KeyValueStateMachine(at, Compressing(at)), Survives.KILL)
 
 
 def test_a_refused_machine_is_stopped_and_destroyed() -> None:

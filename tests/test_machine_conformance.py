@@ -84,7 +84,7 @@ def test_a_test_class_gives_the_command_its_invariants(run) -> None:
     options = "--machine shop:TestAccounts --profile quick"
 
     finished = run(f"dengine-sm conformance {options} -- -k 'invariants or user or det_1'")
-    (command,) = re.findall("^reproduce: (.*)", finished.stdout, re.M)
+    (command,) = {*re.findall("^reproduce: (.*)", finished.stdout, re.M)}  # pytest repeats it in CI
 
     assert re.search("failed  INVARIANTS\n +passed  DET-1\n", finished.stdout), finished.stdout
     assert "1 failed, 1 passed, " in finished.stdout

@@ -66,7 +66,10 @@ class Engine(Reader, Protocol):
 
     @abstractmethod
     def close(self) -> None:
-        """Release everything; nothing reads, and views are closed."""
+        """Release everything; nothing reads, and views are closed.
+
+        An engine that survives a power failure also does what `flush` does.
+        """
         ...
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
