@@ -119,6 +119,8 @@ class ServerSection:
     """Clients must log in if it is set, and may do everything with it, such as adding users."""
     allow_insecure: bool = False
     """Let other machines connect without TLS or without login."""
+    quota_bytes: int = attrs.field(default=0, validator=ge(0))
+    """Size of the stored data above which writes that add data are refused; 0 is no quota."""
 
     def __attrs_post_init__(self) -> None:
         """Refuse settings that do not go together.

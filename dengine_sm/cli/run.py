@@ -57,6 +57,9 @@ if TYPE_CHECKING:
     "--machine", metavar="MODULE:CLASS", help="Run this Machine class; the backend stores it."
 )
 @click.option(
+    "--quota-backend-bytes", type=int, metavar="SIZE", help="Overrides [server] quota_bytes."
+)
+@click.option(
     "--log-level", type=click.Choice(LEVELS), default="info", show_default=True, help="Log less."
 )
 @click.option(
@@ -94,6 +97,7 @@ def load_node_config(
     backend: str | None,
     listen: str | None = None,
     require_data: bool | None = None,
+    quota_backend_bytes: int | None = None,
 ) -> NodeConfig:
     """Load the configuration that `config_options` and others ask for."""
     from dengine_sm.config import load_config
@@ -105,6 +109,7 @@ def load_node_config(
             "state_machine.backend": backend,
             "server.listen": listen,
             "node.require_data": require_data,
+            "server.quota_bytes": quota_backend_bytes,
         },
     )
 
