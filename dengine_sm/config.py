@@ -16,6 +16,7 @@ from typing import Any
 import attrs
 from attrs.validators import ge, min_len
 
+from dengine_sm import _input
 from dengine_sm._compat import sections
 from dengine_sm._compat.names import old_members
 from dengine_sm.errors import ConfigError
@@ -94,6 +95,19 @@ def optional_host_and_port(section: Any, attribute: Any, value: str) -> None:
         host_and_port(section, attribute, value)
 
 
+def _address(text: str) -> str:
+    """Return `HOST:PORT` of a URL; the validator refuses what is neither."""
+    if len(_input.items(text)) > 1:
+        raise ValueError(f"expected one address, observed {text!r}; 0.0.0.0 stands for all")
+    try:
+        return _input.address(text)
+    except ValueError:
+        return text
+
+
+_ADDRESS, _FILE = {"parse": _address}, {"parse": _input.path}
+
+
 @retired(**sections.SERVER)
 @attrs.frozen
 class ServerSection:
@@ -101,21 +115,21 @@ class ServerSection:
 
     enabled: bool = True
     """False runs the node without a network service."""
-    listen: str = attrs.field(default="127.0.0.1:9081", validator=host_and_port)
+    listen: str = attrs.field(default="127.0.0.1:9081", validator=host_and_port, metadata=_ADDRESS)
     """`HOST:PORT`; port 0 takes any free port."""
-    advertise: str = attrs.field(default="", validator=optional_host_and_port)
+    advertise: str = attrs.field(default="", validator=optional_host_and_port, metadata=_ADDRESS)
     """`HOST:PORT` that d-engine's clients are told; empty: found out from `listen`."""
     max_request_bytes: int = attrs.field(default=4 << 20, validator=ge(1024))
     """Largest request. Each keeps the others waiting, in proportion to its size."""
     max_answer_bytes: int = attrs.field(default=20 << 20, validator=ge(1024))
     """Largest answer; a scan is cut at a fifth of it."""
-    tls_cert: str = ""
+    tls_cert: str = attrs.field(default="", metadata=_FILE)
     """File with the certificate that clients see; switches TLS on, together with `tls_key`."""
-    tls_key: str = ""
+    tls_key: str = attrs.field(default="", metadata=_FILE)
     """File with the certificate's key."""
-    tls_client_ca: str = ""
+    tls_client_ca: str = attrs.field(default="", metadata=_FILE)
     """File with the authority whose certificates clients must have."""
-    root_token: str = attrs.field(default="", repr=False)
+    root_token: str = attrs.field(default="", repr=False, converter=_input.token)
     """Clients must log in if it is set, and may do everything with it, such as adding users."""
     allow_insecure: bool = False
     """Let other machines connect without TLS or without login."""
@@ -189,7 +203,7 @@ def load_config(
     for name, text in sorted((os.environ if environ is None else environ).items()):
         if name.startswith(ENV_PREFIX):
             place = name.removeprefix(ENV_PREFIX).lower().split("__")
-            _put(document, place, text if _is_text(place) else _parse(text))
+            _put(document, place, _of_variable(place, text))
             sources.append(name)
     for name, value in overrides.items():
         if value is not None:
@@ -200,28 +214,44 @@ def load_config(
         fields = table.items() if isinstance(table, dict) else ()
         document = {section: {name: value for name, value in fields if name.startswith(beginning)}}
     try:
-        return structure(NodeConfig, document, where="")
+        config = structure(NodeConfig, document, where="")
+        _check_scheme(document.get("server", {}).get("listen", ""), config.server)
     except ConfigError as exc:
         where = f" ({', '.join(sources)})" if sources else ""
         text = "\n  - ".join([f"the configuration{where} is wrong:", *exc.problems])
         raise ConfigError(text, problems=exc.problems) from None
+    return config
+
+
+def _check_scheme(listen: str, server: ServerSection) -> None:
+    """Refuse a URL that says something else about TLS than the certificate does."""
+    wrong, expected = ("http", "https://") if server.tls_cert else ("https", "tls_cert and tls_key")
+    if _input.scheme(listen) == wrong:
+        having = "with" if server.tls_cert else "without"
+        raise ConfigError(f"server.listen: {listen!r} {having} a certificate; expected {expected}")
 
 
 def _read(path: Path) -> dict[str, Any]:
     import tomllib
 
     try:
-        return tomllib.loads(path.read_text("utf-8"))
-    except (OSError, ValueError) as exc:
+        return tomllib.loads(_input.decode(Path(_input.path(str(path))).read_bytes()))
+    except (OSError, ValueError, RecursionError) as exc:
         raise ConfigError(f"{path}: cannot be read: {exc}") from exc
 
 
-def _is_text(place: list[str]) -> bool:
-    """Tell whether a field takes text, also if that looks like a number."""
-    default: Any = attrs.asdict(NodeConfig())
+def _of_variable(place: list[str], text: str) -> Any:
+    """Return a variable's value; a field that takes text gets text, also if that is a number."""
+    default: Any = NodeConfig()
+    field = None
     for name in place:
-        default = default.get(name) if isinstance(default, dict) else None
-    return isinstance(default, str | Path)
+        field = attrs.fields_dict(type(default)).get(name) if attrs.has(type(default)) else None
+        default = getattr(default, name) if field else None
+    if field is None or not isinstance(default, str | Path):
+        return _parse(text)
+    # Paths and tokens have their own rules, which need the text as it is.
+    is_raw = isinstance(default, Path) or field.converter or field.metadata == _FILE
+    return text if is_raw else _input.unquote(text)
 
 
 def _put(table: dict[str, Any], place: list[str], value: Any) -> None:
@@ -243,9 +273,10 @@ def _parse(text: str) -> Any:
     """Read a TOML number, boolean, string or array; any other text is itself."""
     import tomllib
 
+    text = _input.one_line(text)
     try:
         parsed = tomllib.loads(f"value = {text}")
-    except tomllib.TOMLDecodeError:
+    except (ValueError, RecursionError):
         return text
     return parsed["value"] if len(parsed) == 1 else text
 
@@ -261,7 +292,7 @@ def parse_options(options: Iterable[str]) -> dict[str, Any]:
         key, equals, text = option.partition("=")
         if not equals or not key:
             raise ConfigError(f"option {option!r}: expected K=V")
-        parsed[key] = _parse(text)
+        parsed[key.strip()] = _parse(text)
     return parsed
 
 

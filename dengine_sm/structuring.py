@@ -10,11 +10,13 @@ import functools
 import typing
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import attrs
 
+from dengine_sm import _input
 from dengine_sm._compat.settings import Retired, remember, retired, translate, warn_operator
 from dengine_sm.errors import ConfigError
 
@@ -25,9 +27,19 @@ __all__ = ["Retired", "retired", "structure"]
 
 T = TypeVar("T")
 
+_WITH_UNIT: dict[str, Callable[[str], Any]] = {
+    "_bytes": _input.size_bytes,
+    "_s": _input.duration,
+    "_ms": functools.partial(_input.duration, unit="ms"),
+}
+
 
 def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
-    """Build an attrs class from a table. Nothing is coerced, except an int where a float goes.
+    """Build an attrs class from a table.
+
+    A number whose name ends in `_bytes`, `_s` or `_ms` may have a unit: `64MB`, `1h30m`. Booleans,
+    enums and literals may be text in any letter case, and paths may have `~` and variables. Text
+    for a field with `metadata={"parse": function}` goes through that function first.
 
     Args:
         cls: may have fields of plain types, paths, enums, lists, tuples, dicts and attrs classes;
@@ -57,10 +69,12 @@ def _converter() -> Any:
     from cattrs import Converter
 
     converter: Any = Converter(forbid_extra_keys=True)
-    for plain in (bool, int, str, bytes):
+    for plain in (int, str, bytes):
         converter.register_structure_hook(plain, _expect)
     converter.register_structure_hook(float, lambda value, _: float(_expect(value, float, int)))
-    converter.register_structure_hook(Path, lambda value, _: Path(_expect(value, str, Path)))
+    converter.register_structure_hook(bool, lambda value, _: _input.boolean(str(value)))
+    converter.register_structure_hook(Path, _path)
+    converter.register_structure_hook_factory(_choices, _choice_hook)
     converter.register_structure_hook_factory(
         lambda type_: _collection(type_) in (list, tuple), _sequence_hook
     )
@@ -73,6 +87,39 @@ def _expect(value: Any, *types: type) -> Any:
     if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
         raise ValueError(f"expected {types[0].__name__}, observed {value!r:.80}")
     return value
+
+
+def _path(value: Any, _: Any) -> Path:
+    return Path(_input.path(value) if isinstance(value, str) else _expect(value, str, Path))
+
+
+def _choices(type_: Any) -> Any:
+    """Return the members of an enum or literal by their text; nothing unless all are text."""
+    members: list[Any] = []
+    if typing.get_origin(type_) is typing.Literal:
+        members = [*typing.get_args(type_)]
+    elif isinstance(type_, type) and issubclass(type_, Enum) and "_missing_" not in vars(type_):
+        members = [*type_]
+    choices = {getattr(one, "value", one): one for one in members if _is_text(one)}
+    return choices if len(choices) == len(members) else {}
+
+
+def _is_text(member: Any) -> bool:
+    return isinstance(getattr(member, "value", member), str)
+
+
+def _choice_hook(type_: Any) -> Callable[[Any, Any], Any]:
+    exact = _choices(type_)
+    folded = {text.lower(): member for text, member in exact.items()}
+
+    def hook(value: Any, _: Any) -> Any:
+        text = str(getattr(value, "value", value))
+        found = exact[text] if text in exact else folded.get(text.strip().lower())
+        if found is None:
+            raise ValueError(f"expected {' or '.join(map(repr, exact))}, observed {value!r:.80}")
+        return found
+
+    return hook
 
 
 def _collection(type_: Any) -> Any:
@@ -94,7 +141,7 @@ def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     validated: dict[str, Any] = {
         field.name: override(struct_hook=functools.partial(_validated, converter, field))
         for field in attrs.fields(cls)
-        if field.validator
+        if field.validator or "parse" in field.metadata or field.name.endswith(tuple(_WITH_UNIT))
     }
     structure_fields: Any = make_dict_structure_fn(cls, converter, **validated)
 
@@ -111,10 +158,22 @@ def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
 
 def _validated(converter: Converter, field: Any, value: Any, type_: Any) -> Any:
     """Run a field's validator at once: attrs would stop at the first refusal of a class."""
-    structured = converter.structure(value, type_)
+    structured = converter.structure(_parsed(field, value, type_), type_)
     with suppress(AttributeError):  # it compares fields, and runs again when the class is built
-        field.validator(None, field, structured)
+        if field.validator:
+            field.validator(None, field, structured)
     return structured
+
+
+def _parsed(field: Any, value: Any, type_: Any) -> Any:
+    """Return what a field's text stands for."""
+    if "parse" in field.metadata and isinstance(value, str):
+        return field.metadata["parse"](value)
+    parse = _WITH_UNIT.get("_" + field.name.rpartition("_")[2])
+    if parse and type_ in (int, float, int | None, float | None):
+        value = float(parse(value)) if isinstance(value, str) else value
+        return int(value) if isinstance(value, float) and value.is_integer() else value
+    return value
 
 
 def _describe(exc: BaseException, _: Any) -> str:
@@ -133,5 +192,5 @@ def _describe(exc: BaseException, _: Any) -> str:
 
 
 def _unknown(name: str, accepted: list[str]) -> str:
-    near = difflib.get_close_matches(name, accepted, 1)
+    near = difflib.get_close_matches(name.lower(), accepted, 1)
     return f"unknown name {name!r}" + (f" (did you mean {near[0]!r}?)" if near else "")

@@ -72,7 +72,7 @@ def test_all_problems_are_told_at_once(tmp_path: Path) -> None:
         [nod]
         [node]
         nme = "x"
-        require_data = 1
+        require_data = 2
         [snapshot]
         min_log_bytes = 0
         """,
@@ -83,7 +83,7 @@ def test_all_problems_are_told_at_once(tmp_path: Path) -> None:
 
     assert sorted(observed) == [
         "log: expected a table, observed 3",
-        "node.require_data: expected bool, observed 1",
+        "node.require_data: expected true or false, observed '2'",
         "node: unknown name 'nme' (did you mean 'name'?); accepted: name, data_dir, require_data",
         "server.listen: listen: expected HOST:PORT such as 127.0.0.1:9081, observed '9081'",
         "snapshot.min_log_bytes: 'min_log_bytes' must be >= 1: 0",
@@ -230,14 +230,14 @@ def test_a_table_becomes_the_options_of_a_plugin() -> None:
         ({"url": "", "ratio": True}, ".ratio: expected float, observed True"),
         ({"url": "", "cap": "5"}, ".cap: expected int, observed '5'"),
         ({"url": "", "cap": 5.0}, ".cap: expected int, observed 5.0"),
-        ({"url": "", "mode": "c"}, ".mode: c not in literal typing.Literal['a', 'b']"),
+        ({"url": "", "mode": "c"}, ".mode: expected 'a' or 'b', observed 'c'"),
         ({"url": "", "tags": "xy"}, ".tags: expected list, observed 'xy'"),
         ({"url": "", "tags": ["x", 1]}, ".tags[1]: expected str, observed 1"),
         ({"url": "", "retention": {"keep": 0}}, ".retention.keep: 'keep' must be >= 1: 0"),
         ({"url": "", "high": 0}, ": high must be above ratio, 0.5: 0"),
     ],
 )
-def test_nothing_is_coerced(table: dict[str, Any], problem: str) -> None:
+def test_a_value_of_another_type_is_refused(table: dict[str, Any], problem: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         structure(Options, table, where="log.options")
 

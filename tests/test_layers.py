@@ -13,7 +13,7 @@ PACKAGE = Path(__file__).parents[1] / "dengine_sm"
 
 LAYERS = [
     {"_compat", "rpc", "api"},
-    {"errors", "platform", "installation", "_processes", "_signatures"},
+    {"errors", "platform", "installation", "_processes", "_signatures", "_input"},
     {"contract", "codec", "files", "identity", "structuring", "clock", "durations", "garbage"},
     {"entries", "snapshots", "config"},
     {"log"},
