@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import ssl
 from base64 import b64encode
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
@@ -14,6 +15,7 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 import attrs
 from google.protobuf.message import Message
 
+from dengine_sm import _input
 from dengine_sm._compat.names import old_members, old_parameters
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Command, Machine, Query, require, result_of
@@ -30,7 +32,7 @@ from dengine_sm.contract import (
     ScanResult,
     SnapshotMetadata,
 )
-from dengine_sm.errors import ClientError, ProposalOutcomeUnknown, SessionExpiredError
+from dengine_sm.errors import ClientError, ConfigError, ProposalOutcomeUnknown, SessionExpiredError
 from dengine_sm.kv import (
     Change,
     Compare,
@@ -68,13 +70,17 @@ class Client:
     happened.
 
     Args:
-        target: `HOST:PORT` of a node's server.
+        target: `HOST:PORT` or URL of a node's server, or several with commas between them.
+            `https://` enables TLS, by default with the system's CAs.
         targets: those of the other nodes.
         timeout_s: for each call.
         token: of a user, to log in.
         user: name and password, instead of a token.
         ssl_context: encrypts, and checks the servers; such as
             `ssl.create_default_context(cafile="ca.crt")`.
+
+    Raises:
+        ConfigError: a target or the token is malformed.
     """
 
     @old_parameters(dropped={"client_id": (0, "it has no effect")})
@@ -89,7 +95,10 @@ class Client:
     ) -> None:
         if target is None:
             raise TypeError("expected at least one HOST:PORT")
-        self.servers = Servers((target, *targets), timeout_s, ssl_context, _login(token, user))
+        urls = [one for text in (target, *targets) for one in _input.items(text)] or [target]
+        if ssl_context is None and "https" in map(_input.scheme, urls):
+            ssl_context = ssl.create_default_context()
+        self.servers = Servers(_addresses(urls), timeout_s, ssl_context, _login(token, user))
         """Calls any method of the nodes, such as those of etcd's API."""
         self._commands = Batcher(self._apply)
         self._session_commands = Batcher(partial(self._apply, in_session=True))
@@ -439,12 +448,24 @@ class Client:
         return await self.servers.call(_SERVICE + method, request, response_type, **options)
 
 
+def _addresses(urls: Iterable[str]) -> tuple[str, ...]:
+    try:
+        return tuple(map(_input.address, urls))
+    except ValueError as exc:
+        raise ConfigError(f"target: {exc}") from None
+
+
 def _login(token: str | None, user: tuple[str, str] | None) -> Mapping[str, str]:
     if token is not None and user is not None:
         raise TypeError("expected a token, or name and password, not both")
     if user is not None:
         return {"authorization": f"Basic {b64encode(':'.join(user).encode()).decode()}"}
-    return {} if token is None else {"authorization": f"Bearer {token}"}
+    if token is None:
+        return {}
+    token = _input.token(token)
+    if re.search("[\0\r\n\ud800-\udfff]", token):
+        raise ConfigError("token: expected one line of UTF-8 text")
+    return {"authorization": f"Bearer {token}"}
 
 
 def _apply_result(result: node_pb.CommandResult) -> ApplyResult:
