@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import click
 
+from dengine_sm import _input
 from dengine_sm.cli import exit_codes
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.installation import install_command
@@ -33,7 +34,8 @@ class CommandGroup(click.Group):
         try:
             return super().invoke(ctx)
         except DEngineError as exc:
-            click.echo(f"error: {exc}", err=True)
+            lines = map(_input.printable, f"error: {exc}".split("\n"))
+            click.echo("\n".join(lines), err=True)
             ctx.exit(exit_codes.for_error(exc))
         except KeyboardInterrupt:
             click.echo("interrupted", err=True)

@@ -10,7 +10,9 @@ from typing import Any, NoReturn
 import attrs
 import click
 
+from dengine_sm import _input
 from dengine_sm.cli import exit_codes
+from dengine_sm.cli._types import Seconds
 from dengine_sm.cli.app import example
 from dengine_sm.cli.output import json_fields, print_json, print_table
 from dengine_sm.cli.target import Ask, json_option, node_options
@@ -20,8 +22,8 @@ from dengine_sm.cli.target import Ask, json_option, node_options
 
 def parse_lease(text: str) -> int:
     """Return the number of a lease, which is written as `etcdctl` does."""
-    if re.fullmatch("[0-7]?[0-9a-fA-F]{1,15}", text):
-        return int(text, 16)
+    if re.fullmatch("(0x)?[0-7]?[0-9a-f]{1,15}", clean := _input.unquote(text).lower()):
+        return int(clean, 16)
     raise ValueError(f"expected an ID as 'dengine-sm lease grant' prints it, observed {text!r}")
 
 
@@ -31,7 +33,7 @@ def parse_lease(text: str) -> int:
 @click.option(
     "--ttl",
     "ttl_s",
-    type=click.FloatRange(0.001, 9_000_000_000),
+    type=Seconds(0.001, 9_000_000_000),
     metavar="SECONDS",
     help="Time until the key is gone; without it the key stays.",
 )

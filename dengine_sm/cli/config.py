@@ -7,12 +7,13 @@ from pathlib import Path
 import attrs
 import click
 
+from dengine_sm.cli._types import InputFile
 from dengine_sm.cli.app import example
 from dengine_sm.cli.output import print_json
 from dengine_sm.cli.target import json_option
 from dengine_sm.errors import ConfigError, PluginError
 
-_file = click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
+_file = click.argument("file", required=False, type=InputFile(dir_okay=False))
 
 
 @click.group()

@@ -9,6 +9,7 @@ import click
 
 from dengine_sm._compat.flags import old_option, without
 from dengine_sm.cli import exit_codes
+from dengine_sm.cli._types import OutputFile
 from dengine_sm.cli.app import example, needs_extra
 
 _LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
@@ -47,7 +48,7 @@ _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
 )
 @click.option(
     "--profile",
-    type=click.Choice(list(_LIMITS_S)),
+    type=click.Choice(list(_LIMITS_S), case_sensitive=False),
     default="standard",
     show_default=True,
     help="How hard to try: about 10 s, a minute, or many minutes.",
@@ -56,14 +57,14 @@ _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
     "--report",
     "reports",
     multiple=True,
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=OutputFile(dir_okay=False),
     metavar="FILE",
     help="Write the result as a page, or by suffix as JUnit .xml or .json; repeatable.",
 )
 @click.option(
     "--json",
     "json_path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=OutputFile(dir_okay=False),
     metavar="FILE",
     help="Write the result as a JSON document, which serves as a certificate.",
 )
@@ -140,7 +141,7 @@ def _outputs(reports: tuple[Path, ...], json_path: Path | None) -> dict[str, Pat
     """Return the files to write, by pytest's flag."""
     outputs = {"--conformance-json": json_path} if json_path else {}
     for path in reports:
-        flag = _REPORT_FLAGS.get(path.suffix, "--conformance-report")
+        flag = _REPORT_FLAGS.get(path.suffix.lower(), "--conformance-report")
         if outputs.setdefault(flag, path) != path:
             raise click.UsageError(f"{outputs[flag]}, {path}: expected one file of each format")
     return outputs

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm.cli import exit_codes
+from dengine_sm.cli._types import Seconds, WholeSeconds
 from dengine_sm.cli.app import example
 from dengine_sm.cli.client import answer_no, parse_lease
 from dengine_sm.cli.output import json_fields, print_json, print_table
@@ -29,7 +30,7 @@ _TERMINATE_S = 5.0
 """For a command to end by itself."""
 _PAUSE_S = 0.05
 """Between looks at whether it has ended."""
-_TTL = click.IntRange(2, 9_000_000_000)
+_TTL = WholeSeconds(2, 9_000_000_000)
 
 
 @click.command(epilog=example("dengine-sm watch greeting", "dengine-sm watch config/ --prefix"))
@@ -85,7 +86,7 @@ def _ttl_option(command: Callable[..., None]) -> Callable[..., None]:
 @click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(min=0),
+    type=Seconds(min=0),
     metavar="SECONDS",
     help="Give up after this time, with exit code 1; 0: at once if the lock is taken.",
 )

@@ -13,24 +13,27 @@ import gzip
 import hashlib
 import json
 import os
+import re
 import zlib
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import attrs
 import click
 
+from dengine_sm import _input
 from dengine_sm._compat.flags import old_option
 from dengine_sm._compat.resume import ResumeFile
 from dengine_sm.cli import exit_codes
+from dengine_sm.cli._types import InputFile, UserPath
 from dengine_sm.cli.app import example
 from dengine_sm.cli.backup import open_backup, verify_backup, write_backup
 from dengine_sm.cli.output import json_fields, open_with_progress, print_json
 from dengine_sm.cli.target import Ask, json_option, node_options
-from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
+from dengine_sm.errors import ClientError, ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
 from dengine_sm.snapshots import receive_files
 from dengine_sm.structuring import structure
@@ -44,12 +47,14 @@ _BATCH_LINES = 1000
 _BATCH_BYTES = 1 << 20
 _MAX_COMMAND_BYTES = 18 << 20
 """Larger ones do not fit into a request."""
+_TOO_LARGE = re.compile(r"message of \d+ bytes, expected at most")
+_GZIP = b"\x1f\x8b"
 
 
 @click.command(epilog=example("dengine-sm load examples/data/raft-history.ndjson.gz"))
 @click.argument(
     "file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=InputFile(exists=True, dir_okay=False),
     metavar="FILE.ndjson[.gz]",
 )
 @click.option("--until-line", type=click.IntRange(min=1), help="Stop after this line.")
@@ -64,7 +69,7 @@ _MAX_COMMAND_BYTES = 18 << 20
 @click.option("--restart", is_flag=True, help="Forget earlier progress, and send every line.")
 @old_option(
     "--resume-file",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False),
     advice="the node keeps the progress of an interrupted load",
 )
 @node_options
@@ -80,9 +85,10 @@ def load(
 ) -> None:
     """Load a file of puts and deletes.
 
-    The file has one JSON object per line, and is loaded in order. Progress is stored under a key
-    that is deleted at the end. After an interruption, run the same command again to resume,
-    through any node of a cluster. Invalid lines are reported and skipped, with exit code 1.
+    The file has one JSON object per line, and is loaded in order; `-` is standard input. Progress
+    is stored under a key that is deleted at the end. After an interruption, run the same command
+    again to resume, through any node of a cluster. Invalid lines are reported and skipped, with
+    exit code 1.
     """
     with open(file, "rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
@@ -139,7 +145,7 @@ class _Load:
         size_bytes, number = 0, self.lines
         for number, text in _read_lines(file, self.lines, until_line):
             try:
-                command = _command_of(text) if text.strip() else b""
+                command = _command_of(text)
             except (ValueError, ConfigError, RecursionError) as exc:
                 self._refuse(number, str(exc))
                 continue
@@ -154,7 +160,18 @@ class _Load:
     async def _send(self, client: Client, lines: int, *, is_end: bool = False) -> None:
         bookmark = json.dumps([lines, self.refused]).encode()
         last = Delete(self.key) if is_end or self.record else Put(self.key, bookmark)
-        results = await client.apply([*self._batch.values(), encode_command(last)])
+        try:
+            results = await client.apply([*self._batch.values(), encode_command(last)])
+        except ClientError as exc:
+            # A full disk and a busy node have the same code, and must end the load.
+            if (
+                exc.code != "RESOURCE_EXHAUSTED"
+                or not _TOO_LARGE.search(str(exc))
+                or not self._batch
+            ):
+                raise
+            await self._send_less(client, lines, is_end)
+            return
         for number, result in zip(self._batch, results, strict=False):
             if not result.succeeded:
                 self._refuse(number, "rejected: key or value exceeds the limits of the state")
@@ -164,6 +181,18 @@ class _Load:
         if self.record:
             self.record.write(lines, self.sent, self.refused, results[-1].index)
         self._tell("progress", lines=lines, sent=self.sent, refused=self.refused)
+
+    async def _send_less(self, client: Client, lines: int, is_end: bool) -> None:
+        """Send a batch that is too large for the node in halves; refuse a single line."""
+        batch = [*self._batch.items()]
+        if half := len(batch) // 2:
+            self._batch = dict(batch[:half])
+            await self._send(client, batch[half][0] - 1)
+            self._batch = dict(batch[half:])
+        else:
+            number, command = self._batch.popitem()
+            self._refuse(number, f"{len(command)} bytes exceed the node's max_request_bytes")
+        await self._send(client, lines, is_end=is_end)
 
     def _refuse(self, number: int, problem: str) -> None:
         self.refused += 1
@@ -181,11 +210,13 @@ def _read_lines(file: Path, done: int, until_line: int | None) -> Iterator[tuple
     number = 0
     try:
         with open_with_progress(file) as raw:
-            lines = gzip.GzipFile(fileobj=raw) if file.suffix == ".gz" else raw
+            is_packed = raw.read(2) == _GZIP
+            raw.seek(0)
+            lines = _input.lines(cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw)
             for number, text in enumerate(islice(lines, until_line), 1):
                 if number > done:
                     yield number, text
-    except (OSError, EOFError, zlib.error) as exc:
+    except (OSError, EOFError, UnicodeError, zlib.error) as exc:
         problem = f"{file}: cannot be read after line {number}: {exc}"
         raise StorageError(problem, path=file) from exc
 
@@ -194,7 +225,7 @@ def _read_lines(file: Path, done: int, until_line: int | None) -> Iterator[tuple
 class _Line:
     op: Literal["put", "delete"]
     key: str
-    value: str = ""
+    value: str | None = None
     ttl_ms: int | None = None
     key_base64: bool = False
     value_base64: bool = False
@@ -203,15 +234,23 @@ class _Line:
 
 
 def _command_of(text: bytes) -> bytes:
-    """Return the encoded command of a line.
+    """Return the encoded command of a line; nothing for a blank one.
 
     Raises:
         ValueError, ConfigError: it is none.
     """
-    line = structure(_Line, json.loads(text), where="")
+    decoded = _input.decode(text).strip()
+    if not decoded:
+        return b""
+    try:
+        line = structure(_Line, json.loads(decoded), where="")
+    except json.JSONDecodeError as exc:
+        raise ValueError(f"expected a JSON object: {exc.msg}, column {exc.colno}") from None
     key = base64.b64decode(line.key, validate=True) if line.key_base64 else line.key.encode()
     if line.op == "delete":
         return encode_command(Delete(key))
+    if line.value is None:
+        raise ValueError('a put needs a value; write "value": "" for an empty one')
     is_base64 = line.value_base64
     value = base64.b64decode(line.value, validate=True) if is_base64 else line.value.encode()
     command = encode_command(Put(key, value, line.ttl_ms))
@@ -229,7 +268,7 @@ def _command_of(text: bytes) -> bytes:
 @click.option(
     "--from",
     "file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=InputFile(exists=True, dir_okay=False),
     metavar="BACKUP",
     help="Read a backup, in place of a running node.",
 )

@@ -12,6 +12,7 @@ from string import Template
 import click
 
 from dengine_sm._compat.flags import old_option
+from dengine_sm.cli._types import UserPath
 from dengine_sm.cli.app import example
 from dengine_sm.cli.output import print_json
 from dengine_sm.cli.target import json_option
@@ -24,7 +25,7 @@ from dengine_sm.installation import install_command
 @click.option("--engine", "is_engine", is_flag=True, help="A storage engine for keys and values.")
 @click.option(
     "--directory",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False),
     help="Where to write it: an absent or empty directory.",
 )
 @old_option(

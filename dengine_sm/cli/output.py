@@ -11,6 +11,8 @@ from typing import Any, BinaryIO
 
 import click
 
+from dengine_sm import _input
+
 
 def json_fields(**fields: bytes) -> dict[str, Any]:
     """Return bytes as JSON fields: text, or base64 with a field `NAME_base64: true`."""
@@ -42,7 +44,7 @@ def _printable(cell: object) -> str:
     if cell is None:
         return ""
     text = cell.decode(errors="backslashreplace") if isinstance(cell, bytes) else str(cell)
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+    return _input.printable(text)
 
 
 def open_with_progress(file: Path) -> AbstractContextManager[BinaryIO]:

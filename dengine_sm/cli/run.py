@@ -8,18 +8,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import importlib
-import operator
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from dengine_sm import _input
+from dengine_sm.cli._types import InputFile, OutputFile, UserPath
 from dengine_sm.cli.app import example, run_async
 from dengine_sm.cli.output import print_json
 from dengine_sm.cli.service import (
@@ -29,7 +29,7 @@ from dengine_sm.cli.service import (
     set_up_logging,
     sharing_the_interpreter,
 )
-from dengine_sm.cli.target import config_options, json_option
+from dengine_sm.cli.target import Function, config_options, file_name, json_option
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.platform import raise_descriptor_limit
 
@@ -42,6 +42,16 @@ if TYPE_CHECKING:
     from dengine_sm.node import Node
 
 
+def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
+    return click.option(
+        flag,
+        field,
+        type=InputFile(dir_okay=False),
+        callback=file_name,
+        help=f"Overrides [server] {field}.",
+    )
+
+
 @click.command(
     epilog=example(
         "dengine-sm run --data-dir /var/lib/dengine",
@@ -50,28 +60,53 @@ if TYPE_CHECKING:
     )
 )
 @config_options
+@click.option("--name", help="Overrides [node] name.")
 @click.option(
-    "--listen", metavar="HOST:PORT", help="Overrides [server] listen; port 0 takes a free one."
+    "--listen",
+    "--listen-client-urls",
+    metavar="HOST:PORT",
+    help="Overrides [server] listen; port 0 takes a free one.",
+)
+@click.option(
+    "--advertise-client-urls",
+    metavar="URL",
+    help="Overrides [server] advertise; of several, the first is used.",
+)
+@_tls_option("--cert-file", "tls_cert")
+@_tls_option("--key-file", "tls_key")
+@_tls_option("--trusted-ca-file", "tls_client_ca")
+@click.option(
+    "--client-cert-auth",
+    type=_input.boolean,
+    is_flag=False,
+    flag_value="true",
+    metavar="[BOOLEAN]",
+    help="Refuse to start without a CA for client certificates, which alone enables mTLS.",
 )
 @click.option(
     "--machine", metavar="MODULE:CLASS", help="Run this Machine class; the backend stores it."
 )
 @click.option(
-    "--quota-backend-bytes", type=int, metavar="SIZE", help="Overrides [server] quota_bytes."
+    "--quota-backend-bytes", "quota_bytes", metavar="SIZE", help="Overrides [server] quota_bytes."
 )
 @click.option(
-    "--log-level", type=click.Choice(LEVELS), default="info", show_default=True, help="Log less."
+    "--log-level",
+    type=click.Choice([*LEVELS, "warn"], case_sensitive=False),
+    default="info",
+    show_default=True,
+    help="Log less.",
 )
 @click.option(
     "--log-format",
-    type=click.Choice(["text", "json"]),
+    type=click.Choice(["text", "json"], case_sensitive=False),
     default="text",
     show_default=True,
     help="Of the lines on standard error.",
 )
 @json_option
 def run(
-    listen: str | None,
+    advertise_client_urls: str | None,
+    client_cert_auth: bool | None,
     machine: str | None,
     log_level: str,
     log_format: str,
@@ -84,7 +119,10 @@ def run(
     systemd the same, in a unit with `Type=notify`.
     """
     set_up_logging(log_level, log_format)
-    config = load_node_config(**options, listen=listen)
+    advertise = next(iter(_input.items(advertise_client_urls or "")), None)
+    config = load_node_config(**options, advertise=advertise)
+    if client_cert_auth and not config.server.tls_client_ca:
+        raise ConfigError("--client-cert-auth: expected --trusted-ca-file as well")
     sys.setswitchinterval(_SWITCH_S)
     raise_descriptor_limit()  # each connection takes a descriptor
     with sharing_the_interpreter():
@@ -97,7 +135,8 @@ def load_node_config(
     backend: str | None,
     listen: str | None = None,
     require_data: bool | None = None,
-    quota_backend_bytes: int | None = None,
+    name: str | None = None,
+    **server: str | None,
 ) -> NodeConfig:
     """Load the configuration that `config_options` and others ask for."""
     from dengine_sm.config import load_config
@@ -109,19 +148,21 @@ def load_node_config(
             "state_machine.backend": backend,
             "server.listen": listen,
             "node.require_data": require_data,
-            "server.quota_bytes": quota_backend_bytes,
+            "node.name": name,
+            **{f"server.{field}": value for field, value in server.items()},
         },
     )
 
 
 def import_machine(place: str) -> Any:
     """Import the class that `--machine MODULE:CLASS` names."""
-    module, _, name = place.partition(":")
-    sys.path.insert(0, str(Path.cwd()))
     try:
-        return operator.attrgetter(name)(importlib.import_module(module))
-    except (ImportError, AttributeError, ValueError) as exc:
+        found = _input.import_object(place)
+    except ValueError as exc:
         raise ConfigError(f"--machine {place}: {exc}; expected MODULE:CLASS") from exc
+    if not callable(found) and ":" not in place:
+        raise ConfigError(f"--machine {place}: names no class; expected MODULE:CLASS")
+    return found
 
 
 def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
@@ -222,7 +263,7 @@ def _announce(node: Node, address: str | None, as_json: bool) -> None:
 @click.option(
     "--from",
     "source",
-    type=click.Choice(["log", "state"]),
+    type=click.Choice(["log", "state"], case_sensitive=False),
     help="Recover from this source, and discard all entries after its last one.",
 )
 @click.option("--machine", metavar="MODULE:CLASS", help="The Machine class that the node runs.")
@@ -269,11 +310,11 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
 )
 @click.option(
     "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False),
     required=True,
     help="Of a node that is not running, or a copy.",
 )
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=OutputFile(dir_okay=False))
 @json_option
 def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
     """Write the calls in a node's log, and what they do, into FILE.

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
+from dengine_sm import _input
+
 LEVELS = ("debug", "info", "warning", "error")
 
 
@@ -19,9 +21,21 @@ def set_up_logging(level: str, form: str) -> None:
     """Log to standard error, as `text` or `json`; other libraries only from warnings on."""
     handler = logging.StreamHandler()
     text = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-    handler.setFormatter(_JsonFormatter() if form == "json" else logging.Formatter(text))
+    handler.setFormatter(_JsonFormatter() if form == "json" else _TextFormatter(text))
     logging.basicConfig(handlers=[handler])
     logging.getLogger("dengine_sm").setLevel(level.upper())
+
+
+class _TextFormatter(logging.Formatter):
+    """One line a record, so that text of a user cannot pass for another record."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - of the base class
+        """Return the first line of a record."""
+        return _input.printable(super().formatMessage(record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return that line, and a traceback indented below it."""
+        return "\n  ".join(map(_input.printable, super().format(record).split("\n")))
 
 
 class _JsonFormatter(logging.Formatter):
@@ -37,7 +51,8 @@ class _JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
-        return json.dumps(fields, ensure_ascii=False)
+        line = json.dumps(fields, ensure_ascii=False)
+        return line if line.isprintable() else json.dumps(fields)
 
 
 def notify(state: str) -> None:

@@ -11,11 +11,24 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import click
 
+from dengine_sm import _input
+from dengine_sm.cli._types import InputFile, Seconds, UserPath
 from dengine_sm.cli.app import run_async
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
+
+__all__ = [
+    "Ask",
+    "Function",
+    "InputFile",
+    "UserPath",
+    "config_options",
+    "file_name",
+    "json_option",
+    "node_options",
+]
 
 T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -39,18 +52,31 @@ def json_option(command: Function) -> Function:
 def _file_option(name: str, help_text: str) -> Callable[[Function], Function]:
     variable = "DENGINE_SM_" + name.removeprefix("--").replace("-", "_").upper()
     return click.option(
-        name, metavar="FILE", envvar=variable, show_envvar=True, help=help_text, default=""
+        name,
+        type=InputFile(readable=False),
+        callback=file_name,
+        metavar="FILE",
+        envvar=variable,
+        show_envvar=True,
+        help=help_text,
     )
 
 
-def _ssl_context(ca: str, cert: str, key: str) -> ssl.SSLContext | None:
-    """Return how to encrypt, or None without a CA."""
-    if not ca:
+def file_name(_ctx: click.Context, _option: click.Parameter, file: Path | None) -> str | None:
+    """Return an option's file as text; an empty name stays empty."""
+    return None if file is None else "" if file == Path() else str(file)
+
+
+def _ssl_context(
+    target: str, ca: str | None, cert: str | None, key: str | None
+) -> ssl.SSLContext | None:
+    """Return how to encrypt, or None without a CA or an https:// target."""
+    if not ca and "https" not in map(_input.scheme, _input.items(target)):
         if cert or key:
             raise ConfigError("--tls-cert, --tls-key: expected --tls-ca as well")
         return None
     try:
-        context = ssl.create_default_context(cafile=ca)
+        context = ssl.create_default_context(cafile=ca or None)
         if cert:
             context.load_cert_chain(cert, key or None)
     except OSError as exc:  # also what ssl raises
@@ -77,11 +103,11 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--timeout",
         "timeout_s",
-        type=click.FloatRange(min=0, min_open=True),
+        type=Seconds(min=0, min_open=True),
         default=10.0,
         show_default=True,
         metavar="SECONDS",
-        help="How long to wait for each answer.",
+        help="How long to wait for each answer; also as 500ms or 2m.",
     )
     @_file_option("--tls-ca", "CA bundle for verifying the node's certificate; enables TLS.")
     @_file_option("--tls-cert", "Your own certificate, if the node asks for one.")
@@ -91,19 +117,20 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         *args: Any,
         target: str,
         timeout_s: float,
-        tls_ca: str,
-        tls_cert: str,
-        tls_key: str,
+        tls_ca: str | None,
+        tls_cert: str | None,
+        tls_key: str | None,
         **kwargs: Any,
     ) -> None:
         from dengine_sm.client import Client
 
-        ssl_context = _ssl_context(tls_ca, tls_cert, tls_key)
+        ssl_context = _ssl_context(target, tls_ca, tls_cert, tls_key)
+        timeout_s = min(timeout_s, 10**8)  # `inf` has no form in gRPC
         token = os.environ.get("DENGINE_SM_TOKEN") or None
 
         async def talk(call: Callable[[Client], Awaitable[T]]) -> T:
             async with Client(
-                *target.split(","), timeout_s=timeout_s, token=token, ssl_context=ssl_context
+                target, timeout_s=timeout_s, token=token, ssl_context=ssl_context
             ) as client:
                 return await call(client)
 
@@ -118,13 +145,13 @@ def config_options(command: Function) -> Function:
         click.option("--backend", metavar="NAME", help="Overrides [state_machine] backend."),
         click.option(
             "--data-dir",
-            type=click.Path(file_okay=False, path_type=Path),
+            type=UserPath(file_okay=False),
             help="Where log, state and snapshots are; overrides [node] data_dir.",
         ),
         click.option(
             "--config",
             "config_file",
-            type=click.Path(dir_okay=False, path_type=Path),
+            type=InputFile(dir_okay=False),
             help="A TOML file; `dengine-sm config show` prints one.",
         ),
     ):

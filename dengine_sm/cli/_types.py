@@ -1,0 +1,135 @@
+"""Types of arguments and options: paths, files that may be pipes, and durations."""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, redirect_stdout
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import click
+
+from dengine_sm import _input
+from dengine_sm.files import storage_errors
+
+_STDIN = ("-", "/dev/stdin", "/dev/fd/0")
+_STDOUT = ("-", "/dev/stdout", "/dev/fd/1")
+
+
+class UserPath(click.Path):
+    """A path that may have `~`, variables or quotes; takes the arguments of `click.Path`."""
+
+    def __init__(self, **checks: Any) -> None:
+        super().__init__(path_type=Path, **checks)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the checked path."""
+        if isinstance(value, str):
+            try:
+                value = _input.path(value)
+            except ValueError as exc:
+                self.fail(str(exc), param, ctx)
+            if ctx is not None:
+                value = self._stand_in(value, ctx)
+        return super().convert(value, param, ctx)
+
+    def _stand_in(self, name: str, ctx: click.Context) -> str | Path:
+        return name
+
+
+class InputFile(UserPath):
+    """A file to read; `-` or a pipe is copied to a temporary file, which can be read twice."""
+
+    def _stand_in(self, name: str, ctx: click.Context) -> str | Path:
+        is_stdin = name in _STDIN
+        if not is_stdin and not _is_stream(name):
+            return name
+        copy = _temporary("stdin" if is_stdin else name, ctx)
+        with storage_errors(Path(name), "read"), ExitStack() as stack:
+            if is_stdin:
+                _claim("standard input", ctx)
+            source = sys.stdin.buffer if is_stdin else stack.enter_context(open(name, "rb"))
+            shutil.copyfileobj(source, stack.enter_context(copy.open("wb")))
+        return copy
+
+
+class OutputFile(UserPath):
+    """A file to write; `-` or a pipe gets a temporary file's content when the command ends."""
+
+    def _stand_in(self, name: str, ctx: click.Context) -> str | Path:
+        is_stdout = name in _STDOUT
+        if not is_stdout and not _is_stream(name):
+            return name
+        file = _temporary("stdout" if is_stdout else name, ctx)
+        if is_stdout:
+            _claim("standard output", ctx)
+        ctx.with_resource(_sending(file, name))
+        return file
+
+
+@contextmanager
+def _sending(file: Path, name: str) -> Iterator[None]:
+    """Open a stream, and copy the file to it at the end; messages stay out of that stream."""
+    with ExitStack() as stack:
+        if name in _STDOUT:
+            stream = sys.stdout.buffer
+            stack.enter_context(redirect_stdout(sys.stderr))
+        else:
+            with storage_errors(Path(name), "write"):
+                stream = stack.enter_context(open(name, "wb"))
+        try:
+            yield
+        finally:  # also for a report of failed checks
+            if file.exists():
+                with storage_errors(Path(name), "write"), file.open("rb") as source, stack:
+                    shutil.copyfileobj(source, stream)
+                    stream.flush()
+
+
+def _is_stream(name: str) -> bool:
+    is_special = name.startswith("/dev/fd/") or not (os.path.isfile(name) or os.path.isdir(name))
+    return is_special and os.path.exists(name)
+
+
+def _temporary(name: str, ctx: click.Context) -> Path:
+    return Path(ctx.with_resource(TemporaryDirectory(prefix="dengine-sm-")), Path(name).name)
+
+
+def _claim(stream: str, ctx: click.Context) -> None:
+    if stream in ctx.meta:
+        raise click.UsageError(f"{stream} is given for two files; expected at most one", ctx)
+    ctx.meta[stream] = True
+
+
+class Seconds(click.FloatRange):
+    """A number of seconds, or a duration such as `1h30m`."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the seconds."""
+        try:
+            seconds = float(value)
+        except ValueError:
+            seconds = math.nan
+        try:
+            seconds = float(_input.duration(value)) if math.isnan(seconds) else seconds
+        except ValueError as exc:
+            self.fail(str(exc), param, ctx)
+        return super().convert(seconds, param, ctx)
+
+
+class WholeSeconds(Seconds):
+    """The same, without a fraction."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the seconds as an integer."""
+        seconds = super().convert(value, param, ctx)
+        if not seconds.is_integer():
+            self.fail(f"expected whole seconds, observed {value!r}", param, ctx)
+        return int(seconds)
