@@ -11,7 +11,7 @@ import click
 
 from dengine_sm.cli.app import example
 from dengine_sm.cli.output import open_with_progress, print_json
-from dengine_sm.cli.target import json_option
+from dengine_sm.cli.target import InputFile, UserPath, json_option
 from dengine_sm.clock import LogClock, SystemClock
 from dengine_sm.config import load_config
 from dengine_sm.errors import SnapshotError
@@ -55,7 +55,7 @@ def cluster() -> None:
 @click.option(
     "--dir",
     "directory",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False),
     default=Path("dengine-cluster"),
     show_default=True,
     help="Holds the data of all servers and nodes; the next `up` reuses it.",
@@ -147,18 +147,18 @@ def check() -> None:
     "--config",
     "file",
     required=True,
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=InputFile(exists=True, dir_okay=False),
     help="Of any node of the new cluster.",
 )
 @click.option(
     "--from",
     "source",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=UserPath(exists=True, file_okay=False),
     help="Data directory of a node that is stopped.",
 )
 @click.option(
     "--archive",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=InputFile(exists=True, dir_okay=False),
     help="A backup or a .dsnap file, in place of --from.",
 )
 @json_option

@@ -23,6 +23,15 @@ def _stream_name(_: Any, attribute: attrs.Attribute[str], value: str) -> None:
         )
 
 
+def _addresses(given: list[str] | str) -> list[str]:
+    """Split text at commas, as NATS's own tools do, and trim each address."""
+    listed = given.split(",") if isinstance(given, str) else given
+    return [one.strip().rstrip("/") for one in listed if one.strip()]
+
+
+_LIST = {"parse": _addresses}
+
+
 def _is_verified(sync: object) -> bool:
     if sync not in ("verified", "unverified"):
         raise ValueError(f"expected 'verified' or 'unverified', observed {sync!r}")
@@ -44,10 +53,13 @@ class NatsLogOptions:
     """`[log.options]` of the log `nats`."""
 
     servers: list[str] = attrs.field(
-        factory=lambda: ["nats://127.0.0.1:4222"], validator=attrs.validators.min_len(1)
+        factory=lambda: ["nats://127.0.0.1:4222"],
+        validator=attrs.validators.min_len(1),
+        converter=_addresses,
+        metadata=_LIST,
     )
     """Addresses of all servers: `nats://HOST:PORT`, or `tls://HOST:PORT`."""
-    monitoring: list[str] = attrs.field(factory=list)
+    monitoring: list[str] = attrs.field(factory=list, converter=_addresses, metadata=_LIST)
     """Monitoring addresses of all servers, `http://HOST:PORT`, to see that they sync."""
     require_sync: bool = True
     """Refuse servers that acknowledge before they sync, or whose `monitoring` does not tell."""
