@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 
 from dengine_sm.cli import exit_codes
+from dengine_sm.cli._types import InputFile, OutputFile, UserPath
 from dengine_sm.cli.app import example, run_async
 from dengine_sm.cli.output import open_with_progress, print_json
 from dengine_sm.cli.run import load_node_config, machine_of_stopped
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
         "dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml"
     )
 )
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=OutputFile(dir_okay=False))
 @node_options
 @config_options
 @click.option("--machine", metavar="MODULE:CLASS", help="The Machine class of a stopped node.")
@@ -101,7 +102,7 @@ def verify_backup(file: Path) -> SnapshotMetadata:
 
 
 @click.command(epilog=example("dengine-sm verify monday.tar", "dengine-sm verify /var/lib/dengine"))
-@click.argument("path", type=click.Path(exists=True, path_type=Path))
+@click.argument("path", type=InputFile(exists=True))
 @json_option
 def verify(path: Path, as_json: bool) -> None:
     """Check every byte of a backup, or of a stopped node's data directory.
@@ -133,10 +134,10 @@ def verify(path: Path, as_json: bool) -> None:
 
 
 @click.command(epilog=example("dengine-sm restore monday.tar --data-dir /var/lib/dengine"))
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=InputFile(exists=True, dir_okay=False))
 @click.option(
     "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False),
     required=True,
     help="A new or empty directory; a node that starts there has the state of the backup.",
 )
