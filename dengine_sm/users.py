@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import attrs
 
+from dengine_sm import _input
 from dengine_sm.codec import decode, encode
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import DEngineError
@@ -276,8 +277,12 @@ def hash_password(password: str) -> str:
 def check_password(password: str, stored: str) -> str | None:
     """Return the token of a password, or None if it is not the one of which that is kept."""
     salt, _, hashed = stored.partition(":")
-    token = token_of_password(password, bytes.fromhex(salt))
-    return token if hmac.compare_digest(hash_token(token), hashed) else None
+    # As given first: a stored password may itself end with a line break.
+    for form in dict.fromkeys((password, _input.one_line(password))):
+        token = token_of_password(form, bytes.fromhex(salt))
+        if hmac.compare_digest(hash_token(token), hashed):
+            return token
+    return None
 
 
 def hash_token(token: str) -> str:
