@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -17,6 +16,7 @@ from uuid import UUID
 
 import attrs
 
+from dengine_sm import _input
 from dengine_sm.application.machine import Machine, Operation
 from dengine_sm.application.records import fields_of
 
@@ -30,10 +30,7 @@ _UNITS = {
 
 
 def _duration(text: str) -> timedelta:
-    found = re.fullmatch(r"(-?[\d.]+)(ms|s|m|h|d)", text)
-    if not found:
-        raise ValueError("expected a number and a unit")
-    return float(found[1]) * _UNITS[found[2]]
+    return timedelta(microseconds=round(_input.duration(text, unit=None) * 1_000_000))
 
 
 def _duration_text(duration: timedelta) -> str:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import functools
-import pkgutil
-import sys
 from importlib.metadata import entry_points
 from pathlib import Path
 
+from dengine_sm import _input
 from dengine_sm.application import Application, Machine
 from dengine_sm.conformance.machine import MachineTests
 from dengine_sm.conformance.subject import Subject
@@ -53,12 +52,10 @@ def class_subject(place: str) -> Subject:
 
 
 def _import_class(place: str) -> type:
-    if (here := str(Path.cwd())) not in sys.path:
-        sys.path.insert(0, here)
     try:
-        found = pkgutil.resolve_name(place)
-    except Exception as exc:  # the module may raise anything
-        raise ConfigError(f"--machine {place}: {type(exc).__name__}: {exc}") from exc
+        found = _input.import_object(place)
+    except ValueError as exc:
+        raise ConfigError(f"--machine {place}: {exc}") from exc
     bases = (Machine, MachineTests)
     if not isinstance(found, type) or not issubclass(found, bases) or found in bases:
         raise ConfigError(
