@@ -206,6 +206,11 @@ def test_files_may_be_pipes(shell: Shell) -> None:
     assert call(shell, "get", "q/1").stdout == "1\n", output
 
 
+def test_standard_input_must_be_there_and_serves_one_file(shell: Shell) -> None:
+    assert "stdin is closed" in shell.run("dengine-sm load - <&-", code=2)
+    assert "two files" in call(shell, "load", "-", "--tls-ca", "-").stderr
+
+
 def test_a_machine_may_be_named_by_its_file(tmp_path: Path) -> None:
     jobs = Path(__file__).parents[1] / "examples" / "jobs.py"
     shell = Shell(tmp_path, Path(sys.executable).parent)

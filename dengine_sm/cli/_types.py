@@ -52,7 +52,7 @@ class InputFile(UserPath):
         copy = _temporary("stdin" if is_stdin else name, ctx)
         with storage_errors(Path(name), "read"), ExitStack() as stack:
             if is_stdin:
-                _claim("standard input", ctx)
+                _claim("stdin", ctx)
             source = sys.stdin.buffer if is_stdin else stack.enter_context(open(name, "rb"))
             shutil.copyfileobj(source, stack.enter_context(copy.open("wb")))
         return copy
@@ -67,7 +67,7 @@ class OutputFile(UserPath):
             return name
         file = _temporary("stdout" if is_stdout else name, ctx)
         if is_stdout:
-            _claim("standard output", ctx)
+            _claim("stdout", ctx)
         ctx.with_resource(_sending(file, name))
         return file
 
@@ -97,10 +97,14 @@ def _is_stream(name: str) -> bool:
 
 
 def _temporary(name: str, ctx: click.Context) -> Path:
+    if ctx.parent is not None:  # click leaves a context open when a later argument is wrong
+        ctx.parent.call_on_close(ctx.close)
     return Path(ctx.with_resource(TemporaryDirectory(prefix="dengine-sm-")), Path(name).name)
 
 
 def _claim(stream: str, ctx: click.Context) -> None:
+    if getattr(sys, stream) is None:
+        raise click.UsageError(f"{stream} is closed", ctx)
     if stream in ctx.meta:
         raise click.UsageError(f"{stream} is given for two files; expected at most one", ctx)
     ctx.meta[stream] = True
