@@ -109,7 +109,9 @@ async def test_old_limits_of_size_and_time_hold():
 
 
 def write_lines(keys):
-    Path("in").write_text("".join(json.dumps({"op": "put", "key": key}) + "\n" for key in keys))
+    Path("in").write_text(
+        "".join(json.dumps({"op": "put", "value": "", "key": key}) + "\n" for key in keys)
+    )
 
 
 async def test_a_resume_file_skips_what_was_loaded(address):
