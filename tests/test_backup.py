@@ -159,3 +159,15 @@ def test_recover_finds_the_state_though_the_backend_is_not_named(stopped: Path) 
     assert "--from state: reaches entry 12" in shown.stdout
     assert "--from state: reaches entry 12" not in lost.stdout
     assert "there is no record that it is sound" in lost.stdout
+
+
+async def test_the_cluster_id_lasts_until_a_restore(tmp_path: Path, backup: bytes) -> None:
+    restore(io.BytesIO(backup), tmp_path / "second")
+    ids = []
+
+    for name in ("first", "first", "second"):
+        async with node_on(tmp_path / name) as node:
+            ids.append(node.cluster_id)
+
+    assert ids[0] == ids[1] != ids[2]
+    assert all(0 < one < 1 << 63 for one in ids)

@@ -1,6 +1,7 @@
 """A node's data directory: its lock, and whether the stored state can be used again.
 
 LOCK           held while a node runs
+CLUSTER_ID     identifies the store, unless its log is shared
 STATE          which state is in use, and how it was left
 state-<n>/     private to the state machine
 log/           private to the commit log
@@ -9,6 +10,7 @@ snapshots/     see `snapshots.py`
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -102,6 +104,18 @@ class DataDirectory:
     def close(self) -> None:
         """Release the lock."""
         self._lock.release()
+
+    def cluster_id(self) -> int:
+        """Return the id of the store; it gets a new one if the file is missing or damaged."""
+        path = self.path / "CLUSTER_ID"
+        with suppress(StorageError, ValueError):
+            match decode(read_file(path)):
+                case [1, int(number)]:
+                    return number
+        number = secrets.randbits(63) or 1
+        with suppress(StorageError):  # a full disk must not keep the node from serving reads
+            write_file(path, encode([1, number]))
+        return number
 
     # The state
 

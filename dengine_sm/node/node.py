@@ -95,6 +95,7 @@ class Node:
         self._directory = DataDirectory(config.node.data_dir)
         self._store = SnapshotStore(self._directory.snapshots)
         self._clock_source = clock
+        self._cluster_id = 1
         self._life = asyncio.Lock()
         """Held while the node starts or stops."""
         self._renew()
@@ -166,6 +167,10 @@ class Node:
         await in_thread(self._store.open)
         await in_thread(self._snapshotter.open)
         await self._host.open()
+        if self._shared is None:
+            self._cluster_id = await in_thread(self._directory.cluster_id)
+        else:
+            self._cluster_id = getattr(self._shared, "cluster_id", 1)
         applied, follower = self._host.applied, self._follower
         # Entries before an evaluator's start may be of an older format, whose snapshots differ.
         if not self._host.evaluates:
@@ -399,6 +404,15 @@ class Node:
     async def open_session(self, *, timeout_s: float = 30.0) -> Session:
         """Open a session, in which no command is executed twice; see `open_session`."""
         return await open_session(self.propose, timeout_s=timeout_s)
+
+    @property
+    def cluster_id(self) -> int:
+        """Id of the store, in `[1, 2**63)`; known once the node has started.
+
+        It is equal on all nodes of a cluster, lasts over restarts, and is new after a restore.
+        A shared log provides it in the optional attribute `cluster_id`; it is 1 without that.
+        """
+        return self._cluster_id
 
     @property
     def last_applied(self) -> LogId:

@@ -7,6 +7,7 @@ the second in which the stream was made, so that a recreated stream is another l
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import math
 import secrets
 import socket
@@ -180,6 +181,12 @@ class NatsLog:
         """The term of all entries."""
         assert self._stream.created is not None
         return int(self._stream.created.timestamp())
+
+    @property
+    def cluster_id(self) -> int:
+        """Derived from the stream's name and creation time, which all nodes see alike."""
+        digest = hashlib.sha256(f"{self._name} {self._stream.created}".encode()).digest()
+        return int.from_bytes(digest[:8], "big") >> 1 or 1
 
     @property
     def node_name(self) -> str:
