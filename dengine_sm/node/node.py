@@ -182,6 +182,7 @@ class Node:
         )
         if times := self._running().times:
             self._clock.observe(*times())  # a snapshot may come from another log
+            follower.times = max(follower.times, times())  # a stored state replays no entry
         for lane in self._proposer.lanes:
             self._spawn(self._proposer.run(lane))
         self._proposer.resume()
@@ -494,6 +495,9 @@ class Node:
             StorageError, SnapshotError: as for `take_snapshot`.
         """
         self._running()
+        if self._follower.next_deadline() < math.inf:
+            with suppress(DEngineError):  # the remaining TTLs are those at the last entry
+                await self._entrance().propose_many([b""])
         pieces = send_files((await self._snapshotter.take()).directory)
         while piece := await in_thread(next, pieces, b""):
             yield piece
@@ -645,10 +649,12 @@ class Node:
 
     async def lease(self, lease: int) -> Lease | None:
         """Return a lease with its keys, and its time to live as of now; None if it has ended."""
-        found = await self._reads.run(_LINEARIZABLE, lambda can: can.lease(lease))
+        found, times = await self._reads.run(
+            _LINEARIZABLE, lambda can: (can.lease(lease), can.times() if can.times else None)
+        )
         if found is None:
             return None
-        passed_ms = max(0, self._clock.elapsed_ms() - self._follower.times[1])
+        passed_ms = max(0, self._clock.elapsed_ms() - (times or self._follower.times)[1])
         return attrs.evolve(found, remaining_ms=max(0, found.remaining_ms - passed_ms))
 
     async def describe_log(self) -> Mapping[str, Any] | None:
