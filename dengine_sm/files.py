@@ -6,6 +6,7 @@ Everything durable goes through functions of `os`, so that tests can record and 
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import shutil
 import zlib
@@ -20,6 +21,8 @@ from dengine_sm.platform import lock, sync
 
 _CRC_BYTES = 4
 _KEPT_FREE_BYTES = 16 << 20
+
+logger = logging.getLogger("dengine_sm.node")
 
 
 @contextmanager
@@ -79,8 +82,8 @@ def sync_path(path: Path) -> None:
 def sync_tree(path: Path) -> None:
     """Make a directory durable, with everything in it."""
     for folder, _, names in os.walk(path):
-        for name in names:
-            sync_path(Path(folder, name))
+        for file in filter(Path.is_file, (Path(folder, name) for name in names)):
+            sync_path(file)  # neither a dangling link nor a pipe can be synced
         sync_path(Path(folder))
 
 
@@ -93,10 +96,27 @@ def make_directory(path: Path) -> None:
 
 
 def remove_directory(path: Path) -> None:
-    """Delete a directory with everything in it, if it exists."""
-    if path.exists():
-        shutil.rmtree(path)
-        sync_path(path.parent)
+    """Delete a directory with everything in it, if it exists; it follows no link.
+
+    A directory that is a link, or has a mount point in it, is left as it is.
+    """
+    if not path.exists():
+        return
+    if path.is_symlink() or any(os.path.ismount(folder) for folder, _, _ in os.walk(path)):
+        logger.warning("%s: not deleted, because it is a link or has a mount point", path)
+        return
+    shutil.rmtree(path)
+    sync_path(path.parent)
+
+
+def _is_elsewhere(path: Path) -> bool:
+    """Tell whether a path is a link or a mount point."""
+    return path.is_symlink() or path.is_mount()
+
+
+def _is_clutter(name: str) -> bool:
+    """Tell whether file systems, file browsers or deployment tools create such a name."""
+    return name.startswith(".") or name in ("lost+found", "Thumbs.db", "desktop.ini", "@eaDir")
 
 
 def write_file(path: Path, content: bytes) -> None:
@@ -164,6 +184,9 @@ class DirectoryLock:
             StorageError: another process or node has it.
         """
         if is_reader and not self._path.exists():
+            with suppress(OSError), ExitStack() as stack:
+                self._lock(stack, self._path.parent, os.O_RDONLY, is_reader)
+                self._held = stack.pop_all()
             return
         with storage_errors(self._path, "lock"), ExitStack() as stack:
             # The directory too, because people delete lock files. NFS locks only the file.

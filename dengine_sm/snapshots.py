@@ -11,11 +11,12 @@ import asyncio
 import hashlib
 import logging
 import os
-import shutil
+import re
 import tarfile
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain, combinations
 from pathlib import Path
 from typing import IO, Protocol, cast
 
@@ -31,6 +32,8 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import (
+    _is_clutter,
+    _is_elsewhere,
     make_directory,
     remove_directory,
     require_room,
@@ -44,6 +47,11 @@ from dengine_sm.platform import sync_data
 _METADATA = "SNAPSHOT"
 _CHUNK_BYTES = 1 << 20
 _MAX_FILES = 1 << 16
+_MAX_SEARCHED_FILES = 12
+_FINISHED = re.compile(r"[0-9]{20}-[0-9]{20}")
+_UNFINISHED = re.compile(
+    rf"({_FINISHED.pattern}|taken|fetched|restored|recovered|old|converted|state)\.new"
+)
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
@@ -62,10 +70,42 @@ def checksum_of(directory: Path) -> bytes:
                 continue
             if path.is_symlink() or not path.is_file():
                 raise SnapshotError(f"{path}: expected a regular file", path=path)
-            with open(path, "rb") as file:
-                digest = hashlib.file_digest(file, "sha256").digest()
-                files.append((path.name, file.tell(), digest))
+            files.append(_digest(path))
     return combined_checksum(files)
+
+
+def _digest(path: Path) -> tuple[str, int, bytes]:
+    with open(path, "rb") as file:
+        digest = hashlib.file_digest(file, "sha256").digest()
+        return path.name, file.tell(), digest
+
+
+def _covered_names(directory: Path, checksum: bytes) -> set[str] | None:
+    """Return the names of the files that have a checksum together; None if none have.
+
+    A snapshot has no list of its files, so only the checksum tells them from files added later.
+    """
+    paths = [path for path in directory.iterdir() if path.name != _METADATA and path.is_file()]
+    files = []
+    for path in paths:
+        with suppress(PermissionError):  # another user's; if it is ours, nothing matches
+            files.append(_digest(path))
+    visible = [file for file in files if not _is_clutter(file[0])]
+    sizes = range(len(visible) if len(visible) <= _MAX_SEARCHED_FILES else 0)
+    for some in chain([files, visible], *(combinations(visible, size) for size in sizes)):
+        if combined_checksum(some) == checksum:
+            return {name for name, _, _ in some}
+    return None
+
+
+def _own_files(directory: Path) -> list[Path]:
+    """Return the files of a snapshot, without those that others may have added."""
+    paths = sorted(directory.iterdir())
+    if len(paths) > 2:
+        with suppress(SnapshotError, StorageError):
+            names = _covered_names(directory, describe(directory).metadata.checksum) or ()
+            return [path for path in paths if path.name in (_METADATA, *names)]
+    return [path for path in paths if path.is_file() and not _is_clutter(path.name)]
 
 
 def combined_checksum(files: Iterable[tuple[str, int, bytes]]) -> bytes:
@@ -147,13 +187,18 @@ class PublishedSnapshot:
             SnapshotError: it is damaged.
         """
         try:
-            if checksum_of(self.directory) == self.metadata.checksum:
-                return
+            with storage_errors(self.directory, "read the snapshot"):
+                if _covered_names(self.directory, self.metadata.checksum) is not None:
+                    return
+                checksum_of(self.directory)  # names a file that cannot be read
         except StorageError as exc:
             raise SnapshotError(str(exc), path=self.directory) from exc
-        raise SnapshotCorruptionError(
-            f"{self.directory}: damaged: it does not match its checksum", path=self.directory
-        )
+        raise _mismatch(self.directory)
+
+
+def _mismatch(directory: Path) -> SnapshotCorruptionError:
+    text = f"{directory}: damaged: it does not match its checksum"
+    return SnapshotCorruptionError(text, path=directory)
 
 
 class SnapshotStore:
@@ -166,8 +211,12 @@ class SnapshotStore:
         """Create the directory, and delete what a crash left unfinished."""
         with storage_errors(self.directory, "open"):
             make_directory(self.directory)
-            for path in filter(Path.is_dir, self.directory.glob("*.new")):
-                shutil.rmtree(path)
+            for path in self._named(_UNFINISHED):
+                remove_directory(path)
+
+    def _named(self, pattern: re.Pattern[str]) -> list[Path]:
+        paths = self.directory.iterdir() if os.path.lexists(self.directory) else ()
+        return [path for path in paths if pattern.fullmatch(path.name) and path.is_dir()]
 
     def new_directory(self, name: str) -> Path:
         """Return an empty directory for a snapshot to be written into."""
@@ -191,7 +240,10 @@ class SnapshotStore:
                 sync_path(path)
             content = [metadata.format, last.term, last.index, metadata.checksum]
             write_file(directory / _METADATA, encode(content))
-            describe(directory).verify()
+            if checksum_of(directory) != metadata.checksum:
+                raise _mismatch(directory)
+            if target.is_symlink():
+                os.replace(target, _kept_path(target))
             self._remove(target)
             os.replace(directory, target)
             sync_path(self.directory)
@@ -199,7 +251,7 @@ class SnapshotStore:
 
     def paths(self) -> list[Path]:
         """Return the directories of finished snapshots, sound or not; stray files are left out."""
-        return [one for one in self.directory.iterdir() if one.suffix != ".new" and one.is_dir()]
+        return self._named(_FINISHED)
 
     def list(self) -> list[PublishedSnapshot]:
         """Return the snapshots whose metadata is readable, newest first."""
@@ -237,11 +289,21 @@ class SnapshotStore:
 
     def _remove(self, path: Path) -> None:
         """Delete a snapshot; a crash leaves the whole one or nothing that looks like one."""
-        if path.exists():
+        if path.exists() and not _is_elsewhere(path):
+            if foreign := {*path.iterdir()} - {*_own_files(path)}:
+                make_directory(kept := _kept_path(path))
+                for one in foreign:
+                    os.replace(one, kept / one.name)
+                logger.warning("%s: files that are no part of it were moved to %s", path, kept)
             aside = path.with_suffix(".new")
             remove_directory(aside)
             os.replace(path, aside)
             remove_directory(aside)
+
+
+def _kept_path(snapshot: Path) -> Path:
+    """Return an unused path for what others have put into a snapshot, or in its place."""
+    return snapshot.with_name(f"kept-from-{snapshot.name}-{os.urandom(4).hex()}")
 
 
 def describe(directory: Path) -> PublishedSnapshot:
@@ -253,7 +315,7 @@ def describe(directory: Path) -> PublishedSnapshot:
     path = directory / _METADATA
     with storage_errors(path, "read"):
         metadata = _metadata_of(path.read_bytes(), path)
-        size = sum(path.stat().st_size for path in directory.iterdir())
+        size = sum(path.stat().st_size for path in directory.iterdir() if path.is_file())
     return PublishedSnapshot(metadata, directory, size)
 
 
@@ -300,7 +362,7 @@ def _read_exactly(stream: ByteStream, size: int) -> bytes:
 def send_files(directory: Path) -> Iterator[bytes]:
     """Yield a snapshot as a tar archive, also if it is deleted meanwhile."""
     with ExitStack() as stack:
-        files = [stack.enter_context(open(path, "rb")) for path in sorted(directory.iterdir())]
+        files = [stack.enter_context(open(path, "rb")) for path in _own_files(directory)]
         for file in files:
             status = os.fstat(file.fileno())
             member = tarfile.TarInfo(Path(file.name).name)

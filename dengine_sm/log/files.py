@@ -54,7 +54,6 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import (
     make_directory,
-    remove_directory,
     require_room,
     storage_errors,
     sync_path,
@@ -450,21 +449,29 @@ def create_log(directory: Path, last: LogId, times: tuple[int, int]) -> None:
 
     Its entries get a higher term, so that their ids differ from any that were lost.
     """
-    aside = directory.with_name(directory.name + ".new")
     with storage_errors(directory, "create the log"):
-        remove_directory(aside)
-        make_directory(aside)
-        segment = _create_segment(aside, last.term + 1, last, times)
-        fd = os.open(aside / "SYNCED", os.O_WRONLY | os.O_CREAT, 0o600)
-        try:
-            write_at(fd, _pack_synced(segment.first_index, segment.end), 0)
-            sync(fd)
-        finally:
-            os.close(fd)
-        sync_path(aside)
-        remove_directory(directory)
-        os.replace(aside, directory)
-        sync_path(directory.parent)
+        # One that exists may be a link or a mount point, or have others' files: it is not replaced.
+        is_there = os.path.lexists(directory)
+        aside = directory.with_name(f"{directory.name}-{secrets.token_hex(4)}.new")
+        make_directory(filled := directory if is_there else aside)
+        for path in _segment_paths(filled):
+            path.unlink()
+        _create_file(filled / "SYNCED", _pack_synced(last.index + 1, _HEADER.size))
+        _create_segment(filled, last.term + 1, last, times)
+        if not is_there:
+            os.replace(aside, directory)
+            sync_path(directory.parent)
+
+
+def _segment_paths(directory: Path) -> list[Path]:
+    return sorted(directory.glob("[0-9]" * 20 + ".log"))
+
+
+def _is_unfinished(path: Path) -> bool:
+    """Tell whether a file is what a crash left of a new log that had no segment yet."""
+    if path.name == "SYNCED":
+        return path.read_bytes() == _pack_synced(1, _HEADER.size)
+    return path.name in ("SYNCED.tmp", f"{1:020}.tmp")
 
 
 def _create_segment(directory: Path, term: int, before: LogId, times: tuple[int, int]) -> _Segment:
@@ -472,16 +479,20 @@ def _create_segment(directory: Path, term: int, before: LogId, times: tuple[int,
     path = directory / f"{first_index:020}.log"
     salt = secrets.randbits(32)
     header = _HEADER.pack(b"DSLG", _VERSION, salt, term, first_index, before.term, *times, 0)[:-4]
+    _create_file(path, header + crc32(header).to_bytes(4, "big"))
+    return _Segment(path, salt, term, first_index, before, times, next_index=first_index)
+
+
+def _create_file(path: Path, content: bytes) -> None:
     aside = path.with_suffix(".tmp")
     fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
-        write_at(fd, header + crc32(header).to_bytes(4, "big"), 0)
+        write_at(fd, content, 0)
         sync(fd)
     finally:
         os.close(fd)
     os.replace(aside, path)
-    sync_path(directory)
-    return _Segment(path, salt, term, first_index, before, times, next_index=first_index)
+    sync_path(path.parent)
 
 
 def recover(directory: Path) -> list[_Segment]:
@@ -509,7 +520,7 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[_Seg
     Raises:
         DataLossError: an entry that was acknowledged is damaged or missing.
     """
-    paths = sorted(directory.glob("*.log"))
+    paths = _segment_paths(directory)
     if not paths:
         raise _lost(directory, "the commit log is missing")
     segments = [_read_header(path) for path in paths]
@@ -580,7 +591,7 @@ def read_sound(directory: Path, needed: int = 1) -> Iterator[EntryBlock]:
         needed: files that end before this index are skipped, with their damage.
     """
     expected: LogId | None = None
-    paths = sorted(directory.glob("*.log"))
+    paths = _segment_paths(directory)
     for path in paths[max(0, bisect_right(paths, directory / f"{needed:020}.log") - 1) :]:
         try:
             segment = _read_header(path)

@@ -17,7 +17,7 @@ from dengine_sm.errors import (
     StorageError,
     StorageFormatError,
 )
-from dengine_sm.files import storage_errors
+from dengine_sm.files import read_file, storage_errors
 from dengine_sm.log.files import _check_version
 from dengine_sm.node.directory import DataDirectory, _read_record
 from dengine_sm.snapshots import describe
@@ -29,12 +29,23 @@ NEWEST = {"kv": 3, "machine": 2}
 
 _DIGITS = "[0-9]" * 20
 _SEGMENTS, _SNAPSHOTS = f"log/{_DIGITS}.log", f"snapshots/{_DIGITS}-{_DIGITS}"
-_OWN = (_SEGMENTS, _SNAPSHOTS, "STATE", "state-[0-9]*", "log/SYNCED", "log/NODE")
+_OWN = (_SEGMENTS, _SNAPSHOTS, "log/SYNCED", "log/NODE")
 
 
 def _has(data_dir: Path, *patterns: str) -> bool:
     with storage_errors(data_dir, "open"):
         return any(any(data_dir.glob(pattern)) for pattern in patterns)
+
+
+def _is_own(data_dir: Path) -> bool:
+    """Tell whether a node wrote here; the names `STATE` and `state-N` alone do not show it."""
+    if _has(data_dir, *_OWN):
+        return True
+    for name in ("STATE", "STATES"):
+        with suppress(StorageError):
+            if read_file(data_dir / name):
+                return True
+    return False
 
 
 def is_first_release(data_dir: Path) -> bool:
@@ -45,13 +56,13 @@ def is_first_release(data_dir: Path) -> bool:
         if (data_dir / "log" / "IDENTITY").read_bytes().startswith(b"DSMC"):
             return True
     old = "log/META", "log/entries/*.seg", "snapshots/snapshot-*.dsnap", "state_machine/LOCK"
-    return _has(data_dir, *old) and not _has(data_dir, *_OWN)
+    return _has(data_dir, *old) and not _is_own(data_dir)
 
 
 def refuse_foreign(data_dir: Path) -> None:
     """Refuse a directory that has files, but none of a node."""
     with storage_errors(data_dir, "open"):
-        if DataDirectory(data_dir).is_empty() or _has(data_dir, *_OWN):
+        if DataDirectory(data_dir).is_empty() or _is_own(data_dir):
             return
         names = ", ".join(sorted(repr(path.name) for path in data_dir.iterdir())[:4])
     raise DataLossError(
@@ -70,6 +81,8 @@ def stored_formats(data_dir: Path) -> dict[Path, str]:
     found = {}
     if record := _read_record(data_dir):
         found[data_dir / "STATE"] = record.format
+    elif _has(data_dir, "STATE"):
+        refuse_foreign(data_dir)  # a node with any log would replace the file
     with storage_errors(data_dir, "open"):
         for path in data_dir.glob(_SEGMENTS):
             with suppress(FileNotFoundError):  # purged by a running node, which the lock reports

@@ -3,6 +3,7 @@
 LOCK           held while a node runs
 CLUSTER_ID     identifies the store, unless its log is shared
 STATE          which state is in use, and how it was left
+STATES         the state directories that a node created; it deletes no others
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots.py`
@@ -10,6 +11,7 @@ snapshots/     see `snapshots.py`
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -26,6 +28,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import (
     DirectoryLock,
+    _is_clutter,
     make_directory,
     read_file,
     storage_errors,
@@ -33,11 +36,11 @@ from dengine_sm.files import (
     sync_tree,
     write_file,
 )
+from dengine_sm.identity import _FILE as _STATE_ID
 from dengine_sm.identity import identity_of, is_copy
+from dengine_sm.log.files import _is_unfinished
 from dengine_sm.platform import boot_id as _boot_id
 from dengine_sm.snapshots import _unknown_version
-
-_NOT_DATA = {"LOCK", "lost+found", ".lost+found", ".gitkeep", ".DS_Store"}
 
 
 @attrs.frozen
@@ -88,6 +91,23 @@ class DataDirectory:
                 sync_path(self.path.parent)
             self._lock.acquire()
             self.is_new = self.is_empty()
+        self._find_state()
+
+    def open_to_read(self) -> None:
+        """Keep nodes out of the directory, and find out which state is in use; write nothing.
+
+        Raises:
+            DataLossError: it is empty.
+            StorageError: a node uses it, or the disk refused.
+        """
+        with storage_errors(self.path, "open"):
+            if self.is_empty():
+                text = f"{self.path}: holds no data, expected a node's directory"
+                raise DataLossError(text, path=self.path)
+        self._lock.acquire(is_reader=True)
+        self._find_state()
+
+    def _find_state(self) -> None:
         # Without a record, the oldest state is the one that was in use: it is kept until another
         # has taken its place.
         states = self._states()
@@ -96,10 +116,14 @@ class DataDirectory:
 
     def is_empty(self) -> bool:
         """Tell whether it holds no data, or does not exist."""
-        if not self.path.is_dir():
-            return True
-        names = {path.name for path in self.path.iterdir() if path.suffix not in (".new", ".tmp")}
-        return names <= _NOT_DATA
+        return not self.path.is_dir() or not any(map(self._is_data, self.path.iterdir()))
+
+    def _is_data(self, path: Path) -> bool:
+        if path in (self.log, self.snapshots) and path.is_dir():  # such as an empty volume
+            return any(self._is_data(one) and not _is_unfinished(one) for one in path.iterdir())
+        return not (
+            path.name == "LOCK" or path.suffix in (".new", ".tmp") or _is_clutter(path.name)
+        )
 
     def close(self) -> None:
         """Release the lock."""
@@ -120,8 +144,26 @@ class DataDirectory:
     # The state
 
     def _states(self) -> list[Path]:
-        paths = [path for path in self.path.glob("state-*") if path.name[6:].isdigit()]
+        """Return the states that a node created; others' directories may have such names too."""
+        listed = self._listed()
+        paths = [
+            path
+            for path in self.path.glob("state-*")
+            if path.name[6:].isdecimal()
+            and (path.name in listed or path == self.state or os.path.exists(path / _STATE_ID))
+        ]
         return sorted(paths, key=_number_of)
+
+    def _listed(self) -> list[str]:
+        with suppress(StorageError, ValueError):
+            match decode(read_file(self.path / "STATES")):
+                case [1, list(names)]:
+                    return names
+        return []
+
+    def _list(self, states: list[Path]) -> None:
+        if (names := [path.name for path in states]) != self._listed():
+            write_file(self.path / "STATES", encode([1, names]))
 
     @property
     def state(self) -> Path | None:
@@ -170,6 +212,9 @@ class DataDirectory:
         self.discard_others(discard)
         taken = filter(None, [self.state, *self._states()])
         path = self.path / f"state-{max(map(_number_of, taken), default=0) + 1}"
+        while os.path.lexists(path):
+            path = path.with_name(f"state-{_number_of(path) + 1}")
+        self._list([*self._states(), path])
         with storage_errors(path, "create"):
             path.mkdir(mode=0o700)
         return path
@@ -180,6 +225,8 @@ class DataDirectory:
             for path in self._states():
                 if path != self.state:
                     discard(path)
+        with suppress(StorageError):  # the next start repeats it
+            self._list(self._states())
 
     def use_state(self, path: Path, backend: str, format: str = "") -> None:
         """Make a state the one in use, durably."""
@@ -207,6 +254,20 @@ class DataDirectory:
     def _write(self, record: _Record) -> None:
         write_file(self.path / "STATE", encode(list(attrs.astuple(record))))
         self._record = record
+
+
+def hand_to_owner(data_dir: Path) -> None:
+    """Give the files that root has created for a node to the owner of its directory."""
+    owner = data_dir.stat()
+    if os.geteuid() or not owner.st_uid:
+        return
+    digits = "[0-9]" * 20
+    names = "LOCK", "STATES", "log", "log/SYNCED", f"log/{digits}.log", "snapshots"
+    for pattern in (*names, f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"):
+        for path in data_dir.glob(pattern):
+            if not path.lstat().st_uid:
+                with storage_errors(path, "change the owner"):
+                    os.lchown(path, owner.st_uid, owner.st_gid)
 
 
 def stored_by(data_dir: Path) -> str:

@@ -7,9 +7,11 @@ directory is moved aside, never deleted.
 from __future__ import annotations
 
 import os
+import shutil
+import tempfile
 import time
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -20,12 +22,13 @@ from dengine_sm._capabilities import Capabilities
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageError
-from dengine_sm.files import make_directory, storage_errors, sync_path
-from dengine_sm.log.files import check_log, create_log, read_sound
+from dengine_sm.files import _is_elsewhere, make_directory, storage_errors, sync_path
+from dengine_sm.identity import identity_of
+from dengine_sm.log.files import _segment_paths, check_log, create_log, read_sound
 from dengine_sm.log.worker import in_thread
 from dengine_sm.node._formats import is_first_release, refuse_foreign
 from dengine_sm.node.builder import NodeBuilder
-from dengine_sm.node.directory import DataDirectory
+from dengine_sm.node.directory import DataDirectory, hand_to_owner
 from dengine_sm.node.host import MachineSource, begin_state, check_formats, format_of
 from dengine_sm.snapshots import SnapshotStore
 
@@ -43,7 +46,7 @@ class Survey:
 
 
 async def survey(config: NodeConfig, machine: Any = None) -> Survey:
-    """Find out what can be had from a data directory; nothing in it is lost.
+    """Find out what can be had from a data directory; nothing in it is changed.
 
     Args:
         config: of the node.
@@ -52,7 +55,9 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
     Raises:
         StorageError: a node is running in it, or it cannot be read.
     """
-    async with _opened(config, machine) as (directory, source):
+    source = _checked_source(config, machine)
+    with closing(DataDirectory(config.node.data_dir)) as directory:
+        directory.open_to_read()
         if is_first_release(directory.path):
             return await _survey_first_release(directory.path)
         problem = ""
@@ -63,9 +68,10 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
         found: list[LogId | str] = []
         for restore in (_from_log, _from_state):
             try:
-                opened = await restore(directory, source)
-                found.append(opened.last_applied())
-                await in_thread(opened.stop)
+                with scratch_for(source) as scratch:
+                    opened = await restore(directory, source, DataDirectory(scratch))
+                    found.append(opened.last_applied())
+                    await in_thread(opened.stop)
             except ConfigError:
                 raise
             except DEngineError as exc:
@@ -86,7 +92,7 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
     async with _opened(config, machine) as (directory, source):
         if is_first_release(directory.path):
             return await _recover_first_release(directory.path, source, from_state)
-        found = await (_from_state if from_state else _from_log)(directory, source)
+        found = await (_from_state if from_state else _from_log)(directory, source, directory)
         try:
             last = found.last_applied()
             store = SnapshotStore(directory.snapshots)
@@ -102,16 +108,55 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
         # From here on the snapshot has everything, so that a recovery can be repeated.
         published = store.publish(written, metadata).directory
         with storage_errors(aside, "move the old data aside"):
-            make_directory(aside / "snapshots")
-            for path in directory.snapshots.iterdir():
-                if path != published:
-                    os.replace(path, aside / "snapshots" / path.name)
-            for path in directory.path.iterdir():
-                if path.name in ("log", "STATE") or path.name.startswith("state-"):
-                    os.replace(path, aside / path.name)
-            sync_path(aside)
+            _move_aside(directory, published, aside)
         create_log(directory.log, last, times)
         return last, aside
+
+
+def _move_aside(directory: DataDirectory, published: Path, aside: Path) -> None:
+    """Move the node's own files; those on another volume stay there, in a directory so named."""
+    snapshots = [path for path in SnapshotStore(directory.snapshots).paths() if path != published]
+    # SYNCED goes first: without it, no node starts on the rest of the log.
+    log = [directory.log / "SYNCED", *_segment_paths(directory.log)]
+    states = [directory.path / "STATE", *directory._states(), directory.path / "STATES"]
+    make_directory(aside)
+    for path in (*snapshots, *log, *states, directory.path / "CLUSTER_ID"):
+        if not path.exists() or (path.is_dir() and _is_elsewhere(path)):
+            continue
+        folder = path.parent
+        is_apart = folder != directory.path and _is_elsewhere(folder)
+        target = folder / aside.name if is_apart else aside / folder.relative_to(directory.path)
+        make_directory(target)
+        os.replace(path, target / path.name)
+        sync_path(target)
+        sync_path(folder)
+
+
+@contextmanager
+def scratch_for(source: MachineSource) -> Iterator[Path]:
+    """Yield a temporary directory; states in it are destroyed at the end."""
+    with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+        try:
+            yield Path(scratch)
+        finally:
+            source.discard_tree(Path(scratch))
+
+
+def copy_files(source: Path, target: Path) -> None:
+    """Copy the regular files of a directory and its subdirectories, following links."""
+
+    def others(folder: str, names: list[str]) -> list[str]:
+        paths = [Path(folder, name) for name in names]
+        return [
+            path.name
+            for path in paths
+            if path.name == "lost+found" or not (path.is_file() or path.is_dir())
+        ]
+
+    with storage_errors(source, f"copy it to {target}"):
+        shutil.copytree(source, target, ignore=others, copy_function=shutil.copyfile)
+        for folder, _, _ in os.walk(target):
+            Path(folder).chmod(0o700)  # the original may be read-only
 
 
 async def _survey_first_release(data_dir: Path) -> Survey:
@@ -132,10 +177,7 @@ async def _recover_first_release(
     return last, await migrate(data_dir, source, time.time_ns() // 10**6, is_recovery=True)
 
 
-@asynccontextmanager
-async def _opened(
-    config: NodeConfig, machine: Any
-) -> AsyncGenerator[tuple[DataDirectory, MachineSource]]:
+def _checked_source(config: NodeConfig, machine: Any) -> MachineSource:
     if config.log.engine != "embedded":
         raise ConfigError(
             f"log engine {config.log.engine!r}: only the log in the data directory is recovered; "
@@ -146,32 +188,50 @@ async def _opened(
     with storage_errors(directory.path, "open"):
         if directory.is_empty():
             raise DataLossError(f"{directory.path}: holds no data, expected a node's directory")
-    if not (is_old := is_first_release(directory.path)):
+    if not is_first_release(directory.path):
         refuse_foreign(directory.path)
         check_formats(source, directory.path)
+    return source
+
+
+@asynccontextmanager
+async def _opened(
+    config: NodeConfig, machine: Any
+) -> AsyncGenerator[tuple[DataDirectory, MachineSource]]:
+    source = _checked_source(config, machine)
+    directory = DataDirectory(config.node.data_dir)
     directory.open(require_data=True)
     try:
-        if not is_old:
+        if not is_first_release(directory.path):
             with storage_errors(directory.snapshots, "create"):
                 make_directory(directory.snapshots)
         yield directory, source
     finally:
         with closing(directory):
             directory.discard_others(source.discard)
+            hand_to_owner(directory.path)
 
 
-async def _from_state(directory: DataDirectory, source: MachineSource) -> StateMachine:
+async def _from_state(
+    directory: DataDirectory, source: MachineSource, work: DataDirectory
+) -> StateMachine:
+    """Open the stored state; a copy of it, if `work` is another directory."""
     reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
-    if reason is not None or directory.state is None:
+    if reason is not None or (path := directory.state) is None:
         raise DataLossError(f"{directory.path}: the stored state cannot be used: {reason}")
-    machine = source.create(directory.state)
+    if work is not directory and identity_of(path) is None:  # else the state is on a server
+        await in_thread(copy_files, path, work.path / path.name)
+        path = work.path / path.name
+    machine = source.create(path)
     await in_thread(machine.start)
     return machine
 
 
-async def _from_log(directory: DataDirectory, source: MachineSource) -> StateMachine:
-    snapshots = SnapshotStore(directory.snapshots)
-    machine, _ = await begin_state(source, directory, snapshots)
+async def _from_log(
+    directory: DataDirectory, source: MachineSource, work: DataDirectory
+) -> StateMachine:
+    """Replay snapshot and log into a new state in `work`."""
+    machine, _ = await begin_state(source, work, SnapshotStore(directory.snapshots))
     try:
         for block in read_sound(directory.log, machine.last_applied().index + 1):
             skipped = machine.last_applied().index + 1 - block.first_index

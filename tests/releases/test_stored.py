@@ -399,6 +399,8 @@ async def test_a_foreign_directory_is_refused(file):
 @pytest.mark.usefixtures("stored")
 def test_verify_fails_on_what_it_did_not_read(file):
     damage.lay_out(DATA, {file: b"DSMC", "log/other": b"content"})
+    if file == "STATE":  # damaged, so another file has to show that the directory is a node's
+        write_file(DATA / "STATES", encode([1, []]))
     (DATA / "snapshots").mkdir()
 
     assert "verified" in problems()[0]
