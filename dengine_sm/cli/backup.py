@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import contextmanager
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import ExitStack, aclosing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli._types import InputFile, OutputFile, UserPath
 from dengine_sm.cli.app import example, run_async
-from dengine_sm.cli.output import open_with_progress, print_json
+from dengine_sm.cli.output import print_json
 from dengine_sm.cli.run import load_node_config, machine_of_stopped
 from dengine_sm.cli.target import Ask, config_options, json_option, node_options
 from dengine_sm.errors import SnapshotError, StorageError
@@ -22,6 +23,7 @@ from dengine_sm.files import storage_errors, sync_path
 
 if TYPE_CHECKING:
     from dengine_sm.contract import SnapshotMetadata
+    from dengine_sm.snapshots import ByteStream
 
 
 @click.command(
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
         "dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml"
     )
 )
-@click.argument("file", type=OutputFile(dir_okay=False))
+@click.argument("file", type=OutputFile(dir_okay=False, readable=False))
 @node_options
 @config_options
 @click.option("--machine", metavar="MODULE:CLASS", help="The Machine class of a stopped node.")
@@ -39,9 +41,15 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
 
     With --config or --data-dir, that is a stopped node; otherwise the one at --target. The file is
     a tar archive of one point in time, which can be restored on any backend. It is verified before
-    it replaces an older one.
+    it replaces an older one. FILE may be a pipe, or - for standard output.
     """
-    aside = file.with_name(file.name + ".new")
+    if "stdout" in click.get_current_context().meta and os.isatty(1):
+        raise click.UsageError("standard output is a terminal; expected a pipe or a file")
+    target = file.resolve()  # a link stays one
+    with storage_errors(file, "write"):
+        fd, name = tempfile.mkstemp(".new", f"{file.name}.", target.parent)
+        os.close(fd)
+    aside = Path(name)
     try:
         if options["config_file"] or options["data_dir"]:
             run_async(_write_stopped(machine, options, aside))
@@ -50,8 +58,8 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
         last = verify_backup(aside).last_included
         with storage_errors(file, "write"):
             sync_path(aside)
-            os.replace(aside, file)
-            sync_path(file.absolute().parent)
+            os.replace(aside, target)
+            sync_path(target.parent)
     finally:
         aside.unlink(missing_ok=True)
     if as_json:
@@ -61,11 +69,11 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
 
 
 async def _write_stopped(machine: str | None, options: dict[str, Any], path: Path) -> None:
-    from dengine_sm.node import NodeBuilder
+    from dengine_sm.node.backup import _backup_of_stopped
 
     config, ran = machine_of_stopped(load_node_config(**options, require_data=True), machine)
-    async with NodeBuilder(config).state_machine(ran).build() as node:
-        await write_backup(node.backup(), path)
+    async with aclosing(_backup_of_stopped(config, ran)) as pieces:
+        await write_backup(pieces, path)
 
 
 async def write_backup(pieces: AsyncIterator[bytes], path: Path) -> None:
@@ -74,17 +82,46 @@ async def write_backup(pieces: AsyncIterator[bytes], path: Path) -> None:
     with (
         storage_errors(path, "write"),
         open(path, "wb", opener=opener) as file,  # noqa: ASYNC230 - alone
+        _progress("backing up", None) as advance,
     ):
         async for piece in pieces:
-            file.write(piece)
+            advance(file.write(piece))
 
 
 @contextmanager
-def open_backup(file: Path) -> Iterator[BinaryIO]:
+def _progress(action: str, total_bytes: int | None) -> Iterator[Callable[[int], None]]:
+    """Yield a function that counts bytes; a terminal shows them, and the time that has passed."""
+    from rich import progress
+    from rich.console import Console
+
+    console = Console(stderr=True)
+    columns = progress.BarColumn(), progress.DownloadColumn(), progress.TimeElapsedColumn()
+    shown = progress.Progress(
+        action, *columns, console=console, transient=True, redirect_stdout=False
+    )
+    with shown if console.is_terminal else ExitStack():
+        yield partial(shown.advance, shown.add_task(action, total=total_bytes))
+
+
+class _Counted:
+    """A stream that reports how much is read."""
+
+    def __init__(self, stream: ByteStream, advance: Callable[[int], None]) -> None:
+        self._stream, self._advance = stream, advance
+
+    def read(self, size: int) -> bytes:
+        data = self._stream.read(size)
+        self._advance(len(data))
+        return data
+
+
+@contextmanager
+def open_backup(file: Path) -> Iterator[ByteStream]:
     """Open a backup; errors name it."""
-    with storage_errors(file, "read"), open_with_progress(file) as stream:
+    with storage_errors(file, "read"), file.open("rb") as stream:
         try:
-            yield stream
+            with _progress("reading", file.stat().st_size) as advance:
+                yield _Counted(stream, advance)
         except SnapshotError as exc:
             raise SnapshotError(f"{file}: {exc}", path=file) from exc
 
@@ -105,14 +142,14 @@ def verify_backup(file: Path) -> SnapshotMetadata:
 @click.argument("path", type=InputFile(exists=True))
 @json_option
 def verify(path: Path, as_json: bool) -> None:
-    """Check every byte of a backup, or of a stopped node's data directory.
+    """Check every byte of a backup (- for standard input), or of a stopped node's data directory.
 
     Changes nothing. Exit code 4 if something is damaged, or of an unknown format.
     """
     from dengine_sm.node.backup import Finding, verify_directory
 
     findings: Iterable[Finding]
-    if path.is_dir():
+    if path != _STANDARD and path.is_dir():
         findings = verify_directory(path)
     else:
         try:
@@ -141,13 +178,31 @@ def verify(path: Path, as_json: bool) -> None:
     required=True,
     help="A new or empty directory; a node that starts there has the state of the backup.",
 )
+@click.option(
+    "--bump-revision",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Add N to the revision and compact the history, so that fencing tokens keep rising and "
+    "old watches end. Choose more than the writes since the backup, such as 1000000000.",
+)
 @json_option
-def restore(file: Path, data_dir: Path, as_json: bool) -> None:
-    """Make a data directory of a backup, or of a .dsnap snapshot file."""
+def restore(file: Path, data_dir: Path, bump_revision: int | None, as_json: bool) -> None:
+    """Make a data directory of a backup, a snapshot of etcd, or a .dsnap snapshot file.
+
+    FILE may be a pipe, or - for standard input.
+    """
     from dengine_sm.node.backup import restore as restore_from
 
     with open_backup(file) as stream:
-        last = restore_from(stream, data_dir).last_included
+        metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
+    last = metadata.last_included
+    if bump_revision is None and metadata.format.startswith("kv/"):
+        click.echo(
+            "warning: if the store was changed after this backup, its revisions are used again: "
+            "fencing tokens repeat, and watchers miss changes. To prevent that, restore into an "
+            "empty directory with --bump-revision 1000000000",
+            err=True,
+        )
     if as_json:
         print_json({"data_dir": str(data_dir), "last_applied": last.index})
     else:

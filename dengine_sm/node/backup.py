@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import logging
+import shutil
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from typing import Any
 
 import attrs
 
+from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata
-from dengine_sm.errors import SnapshotError, StorageError
-from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
-from dengine_sm.log.files import check_log, create_log
-from dengine_sm.node import _formats
-from dengine_sm.node.directory import DataDirectory, reached_in
+from dengine_sm.errors import DEngineError, SnapshotError, StorageError
+from dengine_sm.files import DirectoryLock, _is_clutter, remove_directory, storage_errors
+from dengine_sm.log.files import _segment_paths, check_log, create_log
+from dengine_sm.log.worker import in_thread
+from dengine_sm.node import _bolt, _converting, _formats
+from dengine_sm.node.builder import NodeBuilder
+from dengine_sm.node.directory import DataDirectory, hand_to_owner, reached_in
+from dengine_sm.node.recover import copy_files, scratch_for
 from dengine_sm.snapshots import (
     ByteStream,
     SnapshotStore,
@@ -23,14 +32,17 @@ from dengine_sm.snapshots import (
     verify_archive,
 )
 
+logger = logging.getLogger("dengine_sm.snapshots")
+
 
 class _Backup:
     """A stream whose first bytes have been looked at."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
-        self._head = _read_exactly(stream, 5)
-        self.is_dsnap = self._head == b"DSNP\0"
+        self._head = _read_exactly(stream, _bolt.MAGIC_AT + len(_bolt.MAGIC))
+        self.is_dsnap = self._head.startswith(b"DSNP\0")
+        self.is_etcd = self._head[_bolt.MAGIC_AT :] == _bolt.MAGIC
 
     def read(self, size: int) -> bytes:
         head, self._head = self._head[:size], self._head[size:]
@@ -38,7 +50,7 @@ class _Backup:
 
 
 def check_backup(backup: ByteStream) -> SnapshotMetadata:
-    """Read a backup of any release, and compare it with its checksums.
+    """Read a backup of any release or a snapshot of etcd, and compare it with its checksums.
 
     Raises:
         SnapshotError: it is damaged, or of an unknown format.
@@ -48,39 +60,56 @@ def check_backup(backup: ByteStream) -> SnapshotMetadata:
         from dengine_sm._compat.stored.archive import unpack
 
         return unpack(stream, None)
+    if stream.is_etcd:
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+            return attrs.evolve(_convert_etcd(stream, Path(scratch))[0], format="etcd")
     metadata = verify_archive(stream)
     _formats.check_known(metadata.format)
     return metadata
 
 
-def restore(backup: ByteStream, data_dir: Path) -> SnapshotMetadata:
+def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> SnapshotMetadata:
     """Create a data directory from a backup; its log starts after the backup's last entry.
+
+    Args:
+        backup: of any release, or a snapshot of etcd.
+        data_dir: new or empty.
+        bump_revision: added to the revision of a key-value store, whose history is then compacted.
 
     Raises:
         SnapshotError: the backup is damaged, or of an unknown format.
         StorageError: the directory holds data already, or the disk refused.
+        ConfigError: the revision cannot be bumped.
     """
-    directory = DataDirectory(data_dir)
-    with storage_errors(data_dir, "open"):
-        if directory.is_empty():  # otherwise not even a lock file is written
-            directory.open(require_data=False)
-    try:
+    with closing(DataDirectory(data_dir)) as directory:
+        with storage_errors(data_dir, "open"):
+            if directory.is_empty():  # otherwise not even a lock file is written
+                directory.open(require_data=False)
         if not directory.is_new:
             raise StorageError(
                 f"{data_dir}: holds data, expected an empty directory or none; nothing was changed",
                 path=data_dir,
             )
+        store = SnapshotStore(directory.snapshots)
+        store.open()
         try:
-            store = SnapshotStore(directory.snapshots)
-            store.open()
             metadata = _receive(_Backup(backup), store)
+            if bump_revision:
+                written = store.new_directory("converted")
+                (received,) = store.paths()
+                metadata = _converting.bump(received, metadata.format, bump_revision, written)
+                store.publish(written, metadata)
             create_log(directory.log, metadata.last_included, (0, 0))
         except BaseException:
-            remove_directory(directory.snapshots)  # so that it can be repeated
+            for path in store.paths():  # so that it can be repeated
+                remove_directory(path)
+            store.open()
+            with suppress(OSError):  # it is a link or a mount point, or has others' files
+                store.directory.rmdir()
             raise
+        finally:
+            hand_to_owner(data_dir)
         return metadata
-    finally:
-        directory.close()
 
 
 def _receive(backup: _Backup, store: SnapshotStore) -> SnapshotMetadata:
@@ -89,10 +118,70 @@ def _receive(backup: _Backup, store: SnapshotStore) -> SnapshotMetadata:
 
         return convert_backup(backup, store, time.time_ns() // 10**6).metadata
     written = store.new_directory("restored")
-    receive_files(backup, written)
-    metadata = describe(written).metadata
-    _formats.check_known(metadata.format)
+    if backup.is_etcd:
+        metadata, losses = _convert_etcd(backup, written)
+        for loss in losses:
+            logger.warning("%s", loss)
+    else:
+        receive_files(backup, written)
+        metadata = describe(written).metadata
+        _formats.check_known(metadata.format)
     return store.publish(written, metadata).metadata
+
+
+def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:
+    """Convert a snapshot of etcd by way of a file: a pipe allows no random access."""
+    path = directory / "etcd.db"
+    with storage_errors(path, "write"):
+        with open(path, "xb") as file:
+            while chunk := backup.read(1 << 20):
+                file.write(chunk)
+        converted = _converting.from_etcd(path, directory)
+        path.unlink()
+    return converted
+
+
+async def _backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[bytes]:
+    """Yield a backup from a node that runs on a temporary copy, so that the original is only read.
+
+    Args:
+        config: of the stopped node.
+        machine: as for `NodeBuilder.state_machine`.
+    """
+    source = NodeBuilder(config).state_machine(machine).source()
+    with closing(DataDirectory(config.node.data_dir)) as directory, scratch_for(source) as scratch:
+        directory.open_to_read()
+        if not _formats.is_first_release(directory.path):
+            _formats.refuse_foreign(directory.path)
+        await in_thread(_copy_directory, directory, scratch)
+        on_copy = attrs.evolve(config, node=attrs.evolve(config.node, data_dir=scratch))
+        try:
+            async with NodeBuilder(on_copy).state_machine(machine).build() as node:
+                async for piece in node.backup():
+                    yield piece
+        except DEngineError as exc:
+            exc.args = (str(exc).replace(str(scratch), str(directory.path)),)
+            raise
+
+
+def _copy_directory(directory: DataDirectory, target: Path) -> None:
+    folders = [directory.log, directory.state]
+    with storage_errors(directory.path, f"copy it to {target}"), ExitStack() as stack:
+        if _formats.is_first_release(directory.path):
+            from dengine_sm._compat.stored.directory import _locked
+
+            stack.enter_context(_locked(directory.path))
+            names = "snapshots", "state_machine", _formats.UPGRADING
+            folders += [directory.path / name for name in names]
+        else:
+            (target / "snapshots").mkdir()
+            for path in SnapshotStore(directory.snapshots).paths():  # a node deletes no links
+                (target / "snapshots" / path.name).symlink_to(path.absolute())
+        if (directory.path / "STATE").is_file():
+            shutil.copyfile(directory.path / "STATE", target / "STATE")
+        for folder in folders:
+            if folder and folder.is_dir():
+                copy_files(folder, target / folder.name)
 
 
 @attrs.frozen
@@ -143,8 +232,8 @@ def _verify(data_dir: Path) -> Iterator[Finding]:
         except (SnapshotError, StorageError) as exc:
             yield Finding(path, None, str(exc))
     log = data_dir / "log"
-    names = {path.name for path in log.glob("*")}
-    if not names or "SYNCED" in names or any(log.glob("*.log")):
+    names = {path.name for path in log.glob("*") if not _is_clutter(path.name)}
+    if not names or "SYNCED" in names or _segment_paths(log):
         yield _verify_log(log, newest)
     elif "NODE" not in names:  # with it, the entries are on the servers of a shared log
         yield Finding(

@@ -560,3 +560,14 @@ async def test_a_node_that_starts_takes_over_the_time(server: Servers, tmp_path:
         await log.close()
 
         assert new.elapsed_ms() == 60_000
+
+
+async def test_all_nodes_have_one_cluster_id(server: Servers, tmp_path: Path) -> None:
+    ids = set()
+
+    for name in ("first", "second", "first"):
+        async with server.node(tmp_path, name) as node:
+            ids.add(node.cluster_id)
+
+    assert len(ids) == 1
+    assert 1 < ids.pop() < 1 << 63
