@@ -55,7 +55,7 @@ def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
         StorageError: a node is running in the directory, or the disk refused.
     """
     directory = DataDirectory(data_dir)
-    directory.open(require_data=True)
+    directory.open_to_read()
     try:
         blocks = list(read_sound(directory.log))
         start = _start(data_dir, blocks, SnapshotStore(directory.snapshots).list())
