@@ -27,7 +27,7 @@ from dengine_sm.etcd.snapshot import snapshot
 from dengine_sm.kv import GrantLease, KeyValue, Lease, Put, Range, RevokeLease, encode_command
 from dengine_sm.node import Node
 from dengine_sm.node.backup import check_backup, restore
-from dengine_sm.users import READ_WRITE, Permission, User, Users
+from dengine_sm.users import READ_WRITE, Permission, Users, check_password
 
 ALL = Range(b"\0", b"\0")
 
@@ -131,9 +131,10 @@ async def test_a_snapshot_of_etcd_has_history_leases_and_users(
         await put(node, 0, 1)
         await node.take_snapshot()
     assert users.is_enabled
-    assert users.users["shop"] == User("shop", ("shop",))
+    assert users.users["shop"].roles == ("shop",)
+    assert check_password("secret", users.users["shop"].password) is None
     assert users.roles["shop"] == (Permission(READ_WRITE, b"a", b"b"),)
-    assert "'root', 'shop' have no password" in caplog.text
+    assert "'root', 'shop' cannot log in yet" in caplog.text
 
 
 @pytest.mark.parametrize("keys", [0, 12])

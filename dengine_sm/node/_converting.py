@@ -34,6 +34,8 @@ FORMAT = "kv/3"
 _NO_KEY = b"\0"
 """Outside every range of users' keys. Each kept revision needs a record, also without a change."""
 _MAX_REVISION = 1 << 62
+_UNUSABLE_PASSWORD = f"{'0' * 32}:{'0' * 64}"
+"""Never matches. etcd's API changes the password only of a user who has one."""
 
 
 def _write(directory: Path, state: State, rows: Iterable[tuple[bytes, bytes]]) -> SnapshotMetadata:
@@ -111,8 +113,9 @@ def _read(database: Database) -> tuple[State, dict[bytes, bytes], list[str]]:
         rows[USERS] = users.to_command()
     if passwords:
         losses.append(
-            f"etcd's password hashes cannot be used, so {', '.join(map(repr, passwords))} have no "
-            "password; log in with [server] root_token, and set them with 'etcdctl user passwd'"
+            f"etcd's password hashes cannot be used, so {', '.join(map(repr, passwords))} cannot "
+            "log in yet; start the node with a [server] root_token, and set their passwords with "
+            "'dengine-sm user add NAME --password'"
         )
     return state, rows, losses
 
@@ -172,7 +175,8 @@ def _read_users(database: Database) -> tuple[Users, list[str]]:
     for name, value in database.bucket(b"authUsers"):
         message = Message(value)
         roles = sorted(role.decode() for role in message.repeated(3))
-        users = users.with_user(User(name.decode(), tuple(roles)))
-        if message.data(2):
+        password = _UNUSABLE_PASSWORD if message.data(2) else ""
+        users = users.with_user(User(name.decode(), tuple(roles), password))
+        if password:
             passwords.append(name.decode())
     return users, passwords
