@@ -149,7 +149,7 @@ def verify(path: Path, as_json: bool) -> None:
     from dengine_sm.node.backup import Finding, verify_directory
 
     findings: Iterable[Finding]
-    if path != _STANDARD and path.is_dir():
+    if path.is_dir():
         findings = verify_directory(path)
     else:
         try:
