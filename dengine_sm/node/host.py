@@ -6,7 +6,8 @@ import asyncio
 import logging
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import cast
@@ -35,10 +36,14 @@ from dengine_sm.log.worker import in_thread
 from dengine_sm.node import _formats
 from dengine_sm.node.directory import DataDirectory, stored_by
 from dengine_sm.snapshots import SnapshotStore
+from dengine_sm.storage.memory import MemoryEngine
+from dengine_sm.storage.store import directory_bytes
 
 _PROGRESS_S = 5.0
 _ANSWERS_BYTES = 64 << 20
 """For the large answers of one chunk: a few small commands must not exhaust the memory."""
+_BACKLOG_BYTES = 256 << 20
+"""Most commands that are kept in memory for the new state of a defragmentation."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -120,6 +125,30 @@ class _Rebuild:
     told_s: float = attrs.field(factory=time.monotonic)
 
 
+@attrs.define
+class _Backlog:
+    """The chunks that were applied since a defragmentation began."""
+
+    chunks: deque[EntryBlock] = attrs.field(factory=deque)
+    size_bytes: int = 0
+
+    def add(self, chunk: EntryBlock) -> None:
+        self.size_bytes += sum(map(len, chunk.payloads))
+        if self.size_bytes > _BACKLOG_BYTES:
+            self.chunks.clear()
+        else:
+            self.chunks.append(chunk)
+
+    async def apply_to(self, machine: StateMachine) -> None:
+        """Apply the chunks that follow the machine's state, until none is left."""
+        while self.chunks:
+            chunk = self.chunks.popleft()
+            self.size_bytes -= sum(map(len, chunk.payloads))
+            if chunk.first_index == machine.last_applied().index + 1:
+                await machine.apply_chunk(chunk)
+                await asyncio.sleep(0)
+
+
 class MachineHost:
     """Owns the state machine of a node.
 
@@ -144,6 +173,10 @@ class MachineHost:
         self._snapshots = snapshots
         self._log = log
         self._rebuild: _Rebuild | None = None
+        self._building = asyncio.Lock()
+        """Held while a new state is filled from a snapshot: beginning one discards any other."""
+        self._backlog: _Backlog | None = None
+        self._defragmenting: asyncio.Task[None] | None = None
         if use_machine := getattr(log, "use_machine", None):
             use_machine(source)  # a shared log converts an earlier release's entries with it
 
@@ -264,6 +297,10 @@ class MachineHost:
             reason: why, for the log output.
             until: index at which the new state takes the place of the old one.
         """
+        async with self._building:
+            await self._begin_rebuild(reason, until)
+
+    async def _begin_rebuild(self, reason: str, until: int) -> None:
         source = self._source
         if source.is_one_instance and self.machine is not None:
             raise CorruptionError(f"{reason}; start the node again to refill this state machine")
@@ -330,6 +367,74 @@ class MachineHost:
             logger.info("the state is rebuilt up to %s, in %.1f s", applied, duration_s)
         return True
 
+    # Space
+
+    def state_bytes(self) -> int | None:
+        """Return the size of the state in use; None if the node cannot see where it is stored."""
+        engine, source = getattr(self.machine, "storage_engine", None), self._source
+        if isinstance(engine, MemoryEngine):
+            return engine.size_bytes
+        if source.survives is Survives.NOTHING or source.is_one_instance or source.destroys:
+            return None
+        return directory_bytes(path) if (path := self._directory.state) else 0
+
+    async def defragment(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
+        """Replace the state by a new one from a fresh snapshot; see `Node.defragment`."""
+        while self._defragmenting is not None and not self._defragmenting.done():
+            await asyncio.wait([self._defragmenting])
+        if self.machine is None:
+            raise NotRunningError("the node was stopped; the state was not defragmented")
+        task = self._defragmenting = asyncio.create_task(self._defragment(take_snapshot))
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # callers may leave
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise NotRunningError("the node was stopped; the state was not defragmented")
+        task.result()
+
+    async def _defragment(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
+        source, before = self._source, self.state_bytes()
+        self._backlog = backlog = _Backlog()
+        try:
+            await take_snapshot()
+            if source.survives is Survives.NOTHING or source.is_one_instance:
+                return
+            async with self._building:
+                if self.is_rebuilding:
+                    raise SnapshotError("the state is being rebuilt; it was not defragmented")
+                try:
+                    await self._replace(backlog)
+                finally:
+                    await in_thread(self._directory.discard_others, source.discard)
+        finally:
+            self._backlog = None
+        if before is not None:
+            logger.info("the state is defragmented from %d to %d bytes", before, self.state_bytes())
+
+    async def _replace(self, backlog: _Backlog) -> None:
+        """Fill a new state while the old one serves, and switch between two chunks."""
+        new, path = await begin_state(self._source, self._directory, self._snapshots)
+        old = self._target()
+        try:
+            await new.flush_async()
+            await backlog.apply_to(new)
+            async with self.turn:
+                await backlog.apply_to(new)
+                if new.last_applied() != old.last_applied():
+                    raise SnapshotError(
+                        "the new state did not catch up with the writes; the old one stays in "
+                        "use. Defragment when less is written"
+                    )
+                try:
+                    await in_thread(
+                        self._directory.use_state, path, self._source.name, format_of(new)
+                    )
+                finally:  # a cancelled call has recorded it, too
+                    if self._directory.state == path:
+                        self._use(new)
+        finally:
+            with suppress(Exception):  # it is deleted next
+                await in_thread((old if self.machine is new else new).stop)
+
     # Applying
 
     def prepare(self, entries: EntryBlock) -> None:
@@ -345,11 +450,13 @@ class MachineHost:
             StateDamagedError: the state has to be rebuilt.
             PluginError: the machine's answer breaks the contract.
         """
-        machine = self._target()
         await self.turn.acquire()  # in half the time of `async with`
         try:
+            machine = self._target()
             results = await machine.apply_chunk(entries)
             applied = machine.last_applied()
+            if self._backlog is not None:
+                self._backlog.add(entries)
         except CorruptionError as exc:
             raise StateDamagedError(str(exc)) from exc
         finally:
@@ -362,8 +469,8 @@ class MachineHost:
 
     async def reopen(self) -> None:
         """Stop and start the machine that entries go to, after a write that failed."""
-        machine = self._target()
         async with self.turn:
+            machine = self._target()
             with suppress(StorageError):  # what was not written is applied again
                 await in_thread(machine.stop)
             await in_thread(machine.start)
@@ -388,6 +495,8 @@ class MachineHost:
             applied: its last entry.
             is_sound: False after a failure: the state is checked at the next start then.
         """
+        while self._defragmenting is not None and self._defragmenting.cancel():
+            await asyncio.wait([self._defragmenting])
         rebuild, self._rebuild = self._rebuild, None
         machine = self.machine
         self._use(None)

@@ -17,6 +17,8 @@ from dengine_sm.storage.rows import DATA
 _PAGE = 1024
 _RUN = 8192
 """Keys sorted in one go: `sorted` holds the interpreter lock, this many for about 2 ms."""
+_ROW_BYTES = 128
+"""What a row takes beside its value, roughly: a short key, two objects, a slot of the dict."""
 
 
 class MemoryView:
@@ -67,6 +69,7 @@ class MemoryEngine(Engine):
     def open(self) -> None:
         """Begin empty."""
         self._rows: dict[bytes, bytes | None] = {}
+        self._value_bytes = 0
         self._views: tuple[MemoryView, ...] = ()
         self._bookkeeping: SortedList[bytes] = SortedList()
         """The keys before `DATA`. Applying reads them, and cannot wait for `_order`."""
@@ -74,6 +77,11 @@ class MemoryEngine(Engine):
         self._unordered: set[bytes] | None = None
         # The dict's own method: a call between them costs as much as the read.
         self.get = self._rows.get  # type: ignore[method-assign, assignment]
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory that the rows take, without the history of changes."""
+        return self._value_bytes + _ROW_BYTES * len(self._rows)
 
     def close(self) -> None:
         """Forget everything."""
@@ -103,13 +111,19 @@ class MemoryEngine(Engine):
                     if key not in overwritten:
                         overwritten[key] = live.get(key)
                 view.deleted.update([key for key in absent if key in live])
-            for key in rows:
+            growth = 0
+            for key, row in rows.items():
+                if row:
+                    growth += len(row)
+                if key in live:
+                    growth -= len(live[key])  # type: ignore[arg-type]  # None is never left in it
                 if key >= DATA:
                     continue
-                if rows[key] is None:
+                if row is None:
                     self._bookkeeping.discard(key)
                 elif key not in live:
                     self._bookkeeping.add(key)
+            self._value_bytes += growth
             if self._unordered is not None:
                 self._unordered.update(rows)
             live.update(rows)  # one step for readers in other threads; None reads as absent

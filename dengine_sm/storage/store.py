@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from struct import Struct
 from typing import NoReturn, TypeAlias
@@ -109,7 +110,7 @@ class StoredEngine:
         self._readable = None
         while self._users:
             time.sleep(0.001)
-        self._recent = _RecentRows()
+        self._readable, self._recent = None, _RecentRows()  # a write may have ended meanwhile
         self._engine.close()
 
     def _enter(self) -> None:
@@ -181,10 +182,14 @@ class StoredEngine:
                 key: None if value is None else value + _pack_crc(crc32(value, crc32(key)))
                 for key, value in rows.items()
             }
-        self._readable = None
-        self._engine.write(stored)
-        self._recent.add(rows)
-        self._readable = self._recent.halves
+        self._enter()
+        try:
+            self._readable = None
+            self._engine.write(stored)
+            self._recent.add(rows)
+            self._readable = self._recent.halves
+        finally:
+            self._users.pop()
 
     def flush(self) -> None:
         """Make everything written durable."""
@@ -241,6 +246,17 @@ Store: TypeAlias = StoredEngine | MemoryEngine
 def store_of(engine: Engine) -> Store:
     """Wrap an engine, unless it is in memory."""
     return engine if isinstance(engine, MemoryEngine) else StoredEngine(engine)
+
+
+def directory_bytes(directory: Path) -> int:
+    """Return the size of the files under a directory; of a sparse file, what is allocated."""
+    size = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(OSError):  # an engine deletes files at any time
+                status = Path(parent, name).stat()
+                size += min(status.st_size, status.st_blocks * 512)
+    return size
 
 
 def forward_destroy(machine: BaseStateMachine, engine: Engine) -> None:
