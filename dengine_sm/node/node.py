@@ -502,6 +502,28 @@ class Node:
         while piece := await in_thread(next, pieces, b""):
             yield piece
 
+    async def defragment(self) -> None:
+        """Give unused disk space back, by replacing the state with one from a fresh snapshot.
+
+        Reads and writes go on meanwhile. The disk needs room for the snapshot and the new state.
+        For a state in memory, and a machine given as an instance, this only takes the snapshot.
+
+        Raises:
+            StorageError, SnapshotError: the old state stays in use; the node goes on.
+            NotRunningError: the node is stopped.
+        """
+        self._running()
+        await self._host.defragment(self._snapshotter.take)
+
+    def state_bytes(self) -> int:
+        """Return the size of the state's files, without log and snapshots; cheap enough to poll.
+
+        In memory it is an estimate. For a state that the node cannot measure, such as one on a
+        server, it is the size of the newest snapshot.
+        """
+        size, newest = self._host.state_bytes(), self._snapshotter.newest
+        return size if size is not None else newest.size_bytes if newest else 0
+
     # Reads
 
     def _running(self) -> Capabilities:
