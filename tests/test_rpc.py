@@ -6,9 +6,11 @@ import asyncio
 import contextlib
 import re
 import shutil
+import socket
 import ssl
 import struct
 import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -651,3 +653,34 @@ async def test_h2spec(service: Service) -> None:
 )
 def test_works_on_uvloop(check: Any, service: Service) -> None:
     uvloop.run(check(service))
+
+
+SHORT_OF_DESCRIPTORS = """
+import asyncio, os, resource, sys
+from dengine_sm.rpc import Server
+
+async def main():
+    resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+    async with Server({}) as server:
+        print(server.address, flush=True)
+        sys.stdin.readline()  # the connections queue up meanwhile
+        for _ in range(100):
+            await asyncio.sleep(0)
+            os.close(os.open(os.devnull, os.O_RDONLY))
+
+asyncio.run(main())
+"""
+
+
+def test_a_burst_of_connections_leaves_descriptors_for_files() -> None:
+    command, pipe = [sys.executable, "-c", SHORT_OF_DESCRIPTORS], subprocess.PIPE
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True))
+        assert server.stdout is not None
+        host, port = server.stdout.readline().split(":")
+        for _ in range(100):
+            stack.enter_context(socket.create_connection((host, int(port))))
+
+        server.communicate("\n", timeout=60)
+
+    assert server.returncode == 0

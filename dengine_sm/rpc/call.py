@@ -300,7 +300,7 @@ class Call(Stream):
         if is_long and request is not None and self.connection.is_full:
             self._request = request
             self.connection.late[self] = None
-        elif is_long and request is None and unread + len(message) > limit:
+        elif is_long and request is None and unread + min(len(message), limit // 4) > limit:
             text = f"{unread} bytes of other answers are not read yet, and this has {len(message)}"
             self.refuse(RpcError(Status.UNAVAILABLE, text))
         else:

@@ -12,6 +12,7 @@ from dengine_sm.rpc.call import Call, Handler, Request, StreamHandler, parse_req
 from dengine_sm.rpc.connection import Connection
 from dengine_sm.rpc.frames import PREFACE, ErrorCode, FrameError
 from dengine_sm.rpc.limits import Limits, Total
+from dengine_sm.rpc.listener import Listener
 from dengine_sm.rpc.messages import RpcError, Status
 from dengine_sm.rpc.stream import Stream
 from dengine_sm.rpc.web import Http1Connection, Http1Reader, WebCall, WebHandler, not_found
@@ -65,7 +66,7 @@ class ServerConnection(Connection[Request]):
 
     def send(self, stream: Stream, data: bytes) -> None:
         """Send data, and make room for it before."""
-        self._server.make_room()
+        self._server.make_room(self, len(data))
         super().send(stream, data)
 
     def cancel(self) -> None:
@@ -111,7 +112,8 @@ class Server:
         self.memory = Total(self.limits.total_bytes)
         self.connections: set[ServerConnection | Http1Connection | _Door] = set()
         self._ssl_context = ssl_context
-        self._listener: asyncio.Server | None = None
+        self._listener: Listener | None = None
+        self._oversized: tuple[ServerConnection | Http1Connection, int] | None = None
         self._ticking: asyncio.TimerHandle | None = None
         self._one_closed = asyncio.Event()
 
@@ -131,15 +133,9 @@ class Server:
         host, _, port = self.address.rpartition(":")
         if self._ssl_context is not None:
             self._ssl_context.set_alpn_protocols(["h2", "http/1.1"])
-        self._listener = await asyncio.get_running_loop().create_server(
-            lambda: _Door(self),
-            host.strip("[]"),
-            int(port),
-            ssl=self._ssl_context,
-            ssl_handshake_timeout=self.limits.handshake_s if self._ssl_context else None,
-            backlog=1024,
-        )
-        self.address = f"{host}:{self._listener.sockets[0].getsockname()[1]}"
+        listener = Listener(lambda: _Door(self), self._ssl_context, self.limits.handshake_s)
+        self.address = f"{host}:{await listener.listen(host.strip('[]'), int(port))}"
+        self._listener = listener
         self._tick()
 
     async def stop(self, grace_s: float = 5.0) -> None:
@@ -175,10 +171,31 @@ class Server:
         if sum(one.unsent_bytes for one in stalled) > self.limits.output_bytes // 4:
             max(stalled, key=lambda one: one.unsent_bytes).abort()
 
-    def make_room(self) -> None:
-        """Close the connection that leaves most unread, if there is too much of it."""
-        if self.memory.unsent > self.limits.output_bytes:
+    def make_room(self, sender: ServerConnection | Http1Connection, size: int) -> None:
+        """Close the connection that leaves most unread, if there is too much of it.
+
+        One oversized answer at a time does not count, or it could never be delivered.
+        """
+        unsent, limit = self.memory.unsent, self.limits.output_bytes
+        if unsent > limit and unsent - self._oversized_bytes() > limit:
             max(self.connections, key=lambda one: one.unsent_bytes).abort()
+        if size > limit // 4 and size > self._oversized_bytes():
+            self._oversized = sender, size
+
+    def _oversized_bytes(self) -> int:
+        if self._oversized is not None:
+            sender, size = self._oversized
+            if sender in self.connections and sender.unsent_bytes > self.limits.output_bytes // 4:
+                return min(size, sender.unsent_bytes)
+            self._oversized = None
+        return 0
+
+    async def wait_for_room(self) -> None:
+        """Return when no answer of more than a quarter of `output_bytes` is being sent."""
+        while True:
+            await asyncio.sleep(0.05)  # first, so that an answer that was just returned is seen
+            if not self._oversized_bytes():
+                return
 
     def forget(self, connection: ServerConnection | Http1Connection | _Door) -> None:
         """Take note that a connection is closed."""

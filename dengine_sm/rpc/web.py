@@ -30,6 +30,8 @@ The path comes without its query, and names of headers in lower case.
 
 client_host: ContextVar[str] = ContextVar("client_host", default="")
 """The address of the client, while a `WebHandler` answers."""
+url_query: ContextVar[str] = ContextVar("url_query", default="")
+"""The part of the URL after `?`, while a `WebHandler` answers."""
 
 
 async def not_found(method: str, path: str, headers: Mapping[str, str], body: bytes) -> Answer:
@@ -44,8 +46,10 @@ def _text(status: int, text: str) -> Answer:
 async def _answer(
     handler: WebHandler, method: str, path: str, headers: Mapping[str, str], body: bytes
 ) -> Answer:
+    path, _, query = path.partition("?")
+    url_query.set(query)
     try:
-        status, fields, content = await handler(method, path.partition("?")[0], headers, body)
+        status, fields, content = await handler(method, path, headers, body)
     except Exception as exc:
         logger.error("%s %s failed", method, path, exc_info=exc)
         return _text(500, f"{type(exc).__name__}: {exc}")
@@ -267,7 +271,7 @@ class Http1Connection:
 
     async def _send_data(self, data: bytes) -> None:
         """Send a part of the body; returns when the client has read most of it."""
-        self._server.make_room()
+        self._server.make_room(self, len(data))
         self._write(h11.Data(data=data))
         self._count_unsent()
         await self._writer.drain()
