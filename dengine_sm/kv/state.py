@@ -26,7 +26,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from operator import attrgetter
+from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, TypeAlias
 
 import attrs
@@ -247,7 +247,7 @@ def check_revision(revision: int, state: State) -> None:
 def read_range(
     rows: Rows, state: State, request: Range, max_bytes: int = NEVER
 ) -> tuple[RangeAnswer, int, int]:
-    """Answer a `Range`, with etcd's rules for what is cut and sorted first.
+    """Answer a `Range` of a logged transaction, with etcd's rules for cutting and sorting.
 
     Returns:
         The answer; what is left of `max_bytes` after the keys and values that were looked at; and
@@ -257,7 +257,7 @@ def read_range(
     check_revision(request.revision, state)
     later = 0
     if 0 < request.revision < state.revision:
-        rows, later = _at_revision(rows, request.revision)
+        rows, later = at_revision(rows, request.revision)
     found = iter(rows_in(rows, request.key, request.end))
     if request.count_only:
         count = sum(1 for _ in found)
@@ -282,7 +282,7 @@ def read_range(
     for least, most, number_of in filters if has_filter else ():
         entries = [one for one in entries if least <= number_of(one) <= (most or NEVER)]
     if request.sort_order != "none" or request.sort_target != "key":
-        entries.sort(key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "descend")
+        entries.sort(key=SORT_KEYS[request.sort_target], reverse=request.sort_order == "descend")
     more = 0 < limit < len(entries)
     if more:
         del entries[limit:]
@@ -293,13 +293,15 @@ def read_range(
 
 _mod_revision = attrgetter("mod_revision")
 _create_revision = attrgetter("create_revision")
-_SORT_KEYS: Mapping[str, Any] = {
+SORT_KEYS: Mapping[str, Any] = {
     "key": attrgetter("key"),
     "version": attrgetter("version"),
     "create": _create_revision,
     "mod": _mod_revision,
     "value": attrgetter("value"),
 }
+TARGETS: Mapping[str, Callable[[KeyValue], Any]] = {**SORT_KEYS, "lease": attrgetter("lease")}
+RELATIONS: Mapping[str, Callable[[Any, Any], bool]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
 
 
 # The history
@@ -426,7 +428,7 @@ def _expect_count(what: str, expected: int, observed: int) -> None:
         raise CorruptionError(f"the state should have {expected} {what}, a scan finds {observed}")
 
 
-def _at_revision(rows: Rows, revision: int) -> tuple[Rows, int]:
+def at_revision(rows: Rows, revision: int) -> tuple[Rows, int]:
     """Return the rows as they were, and how many changes came later."""
     before: dict[bytes, bytes | None] = {}
     later = 0
@@ -442,21 +444,34 @@ def read_events(rows: Rows, state: State, revision: int, key: bytes, end: bytes)
     Raises:
         Refused: the history does not reach back so far.
     """
+    return latest_events(rows, [*in_range(kept_records(rows, state, revision), key, end)])
+
+
+def kept_records(rows: Rows, state: State, revision: int) -> Iterator[Record]:
+    """Return the records at a revision and later; see `read_events`."""
     if revision and revision < state.compacted:
         raise Refused(COMPACTED)
-    revision = max(revision, state.compacted)
+    return records_since(rows, max(revision, state.compacted))
+
+
+def in_range(records: Iterable[Record], key: bytes, end: bytes) -> Iterator[Record]:
+    """Return the records of a range; `end` is as in `Range`."""
     start = stored_key(key)
     stop = None if end == b"\0" else stored_key(end) if end else start + b"\0"
-    later: dict[bytes, bytes | None] = {}
+    return (one for one in records if start <= one[1] and (stop is None or one[1] < stop))
+
+
+def latest_events(rows: Rows, records: list[Record]) -> list[Event]:
+    """Return records as events; their keys have no later records."""
+    keys = dict.fromkeys(stored for _, stored, _ in records)
+    return events_of(records, {stored: rows.get(stored) for stored in keys})
+
+
+def events_of(records: list[Record], later: dict[bytes, bytes | None]) -> list[Event]:
+    """Return records as events; `later` has each key's row after them, and is overwritten."""
     events = []
-    records = [
-        record
-        for record in records_since(rows, revision)
-        if start <= record[1] and (stop is None or record[1] < stop)
-    ]
     for changed_at, stored, before in reversed(records):
-        after = later[stored] if stored in later else rows.get(stored)
-        later[stored] = before
+        after, later[stored] = later[stored], before
         events.append(
             Event(
                 changed_at,
