@@ -26,7 +26,7 @@ from dengine_sm.contract import (
     SupportsUsers,
 )
 from dengine_sm.errors import DEngineError
-from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer
+from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
 
 _OPERATIONS = ("open_evaluator", *methods_of(SupportsOperations))
 
@@ -46,6 +46,16 @@ class SupportsRevisions(Protocol):
     def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None: ...
     def revisions(self) -> tuple[int, int]: ...
     def events(self, revision: int, key: bytes, end: bytes) -> tuple[int, list[Event]]: ...
+    def range_page(self, request: Range, max_bytes: int) -> RangeAnswer: ...
+    def read_transaction(
+        self, transaction: Transaction, max_bytes: int
+    ) -> TransactionAnswer | None: ...
+    def events_at_once(
+        self, revision: int, key: bytes, end: bytes
+    ) -> tuple[int, list[Event]] | None: ...
+    def events_page(
+        self, revision: int, key: bytes, end: bytes, max_bytes: int
+    ) -> tuple[int, list[Event]]: ...
     def leases(self) -> list[int]: ...
     def lease(self, lease: int) -> Lease | None: ...
 
@@ -112,6 +122,10 @@ class Capabilities:
     limit_answers: Callable[[int], None] | None
     operations: SupportsOperations | None
     is_key_value: bool
+    range_page: Callable[[Range, int], RangeAnswer]
+    read_transaction: Callable[[Transaction, int], TransactionAnswer | None]
+    events_at_once: Callable[[int, bytes, bytes], tuple[int, list[Event]] | None]
+    events_page: Callable[[int, bytes, bytes, int], tuple[int, list[Event]]] | None
 
     @classmethod
     def of(cls, machine: Any, name: str) -> Capabilities:
@@ -138,6 +152,10 @@ class Capabilities:
             },
             **{one: optional(one) for one in ("settings_command", "users", "open_evaluator")},
             limit_answers=optional("limit_answers"),
+            range_page=read("range_page"),
+            read_transaction=optional("read_transaction") or (lambda *_: None),
+            events_at_once=optional("events_at_once") or read("events"),
+            events_page=optional("events_page"),
             operations=machine if all(map(optional, _OPERATIONS)) else None,
             is_key_value=str(attribute(machine, "snapshot_format")).startswith("kv/"),
         )  # type: ignore[misc]  # mypy does not count the positional arguments

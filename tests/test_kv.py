@@ -201,6 +201,18 @@ def check_reads(machine: KeyValueStateMachine, model: KeyValueModel, requests: l
         assert [row for row, _ in machine.scan_prefix(key).entries] == below
     for request in requests:
         assert range_of(machine, request) == range_of(model, request)
+    answers = {one: range_of(model, one) for one in requests}
+    readable = {one: answer for one, answer in answers.items() if not isinstance(answer, bytes)}
+    holds = Compare(b"a", "version", ">", 0)
+    read = machine.read_transaction(Transaction((holds,), (*readable,), (*readable,)), 1 << 30)
+    assert read is not None
+    assert (read.succeeded, read.answers) == (b"a" in live, (*readable.values(),))
+    for max_bytes in (1, 500):
+        reached, paged = machine.events_page(0, b"", b"\0", max_bytes)
+        while reached < model.revision:
+            reached, events = machine.events_page(reached + 1, b"", b"\0", max_bytes)
+            paged += events
+        assert paged == model.events
 
 
 @settings(max_examples=5000 if "DENGINE_SM_EXHAUSTIVE" in os.environ else 200, deadline=None)

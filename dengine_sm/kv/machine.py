@@ -33,9 +33,10 @@ from dengine_sm.errors import (
     StorageError,
     StorageFormatError,
 )
-from dengine_sm.kv.commands import NO_USERS, Configure, Limits, Range, encode_command
+from dengine_sm.kv import reads
+from dengine_sm.kv.commands import NO_USERS, Configure, Limits, Range, Transaction, encode_command
 from dengine_sm.kv.execution import Execution
-from dengine_sm.kv.results import Event, KeyValue, Lease, RangeAnswer
+from dengine_sm.kv.results import TOO_LARGE, Event, KeyValue, Lease, RangeAnswer, TransactionAnswer
 from dengine_sm.kv.state import (
     ATTACHED,
     FIRST_PRIVATE_LEASE,
@@ -55,7 +56,6 @@ from dengine_sm.kv.state import (
     key_value,
     lease_bytes,
     read_events,
-    read_range,
     stored_key,
     user_key,
 )
@@ -363,13 +363,37 @@ class KeyValueStateMachine(BaseStateMachine):
         return self._state_row[1].keys
 
     def range(self, request: Range, max_bytes: int | None = None) -> RangeAnswer:
-        """Read keys with their revisions, also as they were; see `read_range`.
+        """Read keys with their revisions, also as they were; see `Node.range`.
 
         Raises:
             RevisionError: the revision cannot be read.
         """
         with self._live_rows(request.revision) as (live, state), _revision_errors(state):
-            return read_range(live, state, request, NEVER if max_bytes is None else max_bytes)[0]
+            return reads.select(live, state, request, NEVER if max_bytes is None else max_bytes)
+
+    def range_page(self, request: Range, max_bytes: int) -> RangeAnswer:
+        """Read the first keys of a range; see `Node.range_page`."""
+        with self._live_rows(request.revision) as (live, state), _revision_errors(state):
+            return reads.range_page(live, state, request, max_bytes)
+
+    def read_transaction(
+        self, transaction: Transaction, max_bytes: int
+    ) -> TransactionAnswer | None:
+        """Answer a read-only transaction; see `Node.read_transaction`."""
+        with self._view() as (view, state), _revision_errors(state):
+            has_expired_keys = first_due(view, state)[0] <= state.elapsed_ms
+            live = Unexpired(view, state.elapsed_ms) if has_expired_keys else view
+            try:
+                return reads.read_transaction(
+                    lambda at: view if 0 < at < state.revision else live,
+                    state,
+                    transaction,
+                    max_bytes,
+                )
+            except Refused as exc:
+                if exc.reason != TOO_LARGE:
+                    raise
+                return None
 
     def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None:
         """Return the store's revision and one key, without a view; None if it takes one."""
@@ -395,6 +419,21 @@ class KeyValueStateMachine(BaseStateMachine):
         """
         with self._view() as (view, state), _revision_errors(state):
             return state.revision, read_events(view, state, revision, key, end)
+
+    def events_at_once(
+        self, revision: int, key: bytes, end: bytes
+    ) -> tuple[int, list[Event]] | None:
+        """Do what `events` does; None if that is too slow for the event loop."""
+        with self._view() as (view, state), _revision_errors(state):
+            events = reads.few_events(view, state, revision, key, end)
+            return None if events is None else (state.revision, events)
+
+    def events_page(
+        self, revision: int, key: bytes, end: bytes, max_bytes: int
+    ) -> tuple[int, list[Event]]:
+        """Do what `events` does for about `max_bytes`, and return the last revision read."""
+        with self._view() as (view, state), _revision_errors(state):
+            return reads.events_page(view, state, revision, key, end, max_bytes)
 
     def leases(self) -> list[int]:
         """Return the leases that were granted and have not ended; the next to end is first."""
