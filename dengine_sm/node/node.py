@@ -37,7 +37,8 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
 )
-from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer
+from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
+from dengine_sm.kv.reads import operations_in
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.worker import in_thread
 from dengine_sm.node import timer
@@ -618,6 +619,41 @@ class Node:
         """
         return await self._reads.run(consistency, lambda can: can.range(request, max_bytes))
 
+    async def range_page(
+        self, request: Range, max_bytes: int, *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> RangeAnswer:
+        """Read the first keys of a range, about `max_bytes`, without scanning the rest.
+
+        `count` is that of the page, and `more` tells whether keys follow. Sorting, filters and
+        `count_only` are ignored.
+
+        Raises:
+            RevisionError: the revision is compacted, or in the future.
+        """
+        return await self._reads.run(consistency, lambda can: can.range_page(request, max_bytes))
+
+    async def read_transaction(
+        self,
+        transaction: Transaction,
+        max_bytes: int,
+        *,
+        consistency: ReadConsistency = _LINEARIZABLE,
+    ) -> TransactionAnswer | None:
+        """Answer a read-only transaction at one point in time, without a log entry.
+
+        Returns:
+            None if the answer exceeds `max_bytes`, or takes a scan of over a million keys.
+
+        Raises:
+            RevisionError: a revision is compacted, or in the future.
+            ValueError: the transaction has a put or a delete.
+        """
+        if not all(isinstance(one, Range) for one in operations_in(transaction)):
+            raise ValueError("the transaction has a put or a delete: use propose")
+        return await self._reads.run(
+            consistency, lambda can: can.read_transaction(transaction, max_bytes)
+        )
+
     def entry_at_once(
         self, key: bytes, consistency: ReadConsistency = _LINEARIZABLE
     ) -> tuple[int, KeyValue | None] | None:
@@ -631,7 +667,12 @@ class Node:
             return None
 
     async def events(
-        self, revision: int = 0, key: bytes = b"", end: bytes = b"\0"
+        self,
+        revision: int = 0,
+        key: bytes = b"",
+        end: bytes = b"\0",
+        *,
+        max_bytes: int | None = None,
     ) -> AsyncGenerator[tuple[int, Sequence[Event]]]:
         """Yield the store's revision when it has risen, and what changed since the last time.
 
@@ -642,13 +683,19 @@ class Node:
             revision: of the first changes; 0 for those after this call.
             key: begins the range of keys; others are left out.
             end: as in `Range`; all keys unless given.
+            max_bytes: yield about so much at a time, each part with the last revision it covers.
 
         Raises:
             RevisionError: the history does not reach back so far, also when the reader is too slow.
         """
 
+        def read_few(can: Capabilities) -> tuple[int, list[Event]] | None:
+            return can.events_at_once(revision, key, end)
+
         def read(can: Capabilities) -> tuple[int, list[Event]]:
-            return can.events(revision, key, end)
+            if max_bytes is None or can.events_page is None:
+                return can.events(revision, key, end)
+            return can.events_page(revision, key, end, max_bytes)
 
         while True:
             index = self._follower.applied.index
@@ -656,10 +703,13 @@ class Node:
             revision = revision or latest + 1
             if revision <= latest:
                 are_few = latest - revision < _FEW_REVISIONS
-                latest, events = await self._reads.soon(are_few, read)
-                yield latest, events
-                revision = latest + 1
-            await self._follower.wait_applied(index + 1)
+                found = await self._reads.soon(True, read_few) if are_few else None
+                if found is None:
+                    found = await self._reads.run(_EVENTUAL, read)
+                yield found
+                revision = found[0] + 1
+            if revision > latest:
+                await self._follower.wait_applied(index + 1)
 
     async def revisions(self) -> tuple[int, int]:
         """Return the revision of the key-value store, and the oldest one that can be read."""
