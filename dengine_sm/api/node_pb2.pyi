@@ -142,7 +142,7 @@ class SnapshotMetadata(_message.Message):
     def __init__(self, last_included: _Optional[_Union[LogId, _Mapping]] = ..., checksum: _Optional[bytes] = ..., format: _Optional[str] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("name", "backend", "running", "last_applied", "commit_index", "first_index", "snapshot", "failure", "shared_log_json", "machine_json", "legacy_failure", "legacy_shared_log_json", "last_log_id", "entries", "in_flight")
+    __slots__ = ("name", "backend", "running", "last_applied", "commit_index", "first_index", "snapshot", "failure", "shared_log_json", "machine_json", "legacy_failure", "legacy_shared_log_json", "last_log_id", "entries", "in_flight", "state_bytes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BACKEND_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
@@ -158,6 +158,7 @@ class StatusResponse(_message.Message):
     LAST_LOG_ID_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
+    STATE_BYTES_FIELD_NUMBER: _ClassVar[int]
     name: str
     backend: str
     running: bool
@@ -173,7 +174,8 @@ class StatusResponse(_message.Message):
     last_log_id: LogId
     entries: int
     in_flight: int
-    def __init__(self, name: _Optional[str] = ..., backend: _Optional[str] = ..., running: bool = ..., last_applied: _Optional[_Union[LogId, _Mapping]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ..., failure: _Optional[str] = ..., shared_log_json: _Optional[str] = ..., machine_json: _Optional[str] = ..., legacy_failure: _Optional[str] = ..., legacy_shared_log_json: _Optional[str] = ..., last_log_id: _Optional[_Union[LogId, _Mapping]] = ..., entries: _Optional[int] = ..., in_flight: _Optional[int] = ...) -> None: ...
+    state_bytes: int
+    def __init__(self, name: _Optional[str] = ..., backend: _Optional[str] = ..., running: bool = ..., last_applied: _Optional[_Union[LogId, _Mapping]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ..., failure: _Optional[str] = ..., shared_log_json: _Optional[str] = ..., machine_json: _Optional[str] = ..., legacy_failure: _Optional[str] = ..., legacy_shared_log_json: _Optional[str] = ..., last_log_id: _Optional[_Union[LogId, _Mapping]] = ..., entries: _Optional[int] = ..., in_flight: _Optional[int] = ..., state_bytes: _Optional[int] = ...) -> None: ...
 
 class TakeSnapshotRequest(_message.Message):
     __slots__ = ()
@@ -184,6 +186,18 @@ class TakeSnapshotResponse(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     snapshot: SnapshotMetadata
     def __init__(self, snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ...) -> None: ...
+
+class DefragmentRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class DefragmentResponse(_message.Message):
+    __slots__ = ("before_bytes", "after_bytes")
+    BEFORE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    AFTER_BYTES_FIELD_NUMBER: _ClassVar[int]
+    before_bytes: int
+    after_bytes: int
+    def __init__(self, before_bytes: _Optional[int] = ..., after_bytes: _Optional[int] = ...) -> None: ...
 
 class BackupRequest(_message.Message):
     __slots__ = ()
