@@ -55,7 +55,7 @@ from dengine_sm.kv import (
     Transaction,
     encode_command,
 )
-from dengine_sm.rpc import Channel, RpcError
+from dengine_sm.rpc import Channel, RpcError, Status
 from dengine_sm.server import Access, NodeServer
 from dengine_sm.server.server import _OWN_SERVICES, _SERVICES
 from dengine_sm.users import (
@@ -493,6 +493,33 @@ async def test_users_that_cannot_be_read_let_nobody_in_but_root(node: Node) -> N
     await add_all(node)  # mends it
 
 
+async def test_many_users_log_in_together_and_may_list_alarms(node: Node, address: str) -> None:
+    password = hash_password("pw")
+    users = [User(f"user{number}", (), password) for number in range(6)]
+    await add(node, *users)
+
+    async def use(name: str) -> Status:
+        login = pb.AuthenticateRequest(name=name, password="pw").SerializeToString()
+        raising = pb.AlarmRequest(action="ACTIVATE", alarm="NOSPACE").SerializeToString()
+        async with Channel(address) as channel:
+            answer = await channel.call(f"{ETCD}Auth/Authenticate", login)
+            token = {"token": pb.AuthenticateResponse.FromString(answer).token}
+            await channel.call(f"{ETCD}Maintenance/Alarm", b"", metadata=token)
+            with pytest.raises(RpcError) as refusal:
+                await channel.call(f"{ETCD}Maintenance/Alarm", raising, metadata=token)
+        return refusal.value.status
+
+    observed = await asyncio.gather(*(use(user.name) for user in users))
+
+    assert observed == [Status.PERMISSION_DENIED] * 6
+
+
+@pytest.fixture
+def short_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dengine_sm.server.access._CHECKS_OF_HOST", 4)
+
+
+@pytest.mark.usefixtures("short_queue")
 async def test_guesses_do_not_keep_others_waiting(address: str) -> None:
     async def guess(number: int) -> str:
         with pytest.raises(ClientError) as refusal:
@@ -511,6 +538,7 @@ async def test_guesses_do_not_keep_others_waiting(address: str) -> None:
     assert observed["RESOURCE_EXHAUSTED"] > observed["UNAUTHENTICATED"]
 
 
+@pytest.mark.usefixtures("short_queue")
 async def test_guesses_from_one_address_leave_others_their_turn(address: str) -> None:
     async def guess(number: int, host: str) -> int:
         reader, writer = await asyncio.open_connection(*address.split(":"), local_addr=(host, 0))

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.disk import Disk
 
-from dengine_sm import Node, NodeBuilder, NodeConfig
-from dengine_sm.config import NodeSection
-from dengine_sm.etcd import feed
+from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig
+from dengine_sm.api import node_pb2
+from dengine_sm.client import Client as OwnClient
+from dengine_sm.config import NodeSection, ServerSection
+from dengine_sm.etcd import feed, services
 from dengine_sm.etcd.messages import SERVICES, pb
-from dengine_sm.kv.commands import is_in_range
+from dengine_sm.kv import execution, reads
+from dengine_sm.kv.commands import encode_put, is_in_range
 from dengine_sm.rpc import Channel, ClientCall, RpcError, Status
 from dengine_sm.server import NodeServer
 
@@ -378,3 +383,231 @@ async def test_a_range_is_complete_or_refused(node: Node) -> None:
                 assert len((await client("Range", request)).kvs) == keys
             past = pb.HashKVRequest(revision=hashed.header.revision)
             assert (await client("HashKV", past)).hash == hashed.hash
+
+
+EVERYTHING = {"key": b"\0", "range_end": b"\0"}
+NO_SPACE = r"^RESOURCE_EXHAUSTED: etcdserver: mvcc: database space exceeded$"
+
+
+async def fill(node: Node, count: int, size: int) -> None:
+    await node.propose_many([encode_put(b"%04d" % number, bytes(size)) for number in range(count)])
+
+
+@pytest.fixture
+async def strict(node: Node) -> AsyncIterator[Client]:
+    """A client of a server that has 30 keys of 100 KB, and answers of at most 200 KB."""
+    await fill(node, 30, 100_000)
+    server = NodeServer(node, max_answer_bytes=200_000)
+    async with server, Channel(server.address) as channel:
+        yield Client(channel)
+
+
+async def test_pages_may_exceed_the_limit_of_answers_while_other_calls_go_on(
+    strict: Client,
+) -> None:
+    async def page() -> int:
+        async with Channel(strict.channel.address) as channel:
+            answer = await Client(channel)("Range", pb.RangeRequest(**EVERYTHING, limit=10_000))
+        return len(answer.kvs)
+
+    pages = asyncio.gather(page(), page(), page())
+    while not pages.done():
+        await strict("Range", pb.RangeRequest(key=b"0000"))
+
+    assert await pages == [30] * 3
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"sort_order": "ASCEND"}, b"0000"),
+        ({"sort_order": "DESCEND"}, b"0029"),
+        ({"sort_order": "DESCEND", "sort_target": "CREATE"}, b"0029"),
+        ({"min_mod_revision": 12}, b"0010"),
+    ],
+)
+async def test_only_what_a_range_returns_counts_against_its_size(
+    strict: Client, options: dict[str, Any], expected: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(services, "_PAGE_BYTES", 0)
+
+    answer = await strict("Range", pb.RangeRequest(**EVERYTHING, limit=1, **options))
+
+    assert ([one.key for one in answer.kvs], answer.count, answer.more) == ([expected], 30, True)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"limit": 7}, {"limit": 50}, {"revision": 20}, {"count_only": True}]
+)
+async def test_a_streamed_range_merges_into_the_range_as_it_was(
+    node: Node, client: Client, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(services, "_CHUNK_BYTES", 250_000)
+    await fill(node, 20, 100_000)
+    request = pb.RangeRequest(**EVERYTHING, **options)
+    expected, observed = await client("Range", request), pb.RangeStreamResponse()
+    read_page = node.range_page
+
+    async def read_and_write(*args: Any, **kwargs: Any) -> Any:
+        page = await read_page(*args, **kwargs)
+        await client.put(b"0019", b"later")
+        return page
+
+    monkeypatch.setattr(node, "range_page", read_and_write)
+    async with client.channel.stream(METHODS["RangeStream"][0], timeout=30) as call:
+        await call.send(request.SerializeToString())
+        async for chunk in call:
+            assert len(chunk) < 400_000
+            assert not observed.range_response.HasField("header")
+            observed.MergeFromString(chunk)
+
+    assert expected == observed.range_response
+
+
+async def test_a_transaction_that_only_reads_is_not_logged(node: Node, client: Client) -> None:
+    await client.put(b"a", b"1")
+    applied, read = node.last_applied, {"request_range": {"key": b"a"}}
+    compare = {"key": b"a", "target": "VALUE", "value": b"2"}
+
+    answer = await client(
+        "Txn", pb.TxnRequest(compare=[compare], failure=[{"request_txn": {"success": [read]}}])
+    )
+
+    assert not answer.succeeded
+    assert answer.responses[0].response_txn.responses[0].response_range.kvs[0].value == b"1"
+    assert applied == node.last_applied
+
+
+async def test_a_delete_returns_as_much_as_a_range(
+    strict: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(execution, "_ANSWER_BYTES", 1000)
+    with pytest.raises(RpcError, match="too large"):
+        await strict("DeleteRange", pb.DeleteRangeRequest(**EVERYTHING, prev_kv=True))
+    expected = await strict("Range", pb.RangeRequest(key=b"0", range_end=b"0001"))
+
+    request = pb.DeleteRangeRequest(key=b"0", range_end=b"0001", prev_kv=True)
+    observed = await strict("DeleteRange", request)
+
+    assert (expected.kvs, 1) == (observed.prev_kvs, observed.deleted)
+    assert (await strict("Range", pb.RangeRequest(**EVERYTHING, count_only=True))).count == 29
+
+
+async def test_a_watch_gets_no_compacted_value(client: Client, watching: Watching) -> None:
+    revisions = [await client.put(b"a", value) for value in (b"1", b"2", b"3")]
+    await client("Compact", pb.CompactionRequest(revision=revisions[1]))
+
+    await watching.create(key=b"a", start_revision=revisions[1], prev_kv=True)
+
+    assert [one.prev_kv.value for one in (await watching.next()).events] == [b"", b"2"]
+
+
+async def test_a_replay_builds_each_event_once(
+    node: Node, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fill(node, 500, 100)
+    monkeypatch.setattr(feed, "_UNREAD_BYTES", 2000)
+    built, events_of = [], reads.events_of
+    for module in ("state", "reads"):
+        monkeypatch.setattr(
+            f"dengine_sm.kv.{module}.events_of",
+            lambda records, later: built.extend(records) or events_of(records, later),
+        )
+
+    async with client.channel.stream(METHODS["Watch"][0], timeout=30) as call:
+        watching, seen = Watching(call), 0
+        await watching.create(**EVERYTHING, start_revision=1)
+        while seen < 500:
+            seen += len((await watching.next()).events)
+
+    assert len(built) == 500
+
+
+async def test_a_large_revision_reaches_each_watcher_whole(
+    node: Node, client: Client, watching: Watching, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feed, "_MANY_EVENTS", 10)
+    monkeypatch.setattr(reads, "_FEW_RECORDS", 10)
+    await fill(node, 50, 1)
+    for key, end in ((b"0007", b""), (b"001", b"0013"), (b"002", b"\0"), (b"other", b"")):
+        await watching.create(key=key, range_end=end)
+
+    await client("DeleteRange", pb.DeleteRangeRequest(**EVERYTHING))
+    await client.put(b"other")
+
+    observed: dict[int, list[bytes]] = {0: [], 1: [], 2: [], 3: []}
+    while not all(observed.values()) or observed[2][-1] != b"other":
+        answer = await watching.next()
+        observed[answer.watch_id] += [one.kv.key for one in answer.events]
+    keys = [*(b"%04d" % number for number in range(50)), b"other"]
+    assert observed == {0: keys[7:8], 1: keys[10:13], 2: keys[20:], 3: keys[50:]}
+
+
+async def get(address: str, path: str) -> tuple[int, bytes]:
+    reader, writer = await asyncio.open_connection(*address.split(":"))
+    writer.write(f"GET {path} HTTP/1.0\r\n\r\n".encode())
+    head, _, body = (await reader.read()).partition(b"\r\n\r\n")
+    writer.close()
+    return int(head.split()[1]), body
+
+
+async def test_the_quota_refuses_new_data_until_the_alarm_is_disarmed(tmp_path: Path) -> None:
+    settings = ServerSection(quota_bytes=1_000_000)
+    config = NodeConfig(node=NodeSection(data_dir=tmp_path), server=settings)
+    async with (
+        NodeBuilder(config).build() as node,
+        NodeServer(node) as server,
+        Channel(server.address) as channel,
+        OwnClient(server.address) as own,
+    ):
+        client = Client(channel)
+        puts = [client.put(b"%d" % number, bytes(100_000)) for number in range(8)]
+        await asyncio.gather(*puts)
+        with pytest.raises(RpcError, match=NO_SPACE):
+            await client.put(b"large", bytes(300_000))
+        for name, request in {
+            "Put": pb.PutRequest(key=b"a", lease=5),
+            "Txn": pb.TxnRequest(failure=[{"request_put": {"key": b"a"}}]),
+            "LeaseGrant": pb.LeaseGrantRequest(TTL=5),
+        }.items():
+            with pytest.raises(RpcError, match=NO_SPACE):
+                await client(name, request)
+        with pytest.raises(ClientError, match="database space exceeded"):
+            await own.put(b"a", b"")
+        status = await client("Status", pb.StatusRequest())
+        assert status.errors == [f"memberID: {status.leader} alarm: NOSPACE"]
+        assert (status.dbSize, status.dbSizeQuota) == (node.state_bytes(), 1_000_000)
+        unhealthy = 503, b'{"health":"false","reason":"ALARM NOSPACE"}'
+        assert await get(server.address, "/health") == unhealthy
+        for path in ("/health?exclude=NOSPACE", "/readyz/linearizable_read"):
+            assert (await get(server.address, path))[0] == 200
+
+        await own.delete(b"0")
+        await client("DeleteRange", pb.DeleteRangeRequest(**EVERYTHING))
+        await client("Compact", pb.CompactionRequest(revision=(await node.revisions())[0]))
+        answer = await channel.call("/dengine_sm.v1.NodeService/Defragment", b"")
+        assert node_pb2.DefragmentResponse.FromString(answer).after_bytes == node.state_bytes()
+        (alarm,) = (await client("Alarm", pb.AlarmRequest())).alarms
+        disarm = pb.AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm=alarm.alarm)
+        await client("Alarm", disarm)
+
+        await client.put(b"a")
+
+
+async def test_a_full_disk_raises_the_alarm_until_a_write_succeeds(
+    tmp_path: Path, client: Client
+) -> None:
+    with Disk(tmp_path) as disk:
+        disk.refuse(errno.ENOSPC, 0)
+        with pytest.raises(RpcError, match=NO_SPACE):
+            await client.put(b"a")
+        (alarm,) = (await client("Alarm", pb.AlarmRequest())).alarms
+        assert alarm.alarm == pb.AlarmRequest(alarm="NOSPACE").alarm
+
+    await client.put(b"a")
+
+    assert not (await client("Alarm", pb.AlarmRequest())).alarms
+
+
+async def test_headers_have_the_id_of_the_store(node: Node, client: Client) -> None:
+    assert node.cluster_id == (await client("Put", pb.PutRequest(key=b"a"))).header.cluster_id

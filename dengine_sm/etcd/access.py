@@ -11,7 +11,7 @@ from dengine_sm.etcd.kv import delete_of, put_of, transaction_of
 from dengine_sm.kv.commands import changes_a_key_twice
 from dengine_sm.kv.results import DUPLICATE_KEY
 from dengine_sm.kv.state import end_of_prefix
-from dengine_sm.users import Right, rights_for
+from dengine_sm.users import ROOT, Right, rights_for
 
 check_again: ContextVar[Callable[[], Awaitable[None] | None]] = ContextVar(
     "check_again", default=lambda: None
@@ -65,6 +65,7 @@ def _observe(request: Any) -> Iterable[Right]:
 
 NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/etcdserverpb.KV/Range": _range,
+    "/etcdserverpb.KV/RangeStream": _range,
     "/etcdserverpb.KV/Put": lambda request: rights_for(put_of(request)),
     "/etcdserverpb.KV/DeleteRange": lambda request: rights_for(delete_of(request)),
     "/etcdserverpb.KV/Txn": _transaction,
@@ -84,6 +85,7 @@ NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/v3electionpb.Election/Leader": _observe,
     "/v3electionpb.Election/Observe": _observe,
     "/etcdserverpb.Cluster/MemberList": _nothing,
+    "/etcdserverpb.Maintenance/Alarm": lambda request: [Right(ROOT)] if request.action else [],
     "/etcdserverpb.Maintenance/Status": _nothing,
     "/etcdserverpb.Auth/UserGet": lambda request: [Right("user", request.name.encode())],
     "/etcdserverpb.Auth/RoleGet": lambda request: [Right("role", request.role.encode())],

@@ -10,6 +10,7 @@ from dengine_sm.errors import (
     ProposalOutcomeUnknown,
     RevisionError,
 )
+from dengine_sm.etcd.space import NO_SPACE_TEXT, is_disk_full
 from dengine_sm.kv import results
 from dengine_sm.rpc import RpcError, Status
 from dengine_sm.users import NOT_LOGGED_IN
@@ -87,6 +88,8 @@ def refusal(problem: Exception) -> RpcError | None:
             return rejection(results.COMPACTED if is_compacted else results.FUTURE_REVISION)
         case NotRunningError():
             return error("etcdserver: server stopped")
+        case CommitLogError() if is_disk_full(problem):
+            return RpcError(Status.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
         case CommitLogError():
             return error("etcdserver: no leader")
         case ProposalOutcomeUnknown():

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from bisect import bisect_left
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from itertools import chain
+from operator import itemgetter
 
 from dengine_sm.errors import NotRunningError, RevisionError
 from dengine_sm.etcd.kv import key_value
@@ -17,6 +19,8 @@ from dengine_sm.node import Node
 
 _UNREAD_BYTES = 4 << 20
 """What is kept for a watcher; the rest it reads from the history when it is ready."""
+_MANY_EVENTS = 5000
+"""More are matched and encoded in a thread."""
 
 
 class Watcher:
@@ -56,7 +60,7 @@ class Watcher:
         self._unread_bytes = 0
         self.wake = wake
         self.with_previous = with_previous
-        self._format = type(self), with_previous
+        self._format: object = type(self), with_previous
         """Watchers of one format share encoded changes."""
         self._puts = puts
         self._deletes = deletes
@@ -72,10 +76,14 @@ class Watcher:
         encoded: bytes = pb.WatchResponse(events=[change]).SerializeToString()
         return encoded
 
+    def wants(self, event: Event) -> bool:
+        """Tell whether a change of the range passes the filters, and is not too old."""
+        is_wanted = self._deletes if event.entry is None else self._puts
+        return is_wanted and event.revision >= self.revision
+
     def receive(self, event: Event, encoded: dict[object, bytes]) -> bool:
         """Keep a change, or fall behind if there is too much already; return whether it is kept."""
-        is_wanted = self._deletes if event.entry is None else self._puts
-        if self.is_behind or event.revision < self.revision or not is_wanted:
+        if self.is_behind or not self.wants(event):
             return False
         if self._unread_bytes > _UNREAD_BYTES and event.revision > self.unread[-1][0]:
             self.is_behind = True
@@ -87,6 +95,11 @@ class Watcher:
         self.unread.append((event.revision, change))
         self._unread_bytes += len(change)
         return True
+
+    def keep(self, changes: list[tuple[int, bytes]]) -> None:
+        """Keep revisions and encoded changes, however many."""
+        self.unread += changes
+        self._unread_bytes += sum(map(len, map(itemgetter(1), changes)))
 
     def read(self, most_bytes: int) -> tuple[int, list[bytes]]:
         """Return changes of whole revisions, and the last of these.
@@ -172,11 +185,34 @@ class Feed:
             while True:
                 with suppress(RevisionError):  # writes were faster
                     async with aclosing(self._node.events(self.revision + 1)) as changes:
-                        async for self.revision, events in changes:
-                            self._hand_out(events)
+                        async for revision, events in changes:
+                            if len(events) > _MANY_EVENTS:
+                                await self._hand_out_many(revision, events)
+                            else:
+                                self.revision = revision
+                                self._hand_out(events)
                 await self._skip()
         except Exception as exc:
             self._stop(exc)
+
+    async def _hand_out_many(self, revision: int, events: Sequence[Event]) -> None:
+        """Look up each watcher's changes; one that has many reads them from the history."""
+        keys, order = await asyncio.to_thread(_sorted_by_key, events)
+        watchers = [*self._of_ranges, *chain(*self._of_keys.values())]
+        encoded: defaultdict[int, dict[object, bytes]] = defaultdict(dict)
+        first, self.revision = self.revision + 1, revision
+        for watcher in watchers:
+            end = watcher.end or watcher.key + b"\0"
+            start = bisect_left(keys, watcher.key)
+            stop = len(keys) if watcher.end == b"\0" else bisect_left(keys, end)
+            if watcher.is_behind or watcher.revision > revision or stop <= start:
+                continue
+            if stop - start > _MANY_EVENTS:
+                watcher.is_behind, watcher.revision = True, max(watcher.revision, first)
+            else:
+                for at in sorted(order[start:stop]):
+                    watcher.receive(events[at], encoded[at])
+            watcher.wake()
 
     def _hand_out(self, events: Sequence[Event]) -> None:
         """Give events to their watchers, and wake each of these once."""
@@ -219,7 +255,8 @@ class Feed:
         """
         start = watcher.revision
         try:
-            async with aclosing(self._node.events(start, watcher.key, watcher.end)) as changes:
+            pages = self._node.events(start, watcher.key, watcher.end, max_bytes=_UNREAD_BYTES)
+            async with aclosing(pages) as changes:
                 revision, events = await anext(changes)
         except RevisionError:
             now = await self._node.range(Range(watcher.key))
@@ -227,11 +264,11 @@ class Feed:
             if watcher.end or not (is_old and watcher.was_skipped):
                 raise
             revision, events = now.revision, []  # the key has not changed meanwhile
-        watcher.is_behind = False
-        for event in events:
-            watcher.receive(event, {})
-            if watcher.is_behind:
-                return
+
+        def encode() -> list[tuple[int, bytes]]:
+            return [(one.revision, watcher.encode(one)) for one in events if watcher.wants(one)]
+
+        watcher.keep(await asyncio.to_thread(encode) if len(events) > _MANY_EVENTS else encode())
         watcher.revision = revision + 1
         watcher.is_behind = watcher.revision <= self.revision
 
@@ -244,3 +281,10 @@ class Feed:
             else:
                 woken.clear()
                 await woken.wait()
+
+
+def _sorted_by_key(events: Sequence[Event]) -> tuple[list[bytes], list[int]]:
+    """Return the keys in order, and the position of each among the events."""
+    keys = [event.key for event in events]
+    order = sorted(range(len(keys)), key=keys.__getitem__)
+    return [keys[at] for at in order], order

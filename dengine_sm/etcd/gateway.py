@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import Any
+from urllib.parse import parse_qs
 
 import attrs
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
@@ -14,7 +15,9 @@ from google.protobuf.message_factory import GetMessageClass
 
 from dengine_sm.etcd.messages import SERVICES
 from dengine_sm.etcd.services import VERSION
+from dengine_sm.etcd.space import Space
 from dengine_sm.rpc import Handler, RpcError, Status, StreamHandler, WebHandler
+from dengine_sm.rpc.web import url_query
 
 _PATHS = {
     "KV": "kv/range kv/put kv/deleterange kv/txn kv/compaction",
@@ -41,6 +44,7 @@ _PATHS = {
     ),
 }
 """By service, in the order of its calls in the .proto file."""
+_ALARMS = {1: "NOSPACE", 2: "CORRUPT"}
 _PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
 _HTTP_STATUSES = {
     Status.CANCELLED: 408,
@@ -59,6 +63,8 @@ _HTTP_STATUSES = {
 }
 _MOST_COMMAS = 10_000
 """In a body, which bounds its values: converting them keeps the event loop busy."""
+_LONG_BYTES = 256 << 10
+"""Longer responses are converted in a thread."""
 _SPACE = re.compile(r"\s*")
 _LINE_BREAK = re.compile(r"[\r\n]")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
@@ -69,7 +75,8 @@ Answer = tuple[int, Mapping[str, str], Any]
 
 def _methods() -> Iterator[tuple[str, Any]]:
     for service in SERVICES:
-        for path, method in zip(_PATHS[service.name].split(), service.methods, strict=True):
+        methods = [one for one in service.methods if one.name != "RangeStream"]  # only gRPC
+        for path, method in zip(_PATHS[service.name].split(), methods, strict=True):
             yield path, method
             if path in ("lease/revoke", "lease/timetolive", "lease/leases"):
                 yield f"kv/{path}", method
@@ -110,6 +117,7 @@ class Gateway:
         unary: handlers of gRPC calls by path, as `dengine_sm.rpc.Server` takes them.
         streaming: the same for the other calls.
         is_ready: tells whether commands are committed now.
+        space: has the alarms.
         pages: answers what is not etcd's.
     """
 
@@ -118,8 +126,10 @@ class Gateway:
         unary: Mapping[str, Handler],
         streaming: Mapping[str, StreamHandler],
         is_ready: Callable[[], Awaitable[bool]],
+        space: Space,
         pages: WebHandler,
     ) -> None:
+        self._space = space
         self._unary = unary
         self._streaming = streaming
         self._is_ready = is_ready
@@ -133,8 +143,7 @@ class Gateway:
         if path == "/version":
             return _json(200, {"etcdserver": VERSION, "etcdcluster": VERSION})
         if path == "/health":
-            is_ready = await self._is_ready()
-            return _json(200 if is_ready else 503, {"health": str(is_ready).lower(), "reason": ""})
+            return await self._health()
         prefix = next(filter(path.startswith, _PREFIXES), "")
         if not prefix:
             return await self._pages(method, path, headers, body)
@@ -152,12 +161,24 @@ class Gateway:
         except RpcError as exc:
             return _refuse(exc)
 
+    async def _health(self) -> Answer:
+        options = parse_qs(url_query.get())
+        alarms = [_ALARMS.get(kind, "UNKNOWN") for _, kind in self._space.alarms()]
+        reasons = [f"ALARM {name}" for name in alarms if name not in options.get("exclude", ())]
+        if not (reasons or options.get("serializable") == ["true"] or await self._is_ready()):
+            reasons = ["RAFT NO LEADER"]
+        if reasons:
+            return _json(503, {"health": "false", "reason": reasons[0]})
+        return _json(200, {"health": "true", "reason": ""})
+
     async def _answer(self, request: bytes, call: Any, called: Any) -> Answer:
         handler = self._unary.get(call.path)
         if handler is None:
             raise RpcError(Status.UNIMPLEMENTED, f"no method {call.path!r}")
         response = handler(request, call)
         data = response if isinstance(response, bytes) else await response
+        if len(data) > _LONG_BYTES:
+            return await asyncio.to_thread(lambda: _json(200, _decode(called, data)))
         return _json(200, _decode(called, data))
 
 

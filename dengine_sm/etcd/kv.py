@@ -21,6 +21,7 @@ from dengine_sm.kv import (
     TransactionAnswer,
 )
 from dengine_sm.kv.commands import Operation
+from dengine_sm.rpc import RpcError, Status
 
 _MOST_OPERATIONS = 128
 """In one list of a transaction."""
@@ -64,6 +65,17 @@ def range_of(request: Any) -> Range:
         max(0, request.min_create_revision),
         max(0, request.max_create_revision),
     )
+
+
+def streamed_range_of(request: Any) -> Range:
+    """Return the request of RangeStream, which etcd serves only in key order and unfiltered."""
+    wanted = range_of(request)
+    if wanted.sort_order != "none" and (wanted.sort_order, wanted.sort_target) != ("ascend", "key"):
+        raise RpcError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+    mod = wanted.min_mod_revision or wanted.max_mod_revision
+    if mod or wanted.min_create_revision or wanted.max_create_revision:
+        raise RpcError(Status.UNIMPLEMENTED, "RangeStream does not support revision filters")
+    return wanted
 
 
 def put_of(request: Any) -> Put:
@@ -162,6 +174,11 @@ def range_response(answer: RangeAnswer, header: Any = None) -> Any:
     return pb.RangeResponse(
         header=header, kvs=_key_values(answer.entries), more=answer.more, count=answer.count
     )
+
+
+def range_chunk(answer: RangeAnswer, header: Any = None) -> Any:
+    """Return an answer as a message of RangeStream."""
+    return pb.RangeStreamResponse(range_response=range_response(answer, header))
 
 
 def encode_range(response: Any, entries: list[KeyValue]) -> bytes:

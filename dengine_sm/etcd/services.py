@@ -8,11 +8,17 @@ import asyncio
 import hashlib
 import secrets
 import zlib
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
+import attrs
+from google.protobuf.text_format import MessageToString
+
 from dengine_sm.contract import ApplyResult, ReadConsistency
+from dengine_sm.errors import RevisionError
 from dengine_sm.etcd.auth import Auth, Logins
-from dengine_sm.etcd.errors import error
+from dengine_sm.etcd.errors import error, rejection
 from dengine_sm.etcd.kv import (
     delete_of,
     delete_response,
@@ -20,8 +26,10 @@ from dengine_sm.etcd.kv import (
     encode_range,
     put_of,
     put_response,
+    range_chunk,
     range_of,
     range_response,
+    streamed_range_of,
     transaction_of,
     transaction_response,
 )
@@ -32,6 +40,7 @@ from dengine_sm.etcd.store import Store, number_of, value_of
 from dengine_sm.etcd.watch import WatchStream
 from dengine_sm.kv import (
     Compact,
+    Delete,
     DeleteAnswer,
     GrantLease,
     KeepAlive,
@@ -45,16 +54,29 @@ from dengine_sm.kv import (
     revision_of,
 )
 from dengine_sm.kv.commands import encode_put
+from dengine_sm.kv.reads import operations_in
+from dengine_sm.kv.results import TOO_LARGE, Answer
 from dengine_sm.node import Node
 from dengine_sm.rpc import Later, RpcError, Status
 
-VERSION = "3.6.6"
+VERSION = "3.7.0"
 """The etcd whose behaviour ours has; clients choose by it what they use."""
 _SHORT_RANGE_BYTES = 64 << 10
+_PAGE_BYTES = 1 << 30
+"""Most that a range with a limit returns: Kubernetes asks for 10,000 objects of any size."""
+_TRANSACTION_BYTES = 32 << 20
+"""A transaction that writes may return so much, so one that only reads may, too."""
+_CHUNK_BYTES = 1 << 20
+"""Of a streamed range, in one message."""
 _PIECE_BYTES = 256 << 10
 """Of a snapshot, in one message."""
 _LONGEST_TTL_S = 9_000_000_000
 _SHORTEST_TTL_S = 2
+_EVENTUAL = ReadConsistency.EVENTUAL
+
+
+def _consistency(is_serializable: bool) -> ReadConsistency:
+    return _EVENTUAL if is_serializable else ReadConsistency.LINEARIZABLE
 
 
 class Etcd(Recipes, Auth):
@@ -63,10 +85,19 @@ class Etcd(Recipes, Auth):
     Args:
         node: runs a key-value machine; may stop and start meanwhile.
         logins: checks passwords.
-        max_answer_bytes: that a range may have; more is refused.
+        max_answer_bytes: that a range without a limit may have; more is refused.
+        wait_for_room: returns when an answer that is larger than that can be sent.
     """
 
-    def __init__(self, node: Node, logins: Logins, max_answer_bytes: int) -> None:
+    def __init__(
+        self,
+        node: Node,
+        logins: Logins,
+        max_answer_bytes: int,
+        wait_for_room: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._wait_for_room = wait_for_room
+        self._large_page = asyncio.Lock()
         self._max_answer_bytes = max_answer_bytes
         self._long_range = asyncio.Lock()
         self._logins = logins
@@ -74,13 +105,14 @@ class Etcd(Recipes, Auth):
         self._store = Store(node)
         self.feed = self._store.feed
         """Other services watch keys through it, too."""
+        self.space = self._store.space
+        """Other services obey its quota, too."""
         self._url = ""
-        self._alarms: list[Any] = []
 
     def announce(self, address: str, *, is_encrypted: bool) -> None:
         """Set where clients reach this node."""
         self._url = f"http{'s' * is_encrypted}://{address}"
-        self._store.member_id = number_of(address)
+        self._store.member_id = self.space.member_id = number_of(address)
 
     # KV
 
@@ -105,16 +137,55 @@ class Etcd(Recipes, Auth):
         answer = await read(_SHORT_RANGE_BYTES)
         if answer is not None:
             return range_response(answer, self._store.header(answer.revision))
-        async with self._long_range:  # one at a time takes little memory, and time from others
-            answer = await read(self._max_answer_bytes)
+
+        async def encode(max_bytes: int) -> bytes | None:
+            answer = await read(max_bytes)
             if answer is None:
-                text = f"the range has more than {self._max_answer_bytes} bytes: set a limit"
-                raise RpcError(Status.RESOURCE_EXHAUSTED, text)
+                return None
             header = self._store.header(answer.revision)
             response = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
             entries = [*answer.entries]
             del answer  # see `encode_long`
             return await asyncio.to_thread(encode_range, response, entries)
+
+        most = self._max_answer_bytes
+        async with self._long_range:  # one at a time takes little memory, and time from others
+            encoded = await encode(most)
+        if encoded is None and wanted.limit and most < _PAGE_BYTES:
+            async with self._large_page:
+                encoded = await encode(most := _PAGE_BYTES)
+                await self._wait_for_room()
+        if encoded is None:
+            advice = "lower the limit" if wanted.limit else "set a limit"
+            text = f"the range has more than {most} bytes: {advice}"
+            raise RpcError(Status.RESOURCE_EXHAUSTED, text)
+        return encoded
+
+    async def RangeStream(self, call: Any) -> None:
+        """Send a range of any size in chunks, all as of one revision."""
+        request = await anext(call, pb.RangeRequest())
+        wanted, consistency = streamed_range_of(request), _consistency(request.serializable)
+        count, more = 0, False
+        if wanted.count_only:
+            page = await self._node.range(wanted, consistency=consistency)
+        else:
+            page = await self._node.range_page(wanted, _CHUNK_BYTES, consistency=consistency)
+        revision = page.revision
+        rest = attrs.evolve(wanted, revision=wanted.revision or revision)
+        while True:
+            count += page.count
+            if not page.more:
+                break
+            rest = attrs.evolve(rest, key=page.entries[-1].key + b"\0")
+            if more := count == wanted.limit:
+                uncounted = attrs.evolve(rest, count_only=True)
+                count += (await self._node.range(uncounted, consistency=_EVENTUAL)).count
+                break
+            await call.send(range_chunk(RangeAnswer(0, 0, False, page.entries)))
+            rest = attrs.evolve(rest, limit=wanted.limit and wanted.limit - count)
+            page = await self._node.range_page(rest, _CHUNK_BYTES, consistency=_EVENTUAL)
+        last = RangeAnswer(revision, count, more, page.entries)
+        await call.send(range_chunk(last, self._store.header(revision)))
 
     def Put(self, request: Any) -> Any:
         """Write a key."""
@@ -123,6 +194,8 @@ class Etcd(Recipes, Auth):
             request.lease or request.prev_kv or request.ignore_value or request.ignore_lease
         )
         if key and not has_options:
+            if self.space.is_limited:
+                self.space.admit(request.ByteSize())
             return Later(self._node.submit(encode_put(key, request.value)), self._answer_put)
         return self._put(put_of(request))
 
@@ -134,7 +207,8 @@ class Etcd(Recipes, Auth):
             (answer,) = (await self._store.transact(command)).answers
         except RpcError as exc:
             # If key and lease are missing, etcd tells the lease, unlike in a transaction.
-            if not command.lease or await self._node.lease(command.lease):
+            is_missing = exc.status in (Status.NOT_FOUND, Status.INVALID_ARGUMENT)
+            if not (is_missing and command.lease) or await self._node.lease(command.lease):
                 raise
             raise error("etcdserver: requested lease not found") from exc
         assert isinstance(answer, PutAnswer)
@@ -142,13 +216,56 @@ class Etcd(Recipes, Auth):
 
     async def DeleteRange(self, request: Any) -> Any:
         """Delete keys."""
-        (answer,) = (await self._store.transact(delete_of(request))).answers
+        delete = delete_of(request)
+        try:
+            (answer,) = (await self._store.transact(delete)).answers
+        except RpcError as exc:
+            if not delete.returns_previous or exc.message != rejection(TOO_LARGE).message:
+                raise
+            return await self._delete_large(delete)
         assert isinstance(answer, DeleteAnswer)
         return delete_response(answer, self._store.header(answer.revision))
 
+    async def _delete_large(self, delete: Delete) -> bytes:
+        """Delete more than the result of a log entry can return, and read it from the history."""
+        keys, most = Range(delete.key, delete.end), self._max_answer_bytes
+        async with self._long_range:
+            if (await self._node.range(keys, max_bytes=most)).more:
+                raise rejection(TOO_LARGE)
+            (answer,) = (await self._store.transact(Delete(delete.key, delete.end))).answers
+            assert isinstance(answer, DeleteAnswer)
+            if answer.deleted:
+                try:
+                    before = attrs.evolve(keys, revision=answer.revision - 1)
+                    previous = (await self._node.range(before, consistency=_EVENTUAL)).entries
+                except RevisionError as exc:
+                    text = "the keys are deleted, but their values were compacted meanwhile"
+                    raise RpcError(Status.INTERNAL, text) from exc
+                answer = attrs.evolve(answer, previous=previous)
+            return await self._encode(delete_response, answer)
+
+    async def _encode(self, respond: Callable[[Any, Any], Any], answer: Any) -> bytes:
+        """Encode a long answer in a thread."""
+        header = self._store.header(answer.revision)
+        return await asyncio.to_thread(lambda: respond(answer, header).SerializeToString())
+
     async def Txn(self, request: Any) -> Any:
-        """Execute a transaction."""
-        answer = decode_answer(await self._store.execute(transaction_of(request)))
+        """Execute a transaction; one that only reads bypasses the log."""
+        transaction = transaction_of(request)
+        answer: Answer | None
+        if all(isinstance(one, Range) for one in operations_in(transaction)):
+            operations = [*request.success, *request.failure]
+            is_eventual = {one.request_range.serializable for one in operations} == {True}
+            read = partial(
+                self._node.read_transaction, transaction, consistency=_consistency(is_eventual)
+            )
+            if answer := await read(_SHORT_RANGE_BYTES):
+                return transaction_response(answer, self._store.header(answer.revision))
+            async with self._long_range:
+                if answer := await read(max(self._max_answer_bytes, _TRANSACTION_BYTES)):
+                    return await self._encode(transaction_response, answer)
+            raise rejection(TOO_LARGE)
+        answer = decode_answer(await self._store.execute(transaction))
         assert isinstance(answer, TransactionAnswer)
         return transaction_response(answer, self._store.header(answer.revision))
 
@@ -246,8 +363,8 @@ class Etcd(Recipes, Auth):
 
     async def Status(self, _: Any) -> Any:
         """Describe this node. Each node takes writes; all name the same one as the leader."""
-        status, counted = self._node.status(), self._node.statistics()
-        size = max(1, counted.replay_bytes + counted.snapshot_bytes)  # `etcdctl` divides by it
+        status = self._node.status()
+        size = max(1, self._node.state_bytes())  # `etcdctl` divides by it
         leader = (await self._members())[0].ID
         header = await self._store.header_now()
         return pb.StatusResponse(
@@ -256,6 +373,11 @@ class Etcd(Recipes, Auth):
             storageVersion=VERSION,
             dbSize=size,
             dbSizeInUse=size,
+            dbSizeQuota=self.space.quota_bytes,
+            errors=[
+                MessageToString(pb.AlarmMember(memberID=member, alarm=kind), as_one_line=True)
+                for member, kind in self.space.alarms()
+            ],
             leader=leader,
             raftIndex=status.commit_index,
             raftTerm=header.raft_term,
@@ -263,20 +385,22 @@ class Etcd(Recipes, Auth):
         )
 
     async def Alarm(self, request: Any) -> Any:
-        """Keep the alarms that clients raise. They stop nothing here, and end with the process."""
-        one = pb.AlarmMember(memberID=request.memberID, alarm=request.alarm)
-        alarms = [one]
+        """List, raise or disarm the alarms of this node; they end with the process."""
+        one = request.memberID, request.alarm
+        found = []
         if request.action == pb.AlarmRequest.GET:
-            alarms = [alarm for alarm in self._alarms if request.alarm in (0, alarm.alarm)]
+            found = [alarm for alarm in self.space.alarms() if request.alarm in (0, alarm[1])]
         elif request.action == pb.AlarmRequest.DEACTIVATE:
-            alarms = [alarm for alarm in self._alarms if alarm == one]
-            self._alarms = [alarm for alarm in self._alarms if alarm != one]
-        elif one not in self._alarms:
-            self._alarms.append(one)
+            found = [one] if self.space.deactivate(*one) else []
+        elif request.alarm:
+            self.space.activate(*one)
+            found = [one]
+        alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in found]
         return pb.AlarmResponse(header=await self._store.header_now(), alarms=alarms)
 
     async def Defragment(self, _: Any) -> Any:
-        """Do nothing: engines compact by themselves. etcd sends no header here either."""
+        """Give unused disk space back. etcd sends no header here either."""
+        await self._node.defragment()
         return pb.DefragmentResponse()
 
     async def Hash(self, _: Any) -> Any:

@@ -9,6 +9,7 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.etcd.errors import error, rejection
 from dengine_sm.etcd.feed import Feed
 from dengine_sm.etcd.messages import pb
+from dengine_sm.etcd.space import Space, adds_data
 from dengine_sm.kv import (
     Change,
     Range,
@@ -49,8 +50,8 @@ class Store:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.feed = Feed(node)
+        self.space = Space(node)
         self.member_id = 0
-        self._cluster_id = number_of("dengine_sm")
         self._answer = pb.PutResponse()
         """Has only a header, and is used again and again, which takes a third of the time."""
         self._answer_header = self._answer.header
@@ -60,7 +61,7 @@ class Store:
         return self._fill(pb.ResponseHeader(), revision)
 
     def _fill(self, header: Any, revision: int) -> Any:
-        header.cluster_id = self._cluster_id
+        header.cluster_id = self.node.cluster_id
         header.member_id = self.member_id
         header.revision = revision
         header.raft_term = self.node.last_applied.term or 1
@@ -86,6 +87,8 @@ class Store:
             encoded = encode_command(command)
         except ValueError as exc:  # a number that etcd allows and we do not
             raise error(f"etcdserver: {exc}") from exc
+        if self.space.is_limited and adds_data(command):
+            self.space.admit(len(encoded))
         return value_of(await self.node.submit(encoded))
 
     async def transact(

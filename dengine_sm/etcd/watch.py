@@ -7,11 +7,14 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
+import attrs
+
 from dengine_sm.errors import RevisionError
 from dengine_sm.etcd.errors import refusal, rejection
 from dengine_sm.etcd.feed import Watcher
 from dengine_sm.etcd.messages import pb
 from dengine_sm.etcd.store import Store
+from dengine_sm.kv import Event
 from dengine_sm.kv.results import COMPACTED
 from dengine_sm.rpc import RpcError, Status
 
@@ -33,6 +36,17 @@ class _Watch(Watcher):
     """As the client asked; progress before it is not told, or the client would resume there."""
     is_idle = False
     """Nothing was sent since the last time for notices."""
+    _compacted = 0
+
+    def start_at_compacted(self) -> None:
+        """Omit previous values in the first revision: etcd has compacted them."""
+        self._compacted = self.revision
+        self._format = self._format, self.revision
+
+    def encode(self, event: Event) -> bytes:
+        if event.revision == self._compacted:
+            event = attrs.evolve(event, previous=None)
+        return super().encode(event)
 
 
 class WatchStream:
@@ -88,8 +102,7 @@ class WatchStream:
                 continue
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    revision, _ = await self._node.revisions()
-                    self._create(request.create_request, revision)
+                    self._create(request.create_request, *await self._node.revisions())
                 case "cancel_request":
                     watch_id = request.cancel_request.watch_id
                     if watch_id in self._watches:
@@ -111,7 +124,7 @@ class WatchStream:
     def _answer(self, revision: int, **fields: Any) -> None:
         self._answers.put_nowait(pb.WatchResponse(header=self._new_header(revision), **fields))
 
-    def _create(self, request: Any, revision: int) -> None:
+    def _create(self, request: Any, revision: int, compacted: int) -> None:
         key, end = request.key or b"\0", request.range_end
         problem = ""
         if request.start_revision < 0:
@@ -134,6 +147,8 @@ class WatchStream:
             puts=pb.WatchCreateRequest.NOPUT not in request.filters,
             deletes=pb.WatchCreateRequest.NODELETE not in request.filters,
         )
+        if start == compacted:
+            watch.start_at_compacted()
         watch.encoded_id = pb.WatchResponse(watch_id=watch_id).SerializeToString()
         watch.first_revision = request.start_revision
         watch.takes_fragments = request.fragment

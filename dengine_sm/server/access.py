@@ -12,6 +12,7 @@ import re
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any
+from weakref import WeakValueDictionary
 
 import attrs
 
@@ -35,6 +36,7 @@ from dengine_sm.kv.commands import plain_puts
 from dengine_sm.kv.state import end_of_prefix
 from dengine_sm.node import Node
 from dengine_sm.rpc import Call, RpcError, Status, WebHandler, client_host
+from dengine_sm.server.monitoring import ETCD_CHECKS
 from dengine_sm.users import (
     NOT_LOGGED_IN,
     ROOT,
@@ -49,11 +51,11 @@ from dengine_sm.users import (
 )
 
 _ROOT, _SESSION = Right(ROOT), Right("session")
-_CHECKS, _CHECKS_OF_HOST = 64, 4
+_CHECKS, _CHECKS_OF_HOST = 512, 64
 """Passwords that may wait to be checked, in all and from one address."""
 _NO_PASSWORD = f"{'0' * 32}:{'0' * 64}"
 """Takes as long to check as a real one, and is never right."""
-_OPEN_PAGES = {"/livez", "/readyz"}
+_OPEN_PAGES = {"/livez", "/readyz", "/health", *ETCD_CHECKS}
 """For load balancers and supervisors, which cannot log in."""
 _REFRESH_S = 1.0
 
@@ -195,6 +197,8 @@ class Access:
         """By the digests of credentials that are right: all tokens, and checked passwords."""
         self._checks: dict[tuple[str, str], asyncio.Task[Login | None]] = {}
         self._one_at_a_time = asyncio.Lock()
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By client address: each has one place in the queue, so addresses take turns."""
         self._use(Users())
         self.ssl_context = self._new_context() if settings.tls_cert else None
         self._seen = self._versions()
@@ -368,7 +372,7 @@ class Access:
     async def _check_password(self, credentials: str) -> Login | None:
         """Return the user whose name and password these are.
 
-        One is checked at a time, and few wait, so that guesses leave the node its time.
+        One is checked at a time, and the queue is bounded, so that guesses leave the node its time.
         """
         host = client_host.get()
         key = host, credentials
@@ -388,7 +392,7 @@ class Access:
             return None
         login = self._users.get(name)
         stored = (login and login.user.password) or _NO_PASSWORD
-        async with self._one_at_a_time:
+        async with self._turns.setdefault(host, asyncio.Lock()), self._one_at_a_time:
             token = await asyncio.to_thread(check_password, password, stored)
         if login is not None and token is not None:
             return attrs.evolve(login, token=token)

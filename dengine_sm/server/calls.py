@@ -43,7 +43,8 @@ from dengine_sm.errors import (
     RevisionError,
 )
 from dengine_sm.etcd.feed import Feed, Watcher
-from dengine_sm.kv import CompareAndSwap, Delete, Event, Put, encode_command
+from dengine_sm.etcd.space import Space, adds_data
+from dengine_sm.kv import CompareAndSwap, Delete, Event, Put, decode_command, encode_command
 from dengine_sm.kv.commands import encode_put
 from dengine_sm.kv.state import end_of_prefix
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
@@ -91,7 +92,8 @@ class Calls:
     address = ""
     """Where clients reach this node."""
 
-    def __init__(self, node: Node, feed: Feed, max_answer_bytes: int) -> None:
+    def __init__(self, node: Node, feed: Feed, space: Space, max_answer_bytes: int) -> None:
+        self._space = space
         self._feed = feed
         self._node = node
         self._max_answer_bytes = max_answer_bytes
@@ -104,6 +106,8 @@ class Calls:
     def HandleClientWrite(self, request: client_pb.ClientWriteRequest) -> Later:
         """Commit and apply one command; a failed comparison is no error."""
         write = request.command
+        if self._space.is_limited and not write.HasField("delete"):
+            self._space.admit(write.ByteSize())
         match write.WhichOneof("operation"):
             case "insert":
                 return Later(self._node.submit(_encode_insert(write.insert)), _answer_write)
@@ -239,6 +243,8 @@ class Calls:
         """
         commands = list(request.commands)
         del request  # it has a copy of them, and can be large
+        if self._space.is_limited and any(map(_may_add_data, commands)):
+            self._space.admit(sum(map(len, commands)))
         response, size = node_pb.ApplyCommandsResponse(), 0
         for start in range(0, len(commands), MAX_BATCH_COMMANDS):
             try:
@@ -352,6 +358,8 @@ class Calls:
             if isinstance(call, Query):
                 value = result_of(call, await self._query(call, arguments))
             else:
+                if self._space.is_limited:
+                    self._space.admit(request.ByteSize())
                 value = await self._node.execute(call, *arguments)
             return node_pb.CallMachineResponse(text=to_json(value))
         except (Rejected, CommandFailed) as exc:
@@ -409,6 +417,7 @@ class Calls:
             last_log_id=_log_id(status.last_log_id),
             entries=await self._count(),
             in_flight=status.in_flight,
+            state_bytes=self._node.state_bytes(),
         )
 
     async def _count(self) -> int | None:
@@ -421,11 +430,25 @@ class Calls:
         """Take a snapshot now."""
         return node_pb.TakeSnapshotResponse(snapshot=_snapshot(await self._node.take_snapshot()))
 
+    async def Defragment(self, _: node_pb.DefragmentRequest) -> node_pb.DefragmentResponse:
+        """Give unused disk space back."""
+        before = self._node.state_bytes()
+        await self._node.defragment()
+        return node_pb.DefragmentResponse(before_bytes=before, after_bytes=self._node.state_bytes())
+
     async def Backup(self, call: Any) -> None:
         """Take a snapshot, and send it as a tar archive."""
         await anext(call)  # an empty request, but this checks who is calling
         async for piece in self._node.backup():
             await call.send(node_pb.BackupPiece(data=piece))
+
+
+def _may_add_data(command: bytes) -> bool:
+    """Tell whether the quota applies; it does to every command that is not of `kv/3`."""
+    try:
+        return adds_data(decode_command(command))
+    except ValueError:
+        return bool(command)
 
 
 def _limited(answer: bytes, max_bytes: int) -> bytes:

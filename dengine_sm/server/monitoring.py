@@ -36,6 +36,14 @@ from dengine_sm.rpc import Status
 Answer = tuple[int, Mapping[str, str], bytes]
 """Status, headers and body."""
 
+ETCD_CHECKS = {
+    "/livez/serializable_read": "/livez",
+    "/readyz/serializable_read": "/livez",
+    "/readyz/data_corruption": "/livez",
+    "/readyz/non_learner": "/livez",
+    "/readyz/linearizable_read": "/readyz",
+}
+"""The paths of etcd's single health checks, and the pages that answer them."""
 _PATIENCE_S = 0.9
 """Kubernetes waits a second for a probe."""
 _PLAIN = {"content-type": "text/plain; charset=utf-8", "cache-control": "no-store"}
@@ -92,7 +100,7 @@ class Monitoring:
             "/livez": self._livez,
             "/readyz": self._readyz,
         }
-        page = pages.get(path)
+        page = pages.get(ETCD_CHECKS.get(path, path))
         if page is None:
             return 404, _PLAIN, f"no such page; there are {' '.join(pages)}\n".encode()
         if method not in ("GET", "HEAD"):
@@ -147,6 +155,7 @@ class Monitoring:
             "pending": counted.pending,
             "failed": counted.failed,
             "replay_bytes": counted.replay_bytes,
+            "state_bytes": self._node.state_bytes(),
             "snapshot_bytes": counted.snapshot_bytes,
             "snapshot_time": counted.snapshot_time,
             "commands": counted.commands.counts,
@@ -200,6 +209,7 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
             "Size of the log after the newest snapshot.",
             counted.replay_bytes,
         ),
+        "etcd_mvcc_db_total_size_in_bytes": ("Size of the stored state.", node.state_bytes()),
         "dengine_sm_free_bytes": ("Room on the disk of the data directory.", counted.free_bytes),
         "dengine_sm_snapshot_bytes": ("Size of the newest snapshot.", counted.snapshot_bytes),
         "dengine_sm_snapshot_timestamp_seconds": (
@@ -207,6 +217,8 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
             counted.snapshot_time,
         ),
     }
+    if quota := node.config.server.quota_bytes:  # alerts divide by it
+        gauges["etcd_server_quota_backend_bytes"] = ("Quota of the stored state.", quota)
     for name, (text, value) in gauges.items():
         yield GaugeMetricFamily(name, text, value)
     yield CounterMetricFamily(

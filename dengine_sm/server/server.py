@@ -87,8 +87,8 @@ class NodeServer:
         self._following: asyncio.Task[None] | None = None
         self._traffic = Traffic()
         self._monitoring = Monitoring(node, self._traffic)
-        self._etcd = Etcd(node, self._access, max_answer_bytes)
-        self._calls = Calls(node, self._etcd.feed, max_answer_bytes)
+        self._etcd = Etcd(node, self._access, max_answer_bytes, self._wait_for_room)
+        self._calls = Calls(node, self._etcd.feed, self._etcd.space, max_answer_bytes)
         self._server: rpc.Server | None = None
 
     async def __aenter__(self) -> Self:
@@ -125,6 +125,7 @@ class NodeServer:
                     unary,
                     streaming,
                     self._monitoring.is_ready,
+                    self._etcd.space,
                     access.guard(pages),
                 ),
                 self.address,
@@ -161,6 +162,10 @@ class NodeServer:
             await server.stop(grace_s)
         if self._following is not None:
             self._following.cancel()
+
+    async def _wait_for_room(self) -> None:
+        if self._server is not None:
+            await self._server.wait_for_room()
 
     def _handlers(self) -> tuple[dict[str, rpc.Handler], dict[str, rpc.StreamHandler]]:
         """Return what answers each call: those with one message each way, and the others."""
@@ -239,6 +244,7 @@ class NodeServer:
             return response
 
         def refuse(error: Exception) -> RpcError:
+            self._etcd.space.note(error)
             refusal = _refusal(path, error)
             counted.handled[refusal.status.name] += 1
             return refusal

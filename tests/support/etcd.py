@@ -19,6 +19,7 @@ METHODS = {
     method.input_type.name: (f"/{service.full_name}/{method.name}", method)
     for service in SERVICES
     for method in service.methods
+    if method.name != "RangeStream"  # it takes the request of Range
 }
 """Path and descriptor of a call, by the name of its request."""
 
