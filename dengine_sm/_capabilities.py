@@ -153,12 +153,16 @@ class Capabilities:
             **{one: optional(one) for one in ("settings_command", "users", "open_evaluator")},
             limit_answers=optional("limit_answers"),
             range_page=read("range_page"),
-            read_transaction=optional("read_transaction") or (lambda *_: None),
+            read_transaction=optional("read_transaction") or _not_implemented,
             events_at_once=optional("events_at_once") or read("events"),
             events_page=optional("events_page"),
             operations=machine if all(map(optional, _OPERATIONS)) else None,
             is_key_value=str(attribute(machine, "snapshot_format")).startswith("kv/"),
         )  # type: ignore[misc]  # mypy does not count the positional arguments
+
+
+def _not_implemented(*_: object) -> NoReturn:
+    raise NotImplementedError("the state machine answers transactions only through the log")
 
 
 def _lacks(name: str, method: str, *_: object, **__: object) -> NoReturn:

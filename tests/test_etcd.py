@@ -611,3 +611,14 @@ async def test_a_full_disk_raises_the_alarm_until_a_write_succeeds(
 
 async def test_headers_have_the_id_of_the_store(node: Node, client: Client) -> None:
     assert node.cluster_id == (await client("Put", pb.PutRequest(key=b"a"))).header.cluster_id
+
+
+async def test_a_machine_without_read_transaction_answers_through_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("dengine_sm.kv.KeyValueStateMachine.read_transaction")
+    node = NodeBuilder(NodeConfig(node=NodeSection(data_dir=tmp_path))).build()
+    async with node, NodeServer(node) as server, Channel(server.address) as channel:
+        request = pb.TxnRequest(success=[{"request_range": {"key": b"a"}}])
+
+        assert (await Client(channel)("Txn", request)).succeeded

@@ -9,6 +9,7 @@ import hashlib
 import secrets
 import zlib
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -49,13 +50,14 @@ from dengine_sm.kv import (
     Range,
     RangeAnswer,
     RevokeLease,
+    Transaction,
     TransactionAnswer,
     decode_answer,
     revision_of,
 )
 from dengine_sm.kv.commands import encode_put
 from dengine_sm.kv.reads import operations_in
-from dengine_sm.kv.results import TOO_LARGE, Answer
+from dengine_sm.kv.results import TOO_LARGE
 from dengine_sm.node import Node
 from dengine_sm.rpc import Later, RpcError, Status
 
@@ -252,22 +254,25 @@ class Etcd(Recipes, Auth):
     async def Txn(self, request: Any) -> Any:
         """Execute a transaction; one that only reads bypasses the log."""
         transaction = transaction_of(request)
-        answer: Answer | None
         if all(isinstance(one, Range) for one in operations_in(transaction)):
             operations = [*request.success, *request.failure]
             is_eventual = {one.request_range.serializable for one in operations} == {True}
-            read = partial(
-                self._node.read_transaction, transaction, consistency=_consistency(is_eventual)
-            )
-            if answer := await read(_SHORT_RANGE_BYTES):
-                return transaction_response(answer, self._store.header(answer.revision))
-            async with self._long_range:
-                if answer := await read(max(self._max_answer_bytes, _TRANSACTION_BYTES)):
-                    return await self._encode(transaction_response, answer)
-            raise rejection(TOO_LARGE)
+            with suppress(NotImplementedError):
+                return await self._read_transaction(transaction, _consistency(is_eventual))
         answer = decode_answer(await self._store.execute(transaction))
         assert isinstance(answer, TransactionAnswer)
         return transaction_response(answer, self._store.header(answer.revision))
+
+    async def _read_transaction(
+        self, transaction: Transaction, consistency: ReadConsistency
+    ) -> Any:
+        read = partial(self._node.read_transaction, transaction, consistency=consistency)
+        if answer := await read(_SHORT_RANGE_BYTES):
+            return transaction_response(answer, self._store.header(answer.revision))
+        async with self._long_range:
+            if answer := await read(max(self._max_answer_bytes, _TRANSACTION_BYTES)):
+                return await self._encode(transaction_response, answer)
+        raise rejection(TOO_LARGE)
 
     async def Compact(self, request: Any) -> Any:
         """Forget the history before a revision."""

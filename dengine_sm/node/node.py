@@ -647,6 +647,7 @@ class Node:
         Raises:
             RevisionError: a revision is compacted, or in the future.
             ValueError: the transaction has a put or a delete.
+            NotImplementedError: the state machine has no `read_transaction`; use `propose`.
         """
         if not all(isinstance(one, Range) for one in operations_in(transaction)):
             raise ValueError("the transaction has a put or a delete: use propose")
