@@ -211,6 +211,15 @@ def test_status_and_snapshot(node: RunningNode) -> None:
     assert "backend             file\n" in node.call("status").stdout
 
 
+def test_defrag_reports_the_sizes(node: RunningNode) -> None:
+    node.call("put", "large", "x" * 50_000)
+
+    [sizes] = node.events("defrag", "--json")
+    [status] = node.events("status", "--json")
+
+    assert status["state_bytes"] == sizes["after_bytes"] > 50_000
+
+
 def test_a_load_goes_on_at_another_address(tmp_path: Path) -> None:
     with running(tmp_path / "data") as first:
         first.call("load", HISTORY, "--until-line", "700")

@@ -7,7 +7,7 @@ import click
 from dengine_sm._compat.cli import copy
 from dengine_sm.cli.app import CommandGroup, example
 from dengine_sm.cli.backup import backup, restore, verify
-from dengine_sm.cli.client import call, cas, delete, get, put, query, scan, snapshot, status
+from dengine_sm.cli.client import call, cas, defrag, delete, get, put, query, scan, snapshot, status
 from dengine_sm.cli.config import config
 from dengine_sm.cli.conformance import conformance
 from dengine_sm.cli.coordination import elect, lease, lock, watch
@@ -38,6 +38,7 @@ def main() -> None:
 
 for _command in (
     *(run, recover, record, put, get, delete, cas, scan, call, query, load, dump, status, snapshot),
+    defrag,
     *(watch, lock, elect, lease),
     *(backup, verify, restore, copy),
     *(backends, check, conformance, new, config, user),

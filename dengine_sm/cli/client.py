@@ -199,6 +199,19 @@ def snapshot(ask: Ask, as_json: bool) -> None:
     _print({**attrs.asdict(taken), "checksum": taken.checksum.hex()}, as_json)
 
 
+@click.command(epilog=example("dengine-sm defrag --timeout 10m"))
+@node_options
+@json_option
+def defrag(ask: Ask, as_json: bool) -> None:
+    """Give unused disk space back.
+
+    The node rebuilds its state beside the old one, and serves meanwhile. That needs room for a
+    snapshot and a second copy of the state; the node's log shows the progress.
+    """
+    before, after = ask(lambda client: client.defragment())
+    _print({"before_bytes": before, "after_bytes": after}, as_json)
+
+
 def answer_no(reason: str) -> NoReturn:
     """End with the exit code that says no."""
     click.echo(reason, err=True)

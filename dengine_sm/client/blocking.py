@@ -251,6 +251,7 @@ class BlockingClient(_Blocking[Client]):
     call = _blocking(Client.call)
     status = _blocking(Client.status)
     take_snapshot = _blocking(Client.take_snapshot)
+    defragment = _blocking(Client.defragment)
 
     def scan_pages(
         self,

@@ -412,6 +412,7 @@ class Client:
             "last_log_id": attrs.asdict(_log_id(status.last_log_id)) if is_recent else None,
             "entries": status.entries if status.HasField("entries") else None,
             "in_flight": status.in_flight if is_recent else None,
+            "state_bytes": status.state_bytes,
             "snapshot": attrs.asdict(newest) if newest.index else None,
             "failure": status.failure or None,
             "shared_log": json.loads(status.shared_log_json or "null"),
@@ -428,6 +429,16 @@ class Client:
         )
         taken = response.snapshot
         return SnapshotMetadata(_log_id(taken.last_included), taken.checksum, taken.format)
+
+    async def defragment(self, *, timeout_s: float | None = None) -> tuple[int, int]:
+        """Give unused disk space back; return the size of the state before and after, in bytes."""
+        response = await self._call(
+            "Defragment",
+            node_pb.DefragmentRequest(),
+            node_pb.DefragmentResponse,
+            timeout_s=timeout_s,
+        )
+        return response.before_bytes, response.after_bytes
 
     async def backup(self) -> AsyncGenerator[bytes]:
         """Take a snapshot, and yield it as a tar archive, for `dengine-sm restore`.
