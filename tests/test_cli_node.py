@@ -204,6 +204,7 @@ def test_a_damaged_file_ends_where_the_damage_is(node: RunningNode, tmp_path: Pa
 
 
 def test_status_and_snapshot(node: RunningNode) -> None:
+    node.call("put", "before the snapshot", "1")
     [taken] = node.events("snapshot", "--json")
     [status] = node.events("status", "--json")
 
@@ -216,6 +217,7 @@ def test_defrag_reports_the_sizes(node: RunningNode) -> None:
 
     [sizes] = node.events("defrag", "--json")
     [status] = node.events("status", "--json")
+    node.call("delete", "large")
 
     assert status["state_bytes"] == sizes["after_bytes"] > 50_000
 
