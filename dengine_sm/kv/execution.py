@@ -142,10 +142,15 @@ class Values:
         return self._column.__getitem__
 
 
+class LongChunkError(Exception):
+    """A chunk scans more rows than its execution may."""
+
+
 class _Start:
     """The rows before the chunk; a view is opened when something is scanned."""
 
-    def __init__(self, engine: StoredEngine | MemoryEngine) -> None:
+    def __init__(self, engine: StoredEngine | MemoryEngine, most_rows: int | None) -> None:
+        self._rows_left = most_rows
         self.get = engine.get
         self.get_many = engine.get_many
         self._engine = engine
@@ -154,7 +159,22 @@ class _Start:
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         if self._view is None:
             self._view = self._engine.view()
-        return self._view.scan(start, stop)
+        if self._rows_left is None:
+            return self._view.scan(start, stop)
+        if isinstance(self._engine, MemoryEngine):
+            self._spend(self._engine.unsorted_keys(stop))
+        return self._counted(self._view.scan(start, stop))
+
+    def _counted(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        for row in rows:
+            self._spend(1)
+            yield row
+
+    def _spend(self, rows: int) -> None:
+        assert self._rows_left is not None
+        self._rows_left -= rows
+        if self._rows_left < 0:
+            raise LongChunkError
 
     def close(self) -> None:
         if self._view is not None:
@@ -165,7 +185,7 @@ class Execution:
     """One chunk on top of a state. Nothing is written: `rows` has the changes afterwards.
 
     Reads look at the changes first and at the engine second, so that an entry sees what earlier
-    ones of its chunk did (APPLY-4).
+    ones of its chunk did (APPLY-4). `run` raises `LongChunkError` after scanning `most_rows`.
     """
 
     def __init__(
@@ -175,6 +195,7 @@ class Execution:
         next_due: tuple[int, bytes],
         trimmed: bytes,
         large_answers_bytes: int,
+        most_rows: int | None = None,
     ) -> None:
         self.state = state.copy()
         self.rows: dict[bytes, bytes | None] = {}
@@ -183,7 +204,7 @@ class Execution:
         """No deadline is earlier; there may be none at it any more."""
         self.trimmed = trimmed
         """The history before this key is deleted."""
-        self._start = _Start(engine)
+        self._start = _Start(engine, most_rows)
         self._patched = Patched(self._start, self.rows)
         self._get = self._patched.get
         self._history = HistoryRow(engine.pack)

@@ -35,7 +35,8 @@ from dengine_sm.errors import (
 )
 from dengine_sm.kv import reads
 from dengine_sm.kv.commands import NO_USERS, Configure, Limits, Range, Transaction, encode_command
-from dengine_sm.kv.execution import Execution
+from dengine_sm.kv.execution import Execution, LongChunkError
+from dengine_sm.kv.renewals import Renewals
 from dengine_sm.kv.results import TOO_LARGE, Event, KeyValue, Lease, RangeAnswer, TransactionAnswer
 from dengine_sm.kv.state import (
     ATTACHED,
@@ -76,6 +77,8 @@ from dengine_sm.storage.store import engine_errors, forward_destroy, refuse, sto
 
 _FEW = 16
 """Results that are made while the log syncs; more would take longer than that."""
+_SHORT_ROWS = 4096
+"""A chunk that scans more is applied in a thread; deleting so many takes about 30 ms."""
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
 
 
@@ -129,8 +132,8 @@ class KeyValueStateMachine(BaseStateMachine):
         self._has_expired_keys = False
         self._trimmed = HISTORY
         self._users = NO_USERS
-        self._prepared: tuple[Sequence[Entry], Execution] | None = None
-        """What was executed before it is applied."""
+        self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
+        """What was executed before it is applied; None in its place if the chunk is long."""
         self._answers_bytes = NEVER
         forward_destroy(self, engine)
 
@@ -239,20 +242,34 @@ class KeyValueStateMachine(BaseStateMachine):
         """Execute entries that may be applied next; nothing is written."""
         self._prepared = None
         with suppress(Exception):  # applying them will tell
-            execution = self._execute(EntryBlock.of(chunk))
-            if len(chunk) <= _FEW:
+            execution = self._execute_short(chunk)
+            if execution is not None and len(chunk) <= _FEW:
                 execution.results = [*execution.results]
             self._prepared = chunk, execution
 
-    def _execute(self, block: EntryBlock) -> Execution:
+    def _renewals_during(self, chunk: Sequence[Entry]) -> Renewals | None:
+        """Prepare the next chunk; if it is long, return what answers renewals meanwhile."""
+        if self._prepared is None or self._prepared[0] is not chunk:
+            self.prepare(chunk)
+        if self._prepared is None or self._prepared[1] is not None:
+            return None
+        return Renewals(self._state, self._engine.get)
+
+    def _execute_short(self, chunk: Sequence[Entry]) -> Execution | None:
+        try:
+            return self._execute(chunk, _SHORT_ROWS)
+        except LongChunkError:
+            return None
+
+    def _execute(self, chunk: Sequence[Entry], most_rows: int | None = None) -> Execution:
         execution = Execution(
-            self._engine, self._state, self._next_due, self._trimmed, self._answers_bytes
+            self._engine, self._state, self._next_due, self._trimmed, self._answers_bytes, most_rows
         )
-        execution.run(block)
+        execution.run(EntryBlock.of(chunk))
         return execution
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
-        """Execute entries, and write what they change at once."""
+        """Execute entries, and write what they change at once; a long chunk in a thread."""
         if self._failure is not None:
             raise StorageError(f"stopped by an earlier failure: {self._failure}") from self._failure
         if self._get is refuse:
@@ -260,16 +277,23 @@ class KeyValueStateMachine(BaseStateMachine):
         if self._external and not (chunk and chunk[0].index == self._state.index + 1):
             return await apply_new(self, chunk)
         prepared, execution = self._prepared or (None, None)
-        if execution is None or prepared is not chunk:
-            with self._engine_errors("apply"):
-                execution = self._execute(EntryBlock.of(chunk))
         self._prepared = None
+        if prepared is not chunk:
+            with self._engine_errors("apply"):
+                execution = self._execute_short(chunk)
+        is_long = execution is None
+        if execution is None:
+            with self._engine_errors("apply"):
+                execution = await asyncio.to_thread(self._execute, chunk)
         state = execution.state
         # Readers in other threads look closely while either state has expired keys.
         has_expired_keys = execution.next_due[0] <= state.elapsed_ms
         self._has_expired_keys |= has_expired_keys
         try:
-            self._engine.write(execution.rows)
+            if is_long:
+                await asyncio.to_thread(self._engine.write, execution.rows)
+            else:
+                self._engine.write(execution.rows)
         except BaseException as exc:
             self._failure = exc
             with self._engine_errors("apply", execution.rows):

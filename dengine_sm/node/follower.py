@@ -6,22 +6,91 @@ import asyncio
 import heapq
 import logging
 import math
-from collections.abc import Callable, Coroutine
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias, TypeVar
 
-from dengine_sm.contract import LogId
+from dengine_sm.contract import ApplyResult, LogId, Outcome
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
 from dengine_sm.files import has_room, is_full_disk
-from dengine_sm.log.contract import Coming, CommitLog, PurgedError, SnapshotMark
+from dengine_sm.kv.renewals import Renewals
+from dengine_sm.log.contract import Coming, CommitLog, Committed, PurgedError, SnapshotMark
 from dengine_sm.node.host import MachineHost, StateDamagedError
 from dengine_sm.node.proposer import Proposer
 
+T = TypeVar("T")
+_Item: TypeAlias = Coming | Committed | SnapshotMark
+
 _RETRY_S = 1.0
+_AHEAD_BYTES = 64 << 20
 
 logger = logging.getLogger("dengine_sm.node")
+
+
+class _ReadAhead:
+    """The items of a log; reads on while a long chunk is applied, to answer lease renewals.
+
+    A client gives up its lock when a renewal has no answer within the time to live.
+    """
+
+    def __init__(self, items: AsyncIterator[_Item]) -> None:
+        self._items = items
+        self._read: deque[_Item] = deque()
+        self._reading: asyncio.Future[_Item | None] | None = None
+
+    def next(self) -> Awaitable[_Item | None]:
+        """Return the next item; None when the log is closed."""
+        return self._take() if self._read or self._reading else anext(self._items, None)
+
+    async def _take(self) -> _Item | None:
+        if self._read:
+            return self._read.popleft()
+        assert self._reading is not None
+        item = await self._reading
+        self._reading = None
+        return item
+
+    async def during(self, applying: Awaitable[T], chunk: Committed, renewals: Renewals) -> T:
+        """Apply a chunk, and answer the renewals in it and after it meanwhile."""
+        task = asyncio.ensure_future(applying)
+        try:
+            with suppress(Exception):  # of the log or the state: it comes again in its turn
+                size = sum(_answer_renewals(item, renewals) for item in (chunk, *self._read))
+                while size < _AHEAD_BYTES and (item := await self._read_until(task)):
+                    size += _answer_renewals(item, renewals)
+            return await task
+        finally:
+            task.cancel()
+
+    async def _read_until(self, task: asyncio.Future[Any]) -> _Item | None:
+        reading = self._reading = self._reading or asyncio.ensure_future(anext(self._items, None))
+        await asyncio.wait([task, reading], return_when=asyncio.FIRST_COMPLETED)
+        if task.done() or (item := reading.result()) is None:
+            return None
+        self._read.append(item)
+        self._reading = None
+        return item
+
+    async def aclose(self) -> None:
+        """Stop reading."""
+        if self._reading is not None:
+            self._reading.cancel()
+            await asyncio.gather(self._reading, return_exceptions=True)
+
+
+def _answer_renewals(item: _Item, renewals: Renewals) -> int:
+    """Answer the renewals of an item that are certain, and return its size."""
+    if not isinstance(item, Committed):
+        return 0
+    for position, value in renewals.answers(item.entries):
+        caller = item.batch.callers[position] if item.batch else None
+        if caller is not None and not caller.done():
+            index = item.entries.first_index + position
+            caller.set_result(ApplyResult(index, Outcome.APPLIED, value))
+    return sum(map(len, item.entries.payloads))
 
 
 class Follower:
@@ -48,6 +117,8 @@ class Follower:
         self.applied = LogId.ZERO
         self.times = (0, 0)
         """Of the last entry applied."""
+        self.long_index = 0
+        """Where the latest long chunk ends; it may have changed very many keys."""
         self.is_stopping = False
         self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
         """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
@@ -78,8 +149,11 @@ class Follower:
         host = self._host
         self.applied = host.applied
         is_live = await self._note_progress()
-        async with aclosing(self._log.follow(self.applied.index + 1)) as committed:
-            async for item in committed:
+        async with (
+            aclosing(self._log.follow(self.applied.index + 1)) as committed,
+            aclosing(_ReadAhead(committed)) as ahead,
+        ):
+            while (item := await ahead.next()) is not None:
                 if self._damage is not None:
                     raise StateDamagedError(str(self._damage)) from self._damage
                 if isinstance(item, Coming):
@@ -89,7 +163,11 @@ class Follower:
                     if self.at_mark is not None:
                         await self.at_mark()
                     continue
-                results = await host.apply(item.entries)
+                if renewals := host.renewals_during(item.entries):
+                    self.long_index = item.entries.last_id.index
+                    results = await ahead.during(host.apply(item.entries), item, renewals)
+                else:
+                    results = await host.apply(item.entries)
                 self.applied = item.entries.last_id
                 if item.batch is not None:
                     self._proposer.resolve(item.batch, results)

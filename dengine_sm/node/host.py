@@ -30,6 +30,8 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import is_full_disk, remove_directory
 from dengine_sm.identity import create_identity, identity_of, states_under
+from dengine_sm.kv import KeyValueStateMachine
+from dengine_sm.kv.renewals import Renewals
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.files import FileLog
 from dengine_sm.log.worker import in_thread
@@ -442,6 +444,12 @@ class MachineHost:
         can = self._rebuild.can if self._rebuild else self.can
         if can and can.prepare:
             can.prepare(entries)
+
+    def renewals_during(self, entries: EntryBlock) -> Renewals | None:
+        """Return what answers renewals while the next chunk is applied; None if that is short."""
+        if self._rebuild is None and isinstance(self.machine, KeyValueStateMachine):
+            return self.machine._renewals_during(entries)
+        return None
 
     async def apply(self, entries: EntryBlock) -> Sequence[ApplyResult]:
         """Apply a chunk, and check the answer.

@@ -146,6 +146,14 @@ class MemoryEngine(Engine):
         with self._lock:
             self._views = tuple(other for other in self._views if other is not view)
 
+    def unsorted_keys(self, stop: bytes | None) -> int:
+        """Return how many keys a scan up to `stop` has to sort first."""
+        if stop is not None and stop <= DATA:
+            return 0
+        if self._order is None or self._ordering.locked():
+            return len(self._rows)
+        return len(self._unordered or ())
+
     def page(
         self, start: bytes, stop: bytes | None, deleted: SortedList[bytes]
     ) -> tuple[list[bytes], bool]:

@@ -57,6 +57,9 @@ class _RecentRows:
 
     def add(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Add rows; the older half goes when there are too many."""
+        if _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:  # a copy would hold the interpreter lock
+            self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
+            return
         added = {**rows}  # a copy without a few is faster than a new dict
         for key in [key for key in rows if key < DATA and key != STATE]:
             del added[key]
