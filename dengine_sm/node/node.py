@@ -698,12 +698,14 @@ class Node:
                 return can.events(revision, key, end)
             return can.events_page(revision, key, end, max_bytes)
 
+        index = 0
         while True:
-            index = self._follower.applied.index
+            read_up_to, index = index, self._follower.applied.index
             latest, _ = await self._reads.soon(True, lambda can: can.revisions())
             revision = revision or latest + 1
             if revision <= latest:
                 are_few = latest - revision < _FEW_REVISIONS
+                are_few &= self._follower.long_index <= read_up_to
                 found = await self._reads.soon(True, read_few) if are_few else None
                 if found is None:
                     found = await self._reads.run(_EVENTUAL, read)
