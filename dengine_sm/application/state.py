@@ -24,7 +24,7 @@ from dengine_sm.codec import decode_prefix, encode
 from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.storage.engine import Engine, View
 from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import DATA, STATE, Rows, look_up_all
+from dengine_sm.storage.rows import DATA, STATE, Rows
 from dengine_sm.storage.store import StoredEngine, engine_errors, refuse, store_of
 
 Chore: TypeAlias = Callable[[Evaluation], None] | None
@@ -107,12 +107,12 @@ class ApplicationState:
         with engine_errors(self.directory, "open"):
             if isinstance(self.store, StoredEngine):
                 self.directory.mkdir(exist_ok=True)
-            self.store.open()
+            if isinstance(self.store, StoredEngine) and not self._has_checksums:
+                self.store.open_checked(self.directory, complete_rows)
+            else:
+                self.store.open()
             try:
                 self.rows = _LiveRows(self.store)
-                if isinstance(self.store, StoredEngine) and not self._has_checksums:
-                    with closing(self.store.view()) as view:
-                        look_up_all(complete_rows(view), self.store.has_all, self.directory)
                 self.reload()
             except BaseException:
                 self.store.close()

@@ -146,12 +146,15 @@ class KeyValueStateMachine(BaseStateMachine):
         with self._engine_errors("open"):
             if self._external is None:
                 self.directory.mkdir(exist_ok=True)
-            self._engine.open()
+            if self._has_checksums or self._external:
+                self._engine.open()
+            else:
+                self._engine.open_checked(self.directory, complete_rows)
             try:
                 if self._external and (name := self._external.other_format()):
                     self._refuse_until_reset(name)
                     return
-                if not self._has_checksums:
+                if self._external and not self._has_checksums:
                     self._verify()
                 self._read_state()
             except BaseException:

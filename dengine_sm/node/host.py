@@ -38,6 +38,7 @@ from dengine_sm.log.worker import in_thread
 from dengine_sm.node import _formats
 from dengine_sm.node.directory import DataDirectory, stored_by
 from dengine_sm.snapshots import SnapshotStore
+from dengine_sm.storage.checks import unseal
 from dengine_sm.storage.memory import MemoryEngine
 from dengine_sm.storage.store import directory_bytes
 
@@ -515,6 +516,8 @@ class MachineHost:
             await in_thread(machine.stop)
             if is_sound and rebuild is None:
                 await in_thread(self._directory.mark_closed, applied)
+            elif self._directory.state is not None:
+                await in_thread(unseal, self._directory.state)
 
 
 def check_formats(source: MachineSource, data_dir: Path) -> None:

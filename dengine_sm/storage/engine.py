@@ -54,6 +54,11 @@ class Engine(Reader, Protocol):
     """Whether the engine notices flipped bits by itself.
 
     Otherwise each row gets a checksum, and a start reads all rows to see that none is lost.
+
+    An engine whose state is wholly in the files of its directory, without subdirectories, may add
+    a method `skip_next_check()`. A clean stop then records checksums of these files. If they match
+    at the next start, the node calls that method before `open`, which may omit its own checks, and
+    reads all rows in the background.
     """
 
     def __init__(self, directory: Path) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -16,9 +18,10 @@ from dengine_sm.codec import encode
 from dengine_sm.contract import BaseStateMachine, destroy_method
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
+from dengine_sm.storage.checks import CompleteRows, is_sealed, scrub, seal, unseal
 from dengine_sm.storage.engine import Engine, View
 from dengine_sm.storage.memory import MemoryEngine
-from dengine_sm.storage.rows import DATA, STATE
+from dengine_sm.storage.rows import DATA, STATE, look_up_all
 
 _RECENT_BYTES = 64 << 20
 _OVERHEAD_BYTES = 128
@@ -27,6 +30,7 @@ _CRC_BYTES, _pack_crc = 4, Struct("<I").pack
 _CRC_RESIDUE = 0x2144DF1C
 """CRC-32 of everything that ends with its own CRC-32, little-endian."""
 
+logger = logging.getLogger("dengine_sm.storage")
 
 _Halves: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
 
@@ -95,9 +99,55 @@ class StoredEngine:
         self._users: list[None] = []
         """An item for each call and each view; `append` and `pop` are atomic."""
         self.max_key_bytes = engine.max_key_bytes
+        self._to_seal: Path | None = None
+        """The engine's directory, unless it takes no seal or may be damaged."""
+        self._scrubbing: threading.Thread | None = None
+        self._damage: CorruptionError | None = None
+        """What the scrub has found; from then on, only rows that are present are read."""
+
+    def open_checked(self, directory: Path, complete_rows: CompleteRows) -> None:
+        """Open the engine, and check all rows: now, or in the background if its seal matches."""
+        skip_next_check = getattr(self._engine, "skip_next_check", None)
+        was_sealed = skip_next_check is not None and is_sealed(directory)
+        if skip_next_check is not None:
+            unseal(directory)
+            if was_sealed:
+                skip_next_check()
+        self.open()
+        try:
+            if not was_sealed:
+                with closing(self.view()) as view:
+                    look_up_all(complete_rows(view), self.has_all, directory)
+        except BaseException:
+            self.close()
+            raise
+        self._to_seal = directory if skip_next_check else None
+        if was_sealed:
+            self._scrubbing = threading.Thread(
+                target=self._scrub,
+                args=(directory, complete_rows),
+                name="dengine-sm-scrub",
+                daemon=True,
+            )
+            self._scrubbing.start()
+
+    def _scrub(self, directory: Path, complete_rows: CompleteRows) -> None:
+        try:
+            with engine_errors(directory, "check the state"):
+                scrub(self.view, complete_rows, directory)
+        except NotRunningError:
+            return
+        except DEngineError as exc:
+            logger.error("the background check of the state has failed: %s", exc)
+            self._to_seal = None
+            if isinstance(exc, CorruptionError):
+                self._damage = exc
+        else:
+            logger.info("%s: the background check has found all rows", directory)
 
     def open(self) -> None:
         """Open the engine."""
+        self._damage = self._to_seal = None
         self._engine.open()
         try:
             with closing(self._engine.view()) as view:
@@ -114,9 +164,19 @@ class StoredEngine:
         while self._users:
             time.sleep(0.001)
         self._readable, self._recent = None, _RecentRows()  # a write may have ended meanwhile
+        if self._scrubbing is not None:
+            self._scrubbing.join()
+        directory, self._to_seal, self._scrubbing = self._to_seal, None, None
         self._engine.close()
+        if directory is not None:
+            seal(directory)
+
+    def _require_sound(self) -> None:
+        if self._damage is not None:
+            raise CorruptionError(str(self._damage), path=self._damage.path)
 
     def _enter(self) -> None:
+        self._require_sound()
         self._users.append(None)
         if self._get is refuse:
             self._users.pop()
@@ -141,6 +201,8 @@ class StoredEngine:
         finally:
             users.pop()
         if stored is None:
+            if self._damage is not None:
+                self._require_sound()
             return None
         if not self._adds_checksums:
             return stored[start:]
@@ -191,6 +253,9 @@ class StoredEngine:
             self._engine.write(stored)
             self._recent.add(rows)
             self._readable = self._recent.halves
+        except BaseException:
+            self._to_seal = None
+            raise
         finally:
             self._users.pop()
 

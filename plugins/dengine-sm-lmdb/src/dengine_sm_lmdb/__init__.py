@@ -81,10 +81,16 @@ class LMDBEngine(Engine):
         self._tuning = options or LMDBOptions()
         self._directory = directory
         self._file = directory / "data.mdb"
+        self._skips_check = False
+
+    def skip_next_check(self) -> None:
+        """Note that the file is as `close` left it."""
+        self._skips_check = True
 
     def open(self) -> None:
         """Check the file, and map it: LMDB trusts its pages, and may crash on a damaged one."""
-        has_pages = self._file.exists() and self._file.stat().st_size
+        skips_check, self._skips_check = self._skips_check, False
+        has_pages = not skips_check and self._file.exists() and self._file.stat().st_size
         if has_pages and (problems := verify(str(self._directory))):  # type: ignore[no-untyped-call]
             raise CorruptionError(f"{self._file}: is damaged or was cut: {problems[0]}")
         self._environment = self._map(max(self._tuning.map_size, _MAP_BYTES))

@@ -97,9 +97,15 @@ class SQLiteEngine(Engine):
         self._log = directory / "state.sqlite-wal"
         self._checkpoint = directory / "checkpoint"
         self._idle: list[sqlite3.Connection] = []
+        self._skips_check = False
+
+    def skip_next_check(self) -> None:
+        """Note that the files are as `close` left them."""
+        self._skips_check = True
 
     def open(self) -> None:
         """Connect, and check that the log and the pages are whole."""
+        skips_check, self._skips_check = self._skips_check, False
         self._checkpoint.touch()
         try:
             copied, has_ended = map(int, self._checkpoint.read_text().split())
@@ -116,15 +122,19 @@ class SQLiteEngine(Engine):
                 if has_ended and self._path.stat().st_size % page_bytes:
                     # SQLite would read zeros for the rest of the last page.
                     raise CorruptionError(f"{self._path}: was cut")
-                # Reading all rows misses damaged free space, through which a write destroys rows.
-                (verdict,) = self._writer.execute("PRAGMA quick_check(1)").fetchone()
-                if verdict != "ok":
-                    raise CorruptionError(f"{self._path}: is damaged: {verdict.splitlines()[-1]}")
+                if not skips_check:
+                    self._check_pages()
                 self._copied = copied if has_ended else -1
                 self._copy_log()
             except BaseException:
                 self._writer.close()
                 raise
+
+    def _check_pages(self) -> None:
+        # Reading all rows misses damaged free space, through which a write destroys rows.
+        (verdict,) = self._writer.execute("PRAGMA quick_check(1)").fetchone()
+        if verdict != "ok":
+            raise CorruptionError(f"{self._path}: is damaged: {verdict.splitlines()[-1]}")
 
     def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)

@@ -1,0 +1,86 @@
+"""Checks an engine that does not notice damage itself: all rows, or a seal over its files.
+
+A clean stop writes the file `SEAL`, with the size and CRC-32 of every other file. While it matches,
+the files are as the engine left them, and comparing takes a fraction of reading all rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import TypeAlias
+
+from zlib_ng.zlib_ng import crc32
+
+from dengine_sm.codec import encode
+from dengine_sm.storage.engine import View
+from dengine_sm.storage.rows import DATA, Rows, blocks_of, look_up_all
+
+CompleteRows: TypeAlias = Callable[[Rows], Iterator[tuple[bytes, bytes]]]
+"""Yields all rows of a machine, and raises `CorruptionError` if some are missing."""
+
+_SEAL = "SEAL"
+_SEALED_BYTES = 16 << 20
+"""A smaller state is checked row by row, in under a second."""
+
+
+def seal(directory: Path) -> None:
+    """Record the files of a closed engine, if they are large and the disk has room."""
+    with suppress(OSError):
+        if sum(path.stat().st_size for path in _files(directory)) >= _SEALED_BYTES:
+            (directory / _SEAL).write_bytes(_fingerprint(directory))
+
+
+def unseal(directory: Path) -> None:
+    """Have the next start check all rows."""
+    with suppress(OSError):  # a seal that stays does not match after a write
+        (directory / _SEAL).unlink()
+
+
+def is_sealed(directory: Path) -> bool:
+    """Tell whether the files are as they were sealed."""
+    try:
+        return (directory / _SEAL).read_bytes() == _fingerprint(directory)
+    except OSError:
+        return False
+
+
+def _files(directory: Path) -> list[Path]:
+    return sorted(path for path in directory.iterdir() if path.is_file() and path.name != _SEAL)
+
+
+def _fingerprint(directory: Path) -> bytes:
+    files = []
+    for path in _files(directory):
+        crc = 0
+        with path.open("rb", buffering=0) as file:
+            for piece in iter(partial(file.read, 1 << 18), b""):
+                crc = crc32(piece, crc)
+            files.append([bytes(Path(path.name)), file.tell(), crc])
+    return encode(files)
+
+
+def scrub(view: Callable[[], View], complete_rows: CompleteRows, directory: Path) -> None:
+    """Count all rows, and look up every key, while writes go on; ends when `view` raises.
+
+    Raises:
+        CorruptionError: rows are damaged or missing.
+    """
+    with closing(view()) as pinned:
+        for _ in blocks_of(complete_rows(pinned)):
+            view().close()
+    # A view for each block: an engine cannot reuse the pages that an open view shows.
+    start = DATA
+    while True:
+        with closing(view()) as pinned:
+            keys, values = next(blocks_of(pinned.scan(start, None)), ([], []))
+            if not keys:
+                return
+            look_up_all(zip(keys, values, strict=True), partial(_has_all, pinned), directory)
+        start = keys[-1] + b"\0"
+
+
+def _has_all(view: View, keys: Sequence[bytes]) -> bool:
+    return None not in map(view.get, keys)
