@@ -111,19 +111,17 @@ class MemoryEngine(Engine):
                     if key not in overwritten:
                         overwritten[key] = live.get(key)
                 view.deleted.update([key for key in absent if key in live])
-            growth = 0
-            for key, row in rows.items():
-                if row:
-                    growth += len(row)
-                if key in live:
-                    growth -= len(live[key])  # type: ignore[arg-type]  # None is never left in it
+            for key in rows:
                 if key >= DATA:
                     continue
-                if row is None:
+                if rows[key] is None:
                     self._bookkeeping.discard(key)
                 elif key not in live:
                     self._bookkeeping.add(key)
-            self._value_bytes += growth
+            # `map` is faster, and holds the interpreter lock until it ends.
+            old = map(live.get, rows) if len(rows) < _RUN else (live.get(key) for key in rows)
+            self._value_bytes -= sum(map(len, filter(None, old)))
+            self._value_bytes += sum(map(len, filter(None, rows.values())))
             if self._unordered is not None:
                 self._unordered.update(rows)
             live.update(rows)  # one step for readers in other threads; None reads as absent
