@@ -93,6 +93,18 @@ async def test_a_lease_that_ends_meanwhile_is_not_renewed(tmp_path: Path, is_rev
         assert not (await late).succeeded
 
 
+async def test_short_scans_leave_the_event_loop_after_a_huge_chunk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dengine_sm.kv.machine._HUGE_ROWS", 100)
+    async with node_on(tmp_path, "journal", clock=ManualClock()) as node:
+        await fill(node)
+        await submit(node, DELETE)
+
+        async with held(node, Delete(b"lock", b"locl")):
+            assert (await submit(node, KeepAlive(1))).succeeded
+
+
 @pytest.mark.parametrize("backend", BACKENDS)
 async def test_a_long_chunk_is_applied_and_replayed(
     tmp_path: Path, backend: str, monkeypatch: pytest.MonkeyPatch

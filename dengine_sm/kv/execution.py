@@ -157,6 +157,8 @@ class _Start:
         self._view: View | None = None
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        if self._rows_left == 0:
+            raise LongChunkError
         if self._view is None:
             self._view = self._engine.view()
         if self._rows_left is None:

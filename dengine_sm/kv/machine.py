@@ -79,6 +79,11 @@ _FEW = 16
 """Results that are made while the log syncs; more would take longer than that."""
 _SHORT_ROWS = 4096
 """A chunk that scans more is applied in a thread; deleting so many takes about 30 ms."""
+_HUGE_ROWS, _WARY_CHUNKS = 50_000, 10_000
+"""After a chunk that changes so many rows, so many chunks that scan anything count as long.
+
+RocksDB takes 0.4 s for a scan of one row next to a million deleted ones, until it compacts them.
+"""
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
 
 
@@ -135,6 +140,7 @@ class KeyValueStateMachine(BaseStateMachine):
         self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
         """What was executed before it is applied; None in its place if the chunk is long."""
         self._answers_bytes = NEVER
+        self._wary_chunks = 0
         forward_destroy(self, engine)
 
     # Starting and stopping
@@ -260,9 +266,15 @@ class KeyValueStateMachine(BaseStateMachine):
 
     def _execute_short(self, chunk: Sequence[Entry]) -> Execution | None:
         try:
-            return self._execute(chunk, _SHORT_ROWS)
+            return self._execute(chunk, 0 if self._wary_chunks else _SHORT_ROWS)
         except LongChunkError:
             return None
+
+    def _execute_long(self, chunk: Sequence[Entry]) -> Execution:
+        execution = self._execute(chunk)
+        is_huge = len(execution.rows) >= _HUGE_ROWS
+        self._wary_chunks = _WARY_CHUNKS if is_huge else max(0, self._wary_chunks - 1)
+        return execution
 
     def _execute(self, chunk: Sequence[Entry], most_rows: int | None = None) -> Execution:
         execution = Execution(
@@ -287,7 +299,7 @@ class KeyValueStateMachine(BaseStateMachine):
         is_long = execution is None
         if execution is None:
             with self._engine_errors("apply"):
-                execution = await asyncio.to_thread(self._execute, chunk)
+                execution = await asyncio.to_thread(self._execute_long, chunk)
         state = execution.state
         # Readers in other threads look closely while either state has expired keys.
         has_expired_keys = execution.next_due[0] <= state.elapsed_ms
