@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import operator
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, repeat
 from struct import Struct
 from typing import Any
@@ -64,6 +64,8 @@ from dengine_sm.kv.state import (
     HISTORY_ROW_BYTES,
     LEASE,
     PLAIN,
+    RELATIONS,
+    TARGETS,
     USERS,
     HistoryRow,
     Refused,
@@ -110,13 +112,6 @@ _NEW = HEADER.pack(0, 0, 1, 0)[8:]
 """The header of a new key behind its revision."""
 _TRIMMED_ROWS = 16
 """Rows of the history that a chunk deletes at most."""
-
-_RELATIONS: Mapping[str, Callable[[Any, Any], bool]] = {
-    "=": operator.eq,
-    "!=": operator.ne,
-    "<": operator.lt,
-    ">": operator.gt,
-}
 
 
 class Values:
@@ -491,8 +486,8 @@ class Execution:
     def _holds(self, compare: Compare) -> bool:
         self._expire_range(compare.key, compare.end)
         self._check_rows_read()
-        relation, operand = _RELATIONS[compare.relation], compare.operand
-        value_of = _TARGETS[compare.target]
+        relation, operand = RELATIONS[compare.relation], compare.operand
+        value_of = TARGETS[compare.target]
         rows = rows_in(self._patched, compare.key, compare.end)
         found = [relation(value_of(key_value(*row)), operand) for row in rows]
         if not found:  # an absent key has no value, and 0 for all else
@@ -726,12 +721,3 @@ class Execution:
 
 def _half(limits: Limits) -> int:
     return limits.history_bytes // 2
-
-
-_TARGETS: Mapping[str, Callable[[Any], Any]] = {
-    "value": operator.attrgetter("value"),
-    "version": operator.attrgetter("version"),
-    "create": operator.attrgetter("create_revision"),
-    "mod": operator.attrgetter("mod_revision"),
-    "lease": operator.attrgetter("lease"),
-}
