@@ -220,7 +220,7 @@ async def test_a_damaged_upload_is_not_published(old, tmp_path, monkeypatch):
     upload = SnapshotBoard.upload
 
     async def damaged(board, metadata, directory, position):
-        (directory / "extra").write_bytes(b"x")
+        (directory / "rows.cbor").write_bytes(b"x")
         return await upload(board, metadata, directory, position)
 
     with monkeypatch.context() as patch:
