@@ -268,7 +268,8 @@ def test_no_read_beside_a_write_is_older_than_another(tmp_path: Path) -> None:
     class Engine(JournalEngine):
         def write(self, rows: Mapping[bytes, bytes | None]) -> None:
             super().write(rows)
-            seen.append((machine.scan_prefix(b"").entries, machine.get(b"a")))
+            if b"a" in rows:
+                seen.append((machine.scan_prefix(b"").entries, machine.get(b"a")))
 
     machine = KeyValueStateMachine(tmp_path, Engine(tmp_path))
     machine.start()

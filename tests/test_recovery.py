@@ -18,6 +18,7 @@ from support.damage import damages, lay_out, read_tree, sampled
 from support.disk import Disk, newest, oldest, torn
 from support.nodes import node_on
 
+from dengine_sm.application.scope import OwnRows
 from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.errors import (
     CommitLogError,
@@ -30,11 +31,12 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.kv.state import ATTACHED, DUE, HISTORY, LEASE
+from dengine_sm.kv.state import ATTACHED, DUE, HISTORY, LEASE, complete_rows
 from dengine_sm.node import Node
 from dengine_sm.node.backup import verify_directory
 from dengine_sm.node.recover import go_on
 from dengine_sm.snapshots import verify_archive
+from dengine_sm.storage.overlay import Patched
 
 
 async def put(node: Node, number: int) -> None:
@@ -258,9 +260,13 @@ async def test_a_vanished_row_does_not_vanish_from_snapshots(tmp_path: Path, kin
         with closing(sqlite3.connect(tmp_path / "state-1" / "state.sqlite")) as database, database:
             first = "DELETE FROM rows WHERE key = (SELECT min(key) FROM rows WHERE key >= ?)"
             database.execute(first, [kind])
+            rows = database.execute("SELECT * FROM rows WHERE key >= x'0001'").fetchall()
 
-        with pytest.raises(CorruptionError, match="a scan finds"):
+        with pytest.raises(CorruptionError, match="is damaged or lost"):
             await node.take_snapshot()
+    without_catalog = Patched(OwnRows(), {key: row[:-4] for key, row in rows})
+    with pytest.raises(CorruptionError, match="a scan finds"):
+        [*complete_rows(without_catalog)]
 
 
 @pytest.mark.parametrize("backend", ["sqlite", "lmdb"])

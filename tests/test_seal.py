@@ -113,5 +113,5 @@ async def test_the_scrub_finds_a_row_that_only_a_scan_reaches(
     async with node_on(tmp_path, backend):
         await scrubbed()
 
-    assert "is not found" in caplog.text
+    assert "key-1400' is damaged or lost" in caplog.text
     assert not [*tmp_path.glob("state-*/SEAL")]

@@ -53,7 +53,8 @@ class Engine(Reader, Protocol):
     has_checksums: bool = False
     """Whether the engine notices flipped bits by itself.
 
-    Otherwise each row gets a checksum, and a start reads all rows to see that none is lost.
+    Otherwise each row gets a checksum, all keys are listed in rows that begin with two zero bytes,
+    which proves a key absent, and a start reads all rows.
 
     An engine whose state is wholly in the files of its directory, without subdirectories, may add
     a method `skip_next_check()`. A clean stop then records checksums of these files. If they match

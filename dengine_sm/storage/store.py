@@ -18,6 +18,7 @@ from dengine_sm.codec import encode
 from dengine_sm.contract import BaseStateMachine, destroy_method
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
+from dengine_sm.storage._catalog import OTHER_ROWS, Cataloged
 from dengine_sm.storage.checks import CompleteRows, is_sealed, scrub, seal, unseal
 from dengine_sm.storage.engine import Engine, View
 from dengine_sm.storage.memory import MemoryEngine
@@ -88,6 +89,8 @@ class StoredEngine:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self._rows: Engine | Cataloged = engine
+        """What is read and written: the engine, or what keeps a catalog in it."""
         self._recent = _RecentRows()
         self._readable: _Halves | None = None
         """Recent rows, where reads look first. None while the engine writes: readers of other
@@ -106,7 +109,7 @@ class StoredEngine:
         """What the scrub has found; from then on, only rows that are present are read."""
 
     def open_checked(self, directory: Path, complete_rows: CompleteRows) -> None:
-        """Open the engine, and check all rows: now, or in the background if its seal matches."""
+        """Open the engine with a catalog, and check all rows: in the background if it is sealed."""
         skip_next_check = getattr(self._engine, "skip_next_check", None)
         was_sealed = skip_next_check is not None and is_sealed(directory)
         if skip_next_check is not None:
@@ -115,9 +118,15 @@ class StoredEngine:
                 skip_next_check()
         self.open()
         try:
-            if not was_sealed:
-                with closing(self.view()) as view:
-                    look_up_all(complete_rows(view), self.has_all, directory)
+            cataloged = Cataloged(self._engine)
+            if not cataloged.exists():
+                self._check(directory, complete_rows)
+                cataloged.build()
+                self._rows, self._get = cataloged, cataloged.get
+            else:
+                self._rows, self._get = cataloged, cataloged.get
+                if not was_sealed:
+                    self._check(directory, complete_rows)
         except BaseException:
             self.close()
             raise
@@ -130,6 +139,10 @@ class StoredEngine:
                 daemon=True,
             )
             self._scrubbing.start()
+
+    def _check(self, directory: Path, complete_rows: CompleteRows) -> None:
+        with closing(self.view()) as view:
+            look_up_all(complete_rows(view), self.has_all, directory)
 
     def _scrub(self, directory: Path, complete_rows: CompleteRows) -> None:
         try:
@@ -155,7 +168,7 @@ class StoredEngine:
         except BaseException:
             self._engine.close()
             raise
-        self._get = self._engine.get
+        self._rows, self._get = self._engine, self._engine.get
 
     def close(self) -> None:
         """Close the engine when nothing uses it any more."""
@@ -218,7 +231,7 @@ class StoredEngine:
         missing = [at for at, row in enumerate(rows) if row is None]
         self._enter()
         try:
-            found = self._engine.get_many([keys[at] for at in missing])
+            found = self._rows.get_many([keys[at] for at in missing])
         finally:
             self._users.pop()
         for at, stored in zip(missing, found, strict=True):
@@ -234,7 +247,7 @@ class StoredEngine:
         """Pin the present state."""
         self._enter()
         try:
-            return _StoredView(self._engine.view(), self._adds_checksums, self._users)
+            return _StoredView(self._rows.view(), self._adds_checksums, self._users)
         except BaseException:
             self._users.pop()
             raise
@@ -250,7 +263,7 @@ class StoredEngine:
         self._enter()
         try:
             self._readable = None
-            self._engine.write(stored)
+            self._rows.write(stored)
             self._recent.add(rows)
             self._readable = self._recent.halves
         except BaseException:
@@ -281,7 +294,7 @@ class _StoredView:
         return _checked(key, stored) if stored is not None and self._has_added_checksums else stored
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        rows = self._view.scan(start, stop)
+        rows = self._view.scan(max(start, OTHER_ROWS), stop)
         if self._has_added_checksums:
             return ((key, _checked(key, stored)) for key, stored in rows)
         return rows

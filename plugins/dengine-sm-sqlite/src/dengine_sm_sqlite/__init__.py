@@ -11,6 +11,7 @@ import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
+from weakref import WeakSet
 
 import attrs
 from attrs.validators import ge
@@ -57,7 +58,8 @@ class SQLiteView:
     def __init__(self, connection: sqlite3.Connection, idle: list[sqlite3.Connection]) -> None:
         self._connection = connection
         self._idle = idle
-        self._scans: list[sqlite3.Cursor] = []
+        self._scans: WeakSet[sqlite3.Cursor] = WeakSet()
+        """Each open cursor slows the others; one that is dropped closes itself."""
         connection.execute("BEGIN")
         self.get(_WRITES)  # the first read pins the state
 
@@ -69,8 +71,9 @@ class SQLiteView:
         """Yield the rows of a range, in key order."""
         end, values = ("", []) if stop is None else ("AND key < ?", [stop])
         sql = f"SELECT key, value FROM rows WHERE key >= ? {end} ORDER BY key"  # noqa: S608
-        self._scans.append(self._connection.execute(sql, [start or b"\0", *values]))
-        return self._scans[-1]
+        scan = self._connection.execute(sql, [*map(bytearray, [start or b"\0", *values])])
+        self._scans.add(scan)
+        return scan
 
     def close(self) -> None:
         """End the transaction, and return the connection."""
