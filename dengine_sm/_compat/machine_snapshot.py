@@ -52,7 +52,7 @@ def install(state: ApplicationState, directory: Path) -> None:
 
 
 def _write(state: ApplicationState, changes: dict[bytes, bytes | None], progress: Progress) -> None:
-    state.seal(changes, progress)
+    state.add_progress(changes, progress)
     state.write(changes, progress)
 
 

@@ -17,7 +17,7 @@ from dengine_sm.application import calls, effects
 from dengine_sm.application.calls import Call
 from dengine_sm.application.effects import Effect
 from dengine_sm.application.evaluation import Answer, Evaluation
-from dengine_sm.application.failures import ConversionFailed, SchemaError, error_of
+from dengine_sm.application.failures import ConversionFailed, SchemaError, error_of, outdated
 from dengine_sm.application.schema import ANNOUNCE_MS
 from dengine_sm.application.state import ApplicationState, Chore
 from dengine_sm.application.timers import code_of, name_in
@@ -117,8 +117,8 @@ class Evaluator:
                 except ProposalOutcomeUnknown as exc:
                     raise _nothing_committed(exc) from exc
             return await self._commit(requests)
-        except SchemaError as exc:  # a newer one has taken force; clients fail over
-            raise NotRunningError(f"this node runs outdated code: {exc}") from exc
+        except SchemaError as exc:
+            raise outdated(exc) from exc
 
     async def _commit(self, requests: Sequence[Call | bytes], chore: Chore = None) -> Sequence[Any]:
         wants_turn = False

@@ -15,7 +15,7 @@ import attrs
 from dengine_sm.application.scalars import Codec
 from dengine_sm.application.values import Type, call_codec, type_of
 from dengine_sm.codec import decode_prefix, encode
-from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.errors import ConfigError, DEngineError, NotRunningError
 
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(attrs.field,))
@@ -112,6 +112,11 @@ class ConversionFailed(DEngineError):  # noqa: N818 - says what happened
 
 class SchemaError(ConfigError):
     """The class cannot read the stored state; `problems` names each place."""
+
+
+def outdated(cause: SchemaError) -> NotRunningError:
+    """Return the refusal of a node after a newer schema has taken force; clients fail over."""
+    return NotRunningError(f"this node runs outdated code: {cause}")
 
 
 def decode_answer(type_: Type, data: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -16,12 +16,12 @@ from dengine_sm.application.definition import MachineClass
 from dengine_sm.application.effects import Applying, Progress
 from dengine_sm.application.evaluation import SESSION_MS
 from dengine_sm.application.evaluator import Evaluator
-from dengine_sm.application.failures import SchemaError, answer_of, error_of
+from dengine_sm.application.failures import SchemaError, answer_of, error_of, outdated
 from dengine_sm.application.layout import NEXT_DUE, OLD_CALLS, SCHEMA, USERS
 from dengine_sm.application.operations import Command, Operation, Query, require, result_of
 from dengine_sm.application.schema import Limits
 from dengine_sm.application.state import ApplicationState, complete_rows
-from dengine_sm.codec import decode_prefix, encode
+from dengine_sm.codec import decode_prefix
 from dengine_sm.contract import (
     ApplyResult,
     BaseStateMachine,
@@ -31,14 +31,14 @@ from dengine_sm.contract import (
     SnapshotMetadata,
 )
 from dengine_sm.entries import EntryBlock, Results
-from dengine_sm.errors import ConfigError, NotRunningError, SnapshotError
+from dengine_sm.errors import ConfigError
 from dengine_sm.kv import KeyValueOptions
 from dengine_sm.kv.commands import NO_USERS
-from dengine_sm.snapshots import write_blocks
-from dengine_sm.storage.engine import Engine, View
+from dengine_sm.storage._snapshot import write_snapshot
+from dengine_sm.storage.engine import Engine
 from dengine_sm.storage.memory import MemoryEngine
 from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import SNAPSHOT_FILE, blocks_of, install_rows
+from dengine_sm.storage.rows import SNAPSHOT_FILE, install_rows
 from dengine_sm.storage.store import engine_errors, forward_destroy
 
 __all__ = ["Application", "answer_of", "error_of", "logger", "result_of"]
@@ -156,7 +156,7 @@ class Application(BaseStateMachine):
                 ):
                     rejected.add(at)
             progress.term = block.term
-            state.seal(changes, progress)
+            state.add_progress(changes, progress)
         except Exception:
             with engine_errors(self.directory, "apply"):
                 raise
@@ -230,8 +230,8 @@ class Application(BaseStateMachine):
             with self.state.reading() as scope:
                 operation = scope.binding.cls.operations.get(call.name, operation)
                 return scope.run(operation.function, args, kwargs, True)
-        except SchemaError as exc:  # a newer one has taken force; clients fail over
-            raise NotRunningError(f"this node runs outdated code: {exc}") from exc
+        except SchemaError as exc:
+            raise outdated(exc) from exc
 
     def describe_machine(self) -> dict[str, Any]:
         """Return the version in force, the oldest one in use, and what is unfinished."""
@@ -275,19 +275,11 @@ class Application(BaseStateMachine):
 
     async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
         """Write all rows, in key order: equal states give identical bytes on every engine."""
-        self.state.present()
-        with engine_errors(self.directory, "read"):
-            view = self.state.store.view()
-        # Stopping waits for the view, perhaps on the event loop: the thread has to close it.
-        blocks = self._snapshot_blocks(view)
-        return await write_blocks(new_snapshot_dir / SNAPSHOT_FILE, blocks, release=view.close)
-
-    def _snapshot_blocks(self, view: View) -> Iterator[bytes]:
-        with engine_errors(self.directory, "write a snapshot"):
-            for block in blocks_of(complete_rows(view)):
-                if not self.state.is_open:
-                    raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
-                yield encode(block)
+        state = self.state
+        state.present()
+        return await write_snapshot(
+            state.store, self.directory, complete_rows, lambda: state.is_open, new_snapshot_dir
+        )
 
     async def apply_snapshot_from_file(
         self, metadata: SnapshotMetadata, snapshot_path: Path

@@ -247,13 +247,13 @@ class ApplicationState:
         if not self.is_open:
             refuse()
 
-    def seal(self, changes: dict[bytes, bytes | None], progress: Progress) -> None:
+    def add_progress(self, changes: dict[bytes, bytes | None], progress: Progress) -> None:
         """Count the rows that there will be, and add the progress to the changes."""
         progress.rows += self._growth(changes)
         changes[STATE] = progress.pack()
 
     def write(self, changes: dict[bytes, bytes | None], progress: Progress) -> None:
-        """Write sealed changes."""
+        """Write changes, after `add_progress`."""
         try:
             self.store.write(changes)
         except BaseException as exc:

@@ -13,7 +13,7 @@ import attrs
 
 from dengine_sm._compat.constructors import accepts_store, apply_new
 from dengine_sm._compat.names import old_members
-from dengine_sm.codec import decode, encode
+from dengine_sm.codec import decode
 from dengine_sm.contract import (
     OLDEST_CONTRACT_VERSION,
     ApplyResult,
@@ -29,7 +29,6 @@ from dengine_sm.errors import (
     ConfigError,
     DEngineError,
     RevisionError,
-    SnapshotError,
     StorageError,
     StorageFormatError,
 )
@@ -61,14 +60,13 @@ from dengine_sm.kv.state import (
     user_key,
 )
 from dengine_sm.plugins import Backend
-from dengine_sm.snapshots import write_blocks
+from dengine_sm.storage._snapshot import write_snapshot
 from dengine_sm.storage.deadlines import NEVER
 from dengine_sm.storage.engine import Engine, ExternalEngine, View
 from dengine_sm.storage.rows import (
     SNAPSHOT_FILE,
     STATE,
     Rows,
-    blocks_of,
     install_rows,
     look_up_all,
     read_rows,
@@ -552,18 +550,13 @@ class KeyValueStateMachine(BaseStateMachine):
     async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
         """Write all rows, in key order: equal states give identical bytes (SNAP-3)."""
         self.last_applied()
-        with self._engine_errors("read"):
-            view = self._engine.view()
-        # Stopping waits for the view, perhaps on the event loop: the thread has to close it.
-        blocks = self._snapshot_blocks(view)
-        return await write_blocks(new_snapshot_dir / SNAPSHOT_FILE, blocks, release=view.close)
-
-    def _snapshot_blocks(self, view: View) -> Iterator[bytes]:
-        with self._engine_errors("write a snapshot"):
-            for block in blocks_of(complete_rows(view)):
-                if self._get is refuse:
-                    raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
-                yield encode(block)
+        return await write_snapshot(
+            self._engine,
+            self.directory,
+            complete_rows,
+            lambda: self._get is not refuse,
+            new_snapshot_dir,
+        )
 
     async def apply_snapshot_from_file(
         self, metadata: SnapshotMetadata, snapshot_path: Path
