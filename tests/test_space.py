@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import io
 import os
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 from support.applications import Inventory, node_of
 from support.nodes import BACKENDS, JournalEngine, node_on
 
+from dengine_sm import snapshots
 from dengine_sm.errors import NotRunningError, SnapshotError, StorageError
 from dengine_sm.kv import Compact, CompareAndSwap, Delete, Put, encode_command
 from dengine_sm.node import Node
+from dengine_sm.node.backup import check_backup
+from dengine_sm.node.host import MachineHost
 
 
 async def write_numbers(node: Node, written: list[bytes]) -> None:
@@ -105,3 +110,39 @@ async def test_stopping_ends_a_defragmentation(tmp_path: Path) -> None:
         await defragmenting
     async with node_on(tmp_path, "journal") as node:
         assert await node.read(b"key") == b"1"
+
+
+async def test_a_backup_that_overlaps_the_switch_of_states_succeeds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_pinned, may_write = asyncio.Event(), asyncio.Event()
+    replace, write_blocks = MachineHost._replace, snapshots.write_blocks
+    backups: list[asyncio.Task[bytes]] = []
+
+    async def write_later(*arguments: Any, **keywords: Any) -> bytes:
+        is_pinned.set()
+        await may_write.wait()
+        return await write_blocks(*arguments, **keywords)
+
+    async def back_up() -> bytes:
+        return b"".join([piece async for piece in node.backup()])
+
+    async def replace_during_a_backup(host: MachineHost, *arguments: Any) -> None:
+        await node.propose(encode_command(Put(b"key", b"1")))
+        monkeypatch.setattr("dengine_sm.kv.machine.write_blocks", write_later)
+        backups.append(asyncio.create_task(back_up()))
+        await is_pinned.wait()
+        await replace(host, *arguments)
+
+    monkeypatch.setattr(MachineHost, "_replace", replace_during_a_backup)
+    async with node_on(tmp_path, "journal") as node:
+        old, defragmenting = node._host.machine, asyncio.create_task(node.defragment())
+        while node._host.machine is old and not defragmenting.done():
+            await asyncio.wait([defragmenting], timeout=0.01)
+        await asyncio.wait([defragmenting], timeout=0.1)  # room to stop the old state too early
+        may_write.set()
+
+        await defragmenting
+
+        assert check_backup(io.BytesIO(await backups[0])).last_included.index > 0
+        assert [path.name for path in tmp_path.glob("state-*")] == ["state-2"]

@@ -171,6 +171,8 @@ class MachineHost:
         """What `machine` offers."""
         self.turn = asyncio.Lock()
         """Held while the machine is applied to, or pins its state for a snapshot."""
+        self.snapshotting = asyncio.Lock()
+        """Held while a snapshot is taken: the machine that it reads has to keep running."""
         self._source = source
         self._directory = directory
         self._snapshots = snapshots
@@ -434,6 +436,8 @@ class MachineHost:
                 finally:  # a cancelled call has recorded it, too
                     if self._directory.state == path:
                         self._use(new)
+            async with self.snapshotting:
+                pass  # a snapshot that began before the switch reads the old state
         finally:
             with suppress(Exception):  # it is deleted next
                 await in_thread((old if self.machine is new else new).stop)

@@ -50,7 +50,7 @@ class Snapshotter:
         self._store = store
         self._min_log_bytes = min_log_bytes
         self._on_damage = on_damage
-        self._writing = asyncio.Lock()
+        self._writing = host.snapshotting
         self._tasks: set[asyncio.Task[Any]] = set()
         self._waiting_for_mark: list[asyncio.Future[PublishedSnapshot | None]] = []
 
