@@ -18,6 +18,7 @@ from support.shell import Shell
 from dengine_sm import ConfigError, NodeConfig, load_config
 from dengine_sm.application.text import _duration
 from dengine_sm.cli import main, service
+from dengine_sm.cli.output import open_with_progress
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.structuring import structure
 from dengine_sm.users import check_password, hash_password
@@ -256,3 +257,18 @@ def test_text_of_users_cannot_forge_a_log_line(form: str, monkeypatch: pytest.Mo
     assert all(line.isprintable() for line in (first, *others))
     assert all(line.startswith("  ") for line in others)
     assert "a\\nERROR" in first
+
+
+def test_progress_leaves_standard_output_alone(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("rich.console.Console.is_terminal", True)
+    monkeypatch.setenv("TERM", "xterm")
+    Path("file").write_bytes(b"data")
+
+    with open_with_progress(Path("file")) as stream:
+        sys.stdout.write(f"{stream.read().decode()}\n")
+
+    printed = capsys.readouterr()
+    assert printed.out == "data\n"
+    assert "reading" in printed.err

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import ExitStack, aclosing, contextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import aclosing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,7 @@ import click
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli._types import InputFile, OutputFile, UserPath
 from dengine_sm.cli.app import example, run_async
-from dengine_sm.cli.output import print_json
+from dengine_sm.cli.output import _progress, open_with_progress, print_json
 from dengine_sm.cli.run import load_node_config, machine_of_stopped
 from dengine_sm.cli.target import Ask, config_options, json_option, node_options
 from dengine_sm.errors import SnapshotError, StorageError
@@ -82,46 +82,19 @@ async def write_backup(pieces: AsyncIterator[bytes], path: Path) -> None:
     with (
         storage_errors(path, "write"),
         open(path, "wb", opener=opener) as file,  # noqa: ASYNC230 - alone
-        _progress("backing up", None) as advance,
+        _progress() as progress,
     ):
+        task = progress.add_task("backing up", total=None)
         async for piece in pieces:
-            advance(file.write(piece))
-
-
-@contextmanager
-def _progress(action: str, total_bytes: int | None) -> Iterator[Callable[[int], None]]:
-    """Yield a function that counts bytes; a terminal shows them, and the time that has passed."""
-    from rich import progress
-    from rich.console import Console
-
-    console = Console(stderr=True)
-    columns = progress.BarColumn(), progress.DownloadColumn(), progress.TimeElapsedColumn()
-    shown = progress.Progress(
-        action, *columns, console=console, transient=True, redirect_stdout=False
-    )
-    with shown if console.is_terminal else ExitStack():
-        yield partial(shown.advance, shown.add_task(action, total=total_bytes))
-
-
-class _Counted:
-    """A stream that reports how much is read."""
-
-    def __init__(self, stream: ByteStream, advance: Callable[[int], None]) -> None:
-        self._stream, self._advance = stream, advance
-
-    def read(self, size: int) -> bytes:
-        data = self._stream.read(size)
-        self._advance(len(data))
-        return data
+            progress.advance(task, file.write(piece))
 
 
 @contextmanager
 def open_backup(file: Path) -> Iterator[ByteStream]:
     """Open a backup; errors name it."""
-    with storage_errors(file, "read"), file.open("rb") as stream:
+    with storage_errors(file, "read"), open_with_progress(file) as stream:
         try:
-            with _progress("reading", file.stat().st_size) as advance:
-                yield _Counted(stream, advance)
+            yield stream
         except SnapshotError as exc:
             raise SnapshotError(f"{file}: {exc}", path=file) from exc
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
 from dengine_sm import _input
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
 
 
 def json_fields(**fields: bytes) -> dict[str, Any]:
@@ -47,11 +50,23 @@ def _printable(cell: object) -> str:
     return _input.printable(text)
 
 
-def open_with_progress(file: Path) -> AbstractContextManager[BinaryIO]:
-    """Open a file to read it once; a terminal shows how far that is."""
+@contextmanager
+def _progress() -> Iterator[Progress]:
+    """Yield a display of bytes and elapsed time, which only a terminal on standard error shows."""
     from rich import progress
     from rich.console import Console
 
     console = Console(stderr=True)
-    is_hidden = not console.is_terminal
-    return progress.open(file, "rb", description="", console=console, disable=is_hidden)
+    columns = progress.BarColumn(), progress.DownloadColumn(), progress.TimeElapsedColumn()
+    shown = progress.Progress(
+        "{task.description}", *columns, console=console, transient=True, redirect_stdout=False
+    )
+    with shown if console.is_terminal else nullcontext():
+        yield shown
+
+
+@contextmanager
+def open_with_progress(file: Path) -> Iterator[BinaryIO]:
+    """Open a file to read it once; a terminal shows how far that is."""
+    with _progress() as progress, progress.open(file, "rb", description="reading") as stream:
+        yield stream
