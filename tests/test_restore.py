@@ -189,3 +189,15 @@ async def test_remaining_ttls_are_right_after_a_restart_and_in_a_backup(tmp_path
 
     async with node_on(tmp_path / "second", clock=clock) as node:
         assert await node.lease(7) == Lease(7, 50_000, 30_000, (b"a",))
+
+
+def test_dump_reads_a_snapshot_of_etcd(tmp_path: Path) -> None:
+    entries = [KeyValue(b"a", b"1", 2, 2, 1, 0), KeyValue(b"b", b"2", 3, 3, 1, 9)]
+    (file := tmp_path / "etcd.db").write_bytes(exported(entries, [Lease(9, 60_000, 1, ())], 3))
+
+    dumped = dengine_sm("dump", "--from", file)
+
+    assert [*map(json.loads, dumped.stdout.splitlines())] == [
+        {"op": "put", "key": "a", "value": "1"},
+        {"op": "put", "key": "b", "value": "2", "ttl_ms": 60_000},
+    ]

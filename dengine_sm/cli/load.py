@@ -30,12 +30,11 @@ from dengine_sm._compat.resume import ResumeFile
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli._types import InputFile, UserPath
 from dengine_sm.cli.app import example
-from dengine_sm.cli.backup import open_backup, verify_backup, write_backup
+from dengine_sm.cli.backup import open_backup, write_backup
 from dengine_sm.cli.output import json_fields, open_with_progress, print_json
 from dengine_sm.cli.target import Ask, json_option, node_options
 from dengine_sm.errors import ClientError, ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
-from dengine_sm.snapshots import receive_files
 from dengine_sm.structuring import structure
 
 if TYPE_CHECKING:
@@ -270,7 +269,7 @@ def _command_of(text: bytes) -> bytes:
     "file",
     type=InputFile(exists=True, dir_okay=False),
     metavar="BACKUP",
-    help="Read a backup, in place of a running node.",
+    help="Read a backup or a snapshot of etcd, in place of a running node.",
 )
 @old_option("--page", type=int, expose_value=False, advice="it has no effect: dump reads a backup")
 @node_options
@@ -291,10 +290,10 @@ def dump(prefix: bytes, file: Path | None, ask: Ask) -> None:
 
 
 def _read_backup(file: Path, directory: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
-    name = verify_backup(file).format
-    if not name.startswith("kv/"):
-        raise SnapshotError(f"{file}: has the format {name!r}, expected keys and values", path=file)
-    directory.mkdir()
+    from dengine_sm.node.backup import _unpack
+
     with open_backup(file) as stream:
-        receive_files(stream, directory)
-    yield from read_snapshot(directory)
+        snapshot = _unpack(stream, directory)
+        if not (name := snapshot.metadata.format).startswith("kv/"):
+            raise SnapshotError(f"has the format {name!r}, expected keys and values")
+    yield from read_snapshot(snapshot.directory)

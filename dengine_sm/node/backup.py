@@ -25,6 +25,7 @@ from dengine_sm.node.directory import DataDirectory, hand_to_owner, reached_in
 from dengine_sm.node.recover import copy_files, scratch_for
 from dengine_sm.snapshots import (
     ByteStream,
+    PublishedSnapshot,
     SnapshotStore,
     _read_exactly,
     describe,
@@ -93,7 +94,10 @@ def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> Sn
         store = SnapshotStore(directory.snapshots)
         store.open()
         try:
-            metadata = _receive(_Backup(backup), store)
+            snapshot, losses = _receive(_Backup(backup), store)
+            for loss in losses:
+                logger.warning("%s", loss)
+            metadata = snapshot.metadata
             if bump_revision:
                 written = store.new_directory("converted")
                 (received,) = store.paths()
@@ -112,21 +116,27 @@ def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> Sn
         return metadata
 
 
-def _receive(backup: _Backup, store: SnapshotStore) -> SnapshotMetadata:
+def _unpack(backup: ByteStream, directory: Path) -> PublishedSnapshot:
+    """Turn whatever `restore` reads into a verified snapshot under a new directory."""
+    store = SnapshotStore(directory)
+    store.open()
+    return _receive(_Backup(backup), store)[0]
+
+
+def _receive(backup: _Backup, store: SnapshotStore) -> tuple[PublishedSnapshot, list[str]]:
+    """Publish a backup in a store; also return what could not be taken over."""
     if backup.is_dsnap:
         from dengine_sm._compat.stored.convert import convert_backup
 
-        return convert_backup(backup, store, time.time_ns() // 10**6).metadata
+        return convert_backup(backup, store, time.time_ns() // 10**6), []
     written = store.new_directory("restored")
     if backup.is_etcd:
         metadata, losses = _convert_etcd(backup, written)
-        for loss in losses:
-            logger.warning("%s", loss)
     else:
         receive_files(backup, written)
-        metadata = describe(written).metadata
+        metadata, losses = describe(written).metadata, []
         _formats.check_known(metadata.format)
-    return store.publish(written, metadata).metadata
+    return store.publish(written, metadata), losses
 
 
 def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:
