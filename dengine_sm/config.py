@@ -98,14 +98,25 @@ def optional_host_and_port(section: Any, attribute: Any, value: str) -> None:
 def _address(text: str) -> str:
     """Return `HOST:PORT` of a URL; the validator refuses what is neither."""
     if len(_input.items(text)) > 1:
-        raise ValueError(f"expected one address, observed {text!r}; 0.0.0.0 stands for all")
+        raise ValueError(f"expected one address, observed {text!r}")
     try:
         return _input.address(text)
     except ValueError:
         return text
 
 
-_ADDRESS, _FILE = {"parse": _address}, {"parse": _input.path}
+def _listen_address(text: str) -> str:
+    """Do the same, and say what to write in place of etcd's list of URLs."""
+    if len(several := _input.items(text)) > 1:
+        port = _address(several[0]).rpartition(":")[2]
+        raise ValueError(
+            f"expected one address, observed {text!r}; a node listens on one only: choose one, or "
+            f"0.0.0.0:{port if port.isdigit() else 'PORT'} for all IPv4 interfaces"
+        )
+    return _address(text)
+
+
+_ADDRESS, _LISTEN, _FILE = {"parse": _address}, {"parse": _listen_address}, {"parse": _input.path}
 
 
 @retired(**sections.SERVER)
@@ -115,7 +126,7 @@ class ServerSection:
 
     enabled: bool = True
     """False runs the node without a network service."""
-    listen: str = attrs.field(default="127.0.0.1:9081", validator=host_and_port, metadata=_ADDRESS)
+    listen: str = attrs.field(default="127.0.0.1:9081", validator=host_and_port, metadata=_LISTEN)
     """`HOST:PORT`; port 0 takes any free port."""
     advertise: str = attrs.field(default="", validator=optional_host_and_port, metadata=_ADDRESS)
     """`HOST:PORT` that d-engine's clients are told; empty: found out from `listen`."""

@@ -226,6 +226,10 @@ def test_a_machine_may_be_named_by_its_file(tmp_path: Path) -> None:
         ("--machine ./absent.py:App", "no file"),
         ("--machine ./json.py:App", "another module is named 'json'"),
         ("--machine broken.py:App", "SyntaxError"),
+        (
+            "--listen-client-urls http://127.0.0.1:2379,http://localhost:2379",
+            "a node listens on one only: choose one, or 0.0.0.0:2379 for all IPv4 interfaces",
+        ),
         ("--client-cert-auth", "expected --trusted-ca-file"),
         ("--listen-client-urls http://127.0.0.1:0 --cert-file c --key-file k", "expected https"),
         (

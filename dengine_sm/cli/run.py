@@ -65,7 +65,7 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
     "--listen",
     "--listen-client-urls",
     metavar="HOST:PORT",
-    help="Overrides [server] listen; port 0 takes a free one.",
+    help="Overrides [server] listen. One address; port 0 takes a free one.",
 )
 @click.option(
     "--advertise-client-urls",
