@@ -173,6 +173,16 @@ def find(kind: type[Plug], name: str) -> Plug:
     return plugs[0]
 
 
+def _spelling(kind: type[Plug], name: str) -> str:
+    """Return the one installed name that differs only in letter case; otherwise `name`."""
+    names = entry_points(group=GROUP).names
+    if name in names or name.lower() not in map(str.lower, names):
+        return name
+    # A backend of contract 1 may have this very name, without an entry point.
+    similar = {one.name for one in installed(kind) if one.name.lower() == name.lower()}
+    return similar.pop() if len(similar) == 1 else name
+
+
 def _refuse_conflict(name: str, owners: list[str]) -> None:
     if len(owners) > 1:
         text = f"{name!r} is registered by {' and '.join(sorted(owners))}; uninstall one"

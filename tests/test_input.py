@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 from support.shell import Shell
 
-from dengine_sm import ConfigError, NodeConfig, load_config
+from dengine_sm import ConfigError, NodeBuilder, NodeConfig, load_config, plugins
 from dengine_sm.application.text import _duration
 from dengine_sm.cli import main, service
 from dengine_sm.cli.output import open_with_progress
@@ -276,3 +276,20 @@ def test_progress_leaves_standard_output_alone(
     printed = capsys.readouterr()
     assert printed.out == "data\n"
     assert "reading" in printed.err
+
+
+async def test_names_of_plugins_ignore_letter_case() -> None:
+    typed = {"state_machine.backend": "FILE", "log.engine": "Embedded"}
+
+    async with NodeBuilder(load_config(environ={}, overrides=typed)).build() as node:
+        assert (node.status().backend, node.config.log.engine) == ("file", "embedded")
+
+
+@pytest.mark.parametrize("name", ["File", "FILE"])
+def test_letter_case_counts_between_two_similar_names(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    both = [plugins.Installed("file", "one 1.0"), plugins.Installed("File", "other 1.0")]
+    monkeypatch.setattr(plugins, "installed", lambda _: both)
+
+    assert plugins._spelling(plugins.Backend, name) == name

@@ -140,8 +140,9 @@ def load_node_config(
 ) -> NodeConfig:
     """Load the configuration that `config_options` and others ask for."""
     from dengine_sm.config import load_config
+    from dengine_sm.node.builder import _with_installed_names
 
-    return load_config(
+    config = load_config(
         config_file,
         overrides={
             "node.data_dir": data_dir,
@@ -152,6 +153,7 @@ def load_node_config(
             **{f"server.{field}": value for field, value in server.items()},
         },
     )
+    return _with_installed_names(config)
 
 
 def import_machine(place: str) -> Any:

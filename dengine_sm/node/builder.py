@@ -26,7 +26,7 @@ from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node.host import MachineSource, format_of
 from dengine_sm.node.node import Node
-from dengine_sm.plugins import Backend, LogBackend, find, structure_options
+from dengine_sm.plugins import Backend, LogBackend, _spelling, find, structure_options
 from dengine_sm.preflight import check_instance, check_log, check_machine
 
 ON = " on "
@@ -50,7 +50,7 @@ class NodeBuilder:
         self, config: NodeConfig | None = None, shutdown_event: asyncio.Event | None = None
     ) -> None:
         self._shutdown_event = shutdown_event
-        self._config = config or NodeConfig()
+        self._config = _with_installed_names(config or NodeConfig())
         self._machine: Any = self._config.state_machine.backend
         self._log: str | CommitLog = self._config.log.engine
         self._clock: Clock = SystemClock()
@@ -66,13 +66,13 @@ class NodeBuilder:
 
         An instance is reset and refilled at every start.
         """
-        self._machine = machine
+        self._machine = _spelling(Backend, machine) if isinstance(machine, str) else machine
         return self
 
     @old_parameters({"name_or_instance": "log"})
     def commit_log(self, log: str | CommitLog) -> NodeBuilder:
         """Use a commit log by name, or one that is not open."""
-        self._log = log
+        self._log = _spelling(LogBackend, log) if isinstance(log, str) else log
         return self
 
     def clock(self, clock: Clock) -> NodeBuilder:
@@ -179,6 +179,21 @@ class NodeBuilder:
         source = MachineSource(f"{name}{ON}{storage}", create, survives)
         source.formats()  # raises what is wrong with the choice, before the plugin is blamed
         return _checked(source)
+
+
+def _with_installed_names(config: NodeConfig) -> NodeConfig:
+    """Spell the names of plugins as they are installed: a data directory records them."""
+    section, log = config.state_machine, config.log
+    backend = _spelling(Backend, section.backend)
+    storage = section.storage and _spelling(Backend, section.storage)
+    engine = _spelling(LogBackend, log.engine)
+    if (backend, storage, engine) == (section.backend, section.storage, log.engine):
+        return config
+    return attrs.evolve(
+        config,
+        state_machine=attrs.evolve(section, backend=backend, storage=storage),
+        log=attrs.evolve(log, engine=engine),
+    )
 
 
 def backend_source(name: str, table: Any = None) -> MachineSource:
