@@ -293,3 +293,21 @@ def test_letter_case_counts_between_two_similar_names(
     monkeypatch.setattr(plugins, "installed", lambda _: both)
 
     assert plugins._spelling(plugins.Backend, name) == name
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("dengine-sm backup - | dengine-sm verify /dev/stdin", "/dev/stdin: sound"),
+        ("dengine-sm backup --json - > out.tar", '"file": "-"'),
+        ("echo text | dengine-sm verify --json -", '"path": "-"'),
+        ("echo text | dengine-sm dump --from /dev/fd/3 3<&0", "error: /dev/fd/3: "),
+        ("echo text | dengine-sm config check --json /dev/stdin", "/dev/stdin: cannot be read"),
+        ("echo | dengine-sm config check /dev/stdin", "/dev/stdin: no problems"),
+    ],
+)
+def test_messages_name_a_pipe_as_it_was_typed(shell: Shell, command: str, expected: str) -> None:
+    output = shell.run(f"({command}) 2>&1 || true")
+
+    assert expected in output
+    assert "dengine-sm-" not in output

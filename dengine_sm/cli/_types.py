@@ -19,6 +19,8 @@ from dengine_sm.files import storage_errors
 
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")
 _STDOUT = ("-", "/dev/stdout", "/dev/fd/1")
+_TYPED = "dengine_sm.typed"
+"""Key in `Context.meta` of what the user typed, by the temporary file that stands in for it."""
 
 
 class UserPath(click.Path):
@@ -49,7 +51,7 @@ class InputFile(UserPath):
         is_stdin = name in _STDIN
         if not is_stdin and not _is_stream(name):
             return name
-        copy = _temporary("stdin" if is_stdin else name, ctx)
+        copy = _temporary(name, ctx, "stdin" if is_stdin else name)
         with storage_errors(Path(name), "read"), ExitStack() as stack:
             if is_stdin:
                 _claim("stdin", ctx)
@@ -65,7 +67,7 @@ class OutputFile(UserPath):
         is_stdout = name in _STDOUT
         if not is_stdout and not _is_stream(name):
             return name
-        file = _temporary("stdout" if is_stdout else name, ctx)
+        file = _temporary(name, ctx, "stdout" if is_stdout else name)
         if is_stdout:
             _claim("stdout", ctx)
         ctx.with_resource(_sending(file, name))
@@ -96,10 +98,21 @@ def _is_stream(name: str) -> bool:
     return is_special and os.path.exists(name)
 
 
-def _temporary(name: str, ctx: click.Context) -> Path:
+def _temporary(typed: str, ctx: click.Context, name: str) -> Path:
     if ctx.parent is not None:  # click leaves a context open when a later argument is wrong
         ctx.parent.call_on_close(ctx.close)
-    return Path(ctx.with_resource(TemporaryDirectory(prefix="dengine-sm-")), Path(name).name)
+    directory = ctx.with_resource(TemporaryDirectory(prefix="dengine-sm-"))
+    path = Path(directory, Path(name).name)
+    ctx.meta.setdefault(_TYPED, {})[str(path)] = typed
+    return path
+
+
+def as_typed(text: object) -> str:
+    """Return a path or a message with the names of pipes in place of their temporary files."""
+    shown = str(text)
+    for path, typed in click.get_current_context().meta.get(_TYPED, {}).items():
+        shown = shown.replace(path, typed)
+    return shown
 
 
 def _claim(stream: str, ctx: click.Context) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm.cli import exit_codes
-from dengine_sm.cli._types import InputFile, OutputFile, UserPath
+from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed
 from dengine_sm.cli.app import example, run_async
 from dengine_sm.cli.output import _progress, open_with_progress, print_json
 from dengine_sm.cli.run import load_node_config, machine_of_stopped
@@ -63,9 +63,9 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
     finally:
         aside.unlink(missing_ok=True)
     if as_json:
-        print_json({"file": str(file), "last_applied": last.index})
+        print_json({"file": as_typed(file), "last_applied": last.index})
     else:
-        click.echo(f"{file}: has everything up to entry {last.index}")
+        click.echo(f"{as_typed(file)}: has everything up to entry {last.index}")
 
 
 async def _write_stopped(machine: str | None, options: dict[str, Any], path: Path) -> None:
@@ -132,13 +132,14 @@ def verify(path: Path, as_json: bool) -> None:
     problems = 0
     for found in findings:
         problems += found.problem is not None
+        name, problem = as_typed(found.path), found.problem and as_typed(found.problem)
         if as_json:
             last = found.last and found.last.index
-            print_json({"path": str(found.path), "last_applied": last, "problem": found.problem})
+            print_json({"path": name, "last_applied": last, "problem": problem})
         elif found.last is not None:
-            click.echo(f"{found.path}: sound, ends with entry {found.last.index}")
+            click.echo(f"{name}: sound, ends with entry {found.last.index}")
         else:
-            click.echo(found.problem)
+            click.echo(problem)
     if problems:
         raise click.exceptions.Exit(exit_codes.STORAGE)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 import click
 
-from dengine_sm.cli._types import InputFile
+from dengine_sm.cli._types import InputFile, as_typed
 from dengine_sm.cli.app import example
 from dengine_sm.cli.output import print_json
 from dengine_sm.cli.target import json_option
@@ -37,12 +37,12 @@ def config_check(file: Path | None, as_json: bool) -> None:
         except (ConfigError, PluginError) as exc:
             problems |= dict.fromkeys(getattr(exc, "problems", [str(exc)]))
     if as_json:
-        print_json({"problems": [*problems]})
+        print_json({"problems": [*map(as_typed, problems)]})
     if problems:
         heading = f"the configuration ({file or 'defaults'} and environment) is wrong:"
         raise ConfigError("\n  - ".join([heading, *problems]), problems=[*problems])
     if not as_json:
-        click.echo(f"{file or 'defaults and environment'}: no problems found")
+        click.echo(f"{as_typed(file or 'defaults and environment')}: no problems found")
 
 
 def _check(file: Path | None, part: str) -> None:

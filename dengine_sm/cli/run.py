@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm import _input
-from dengine_sm.cli._types import InputFile, OutputFile, UserPath
+from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed
 from dengine_sm.cli.app import example, run_async
 from dengine_sm.cli.output import print_json
 from dengine_sm.cli.service import (
@@ -329,9 +329,9 @@ def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
     recorded = write(import_machine(machine), data_dir, file)
     if as_json:
         print_json(
-            {"entries": recorded.entries, "file": str(file), "unchecked": recorded.unchecked}
+            {"entries": recorded.entries, "file": as_typed(file), "unchecked": recorded.unchecked}
         )
     else:
-        click.echo(f"recorded {recorded.entries} entries in {file}")
+        click.echo(f"recorded {recorded.entries} entries in {as_typed(file)}")
         for name, count in recorded.unchecked.most_common():
             click.echo(f"{name}: {count} calls are not reproducible, and will not be compared")
