@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -13,10 +13,11 @@ from support.nodes import BACKENDS, JournalEngine, node_on
 
 from dengine_sm.clock import ManualClock
 from dengine_sm.contract import ApplyResult
-from dengine_sm.kv import Delete, GrantLease, KeepAlive, Put, RevokeLease, encode_command
+from dengine_sm.kv import Delete, GrantLease, KeepAlive, Put, Range, RevokeLease, encode_command
 from dengine_sm.kv.commands import Command
 from dengine_sm.kv.results import LeaseAnswer, decode_answer
 from dengine_sm.node import Node
+from dengine_sm.storage.memory import MemoryEngine
 
 KEYS = [b"old/%03d" % number for number in range(200)]
 DELETE = Delete(b"old/", b"old0")
@@ -119,3 +120,33 @@ async def test_a_long_chunk_is_applied_and_replayed(
 
     async with node_on(tmp_path, "file") as node:
         assert (await node.scan()).entries == ((b"lock", b"2"),)
+
+
+@pytest.mark.parametrize("command", [DELETE, RevokeLease(1)])
+async def test_memory_deletes_in_steps_that_no_reader_sees(
+    tmp_path: Path, command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dengine_sm.storage.memory._STEP", 50)
+    write, steps, seen = MemoryEngine.write, [], set()
+
+    def write_and_read(engine: MemoryEngine, rows: Mapping[bytes, bytes | None]) -> None:
+        write(engine, rows)
+        steps.append(len(rows))
+        seen.update(map(machine.get, KEYS), machine.get_many(KEYS))
+        seen.update(machine.entry_at_once(key)[1] for key in KEYS)
+        seen.update(machine.range(Range(b"old/", b"old0")).entries)
+
+    async with node_on(tmp_path, "file", clock=ManualClock()) as node:
+        await fill(node)
+        machine = node._host.machine
+        with closing(machine.storage_engine.view()) as earlier, monkeypatch.context() as patch:
+            before = [*earlier.scan(b"", None)]
+            patch.setattr(MemoryEngine, "write", write_and_read)
+
+            await submit(node, command)
+
+            assert [*earlier.scan(b"", None)] == before
+        assert max(steps) == 50
+        assert seen == {None}
+        await submit(node, Put(KEYS[0], b"2"))
+        assert await node.read(KEYS[0]) == b"2"

@@ -714,7 +714,10 @@ class Execution:
         """Delete rows of the history that nothing can read any more, some for each chunk."""
         stop = history_key(max(self.state.compacted, 0))
         if self.trimmed < stop:
-            old = [key for key, _ in islice(self._patched.scan(self.trimmed, stop), _TRIMMED_ROWS)]
+            # A scan of `_patched` would sort all changes, holding the interpreter lock.
+            new = {key: row for key, row in self.rows.items() if self.trimmed <= key < stop}
+            rows = Patched(self._start, new).scan(self.trimmed, stop)
+            old = [key for key, _ in islice(rows, _TRIMMED_ROWS)]
             self.rows.update(dict.fromkeys(old))
             self.trimmed = old[-1] if len(old) == _TRIMMED_ROWS else stop
 

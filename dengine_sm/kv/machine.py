@@ -304,7 +304,8 @@ class KeyValueStateMachine(BaseStateMachine):
         self._has_expired_keys |= has_expired_keys
         try:
             if is_long:
-                await asyncio.to_thread(self._engine.write, execution.rows)
+                write = getattr(self._engine, "write_in_steps", self._engine.write)
+                await asyncio.to_thread(write, execution.rows)
             else:
                 self._engine.write(execution.rows)
         except BaseException as exc:
@@ -436,7 +437,7 @@ class KeyValueStateMachine(BaseStateMachine):
         """Return the store's revision and one key, without a view; None if it takes one."""
         state = self._present()
         stored = stored_key(key)
-        row = self._get(stored)
+        row = self._value(stored, 0)
         if self._has_expired_keys or self._present() is not state:
             return None
         return state.revision, None if row is None else key_value(stored, row)

@@ -17,6 +17,8 @@ from dengine_sm.storage.rows import DATA
 _PAGE = 1024
 _RUN = 8192
 """Keys sorted in one go: `sorted` holds the interpreter lock, this many for about 2 ms."""
+_STEP = 2048
+"""Rows that `write_in_steps` deletes in one go."""
 _ROW_BYTES = 128
 """What a row takes beside its value, roughly: a short key, two objects, a slot of the dict."""
 
@@ -54,6 +56,22 @@ class MemoryView:
         self._engine.forget(self)
 
 
+class _ViewInSteps(MemoryView):
+    """A view that was opened during `write_in_steps`, and has all of that write."""
+
+    def __init__(
+        self,
+        engine: MemoryEngine,
+        rows: dict[bytes, bytes | None],
+        written: Mapping[bytes, bytes | None],
+    ) -> None:
+        super().__init__(engine, rows)
+        self._written = written
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._written[key] if key in self._written else super().get(key)
+
+
 class MemoryEngine(Engine):
     """Rows in a dict; key order is kept once a range was read."""
 
@@ -62,7 +80,7 @@ class MemoryEngine(Engine):
     """Keeps a row of the history as it is: what changed keys were is in memory already."""
 
     def __init__(self, directory: Path) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._ordering = threading.Lock()
         self.open()
 
@@ -75,6 +93,8 @@ class MemoryEngine(Engine):
         """The keys before `DATA`. Applying reads them, and cannot wait for `_order`."""
         self._order: SortedList[bytes] | None = None
         self._unordered: set[bytes] | None = None
+        self._in_steps: Mapping[bytes, bytes | None] | None = None
+        """The rows of `write_in_steps`, until those that it deletes are gone."""
         # The dict's own method: a call between them costs as much as the read.
         self.get = self._rows.get  # type: ignore[method-assign, assignment]
 
@@ -93,7 +113,11 @@ class MemoryEngine(Engine):
 
     def value(self, key: bytes, start: int = 32) -> bytes | None:
         """Return the value of a key from an offset on; by default after a key-value header."""
-        row = self._rows.get(key)
+        if (written := self._in_steps) is None:
+            row = self._rows.get(key)
+        else:
+            with self._lock:  # until the first step is complete
+                row = written.get(key, self._rows.get(key))
         return None if row is None else row[start:]
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -129,13 +153,32 @@ class MemoryEngine(Engine):
             for key in absent:
                 del live[key]
 
+    def write_in_steps(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Do what `write` does, without keeping readers waiting while many rows are deleted.
+
+        For `value` and views, all rows change at once. `get` and `get_many` may find a deleted row
+        until this returns. The caller must not change `rows` afterwards.
+        """
+        present = {key: value for key, value in rows.items() if value is not None}
+        absent = (key for key, value in rows.items() if value is None)
+        with self._lock:
+            self._in_steps = rows
+            self.write(present)
+        while step := dict.fromkeys(islice(absent, _STEP)):
+            self.write(step)
+            if self._order is not None:
+                with self._ordering:  # or the next scan would wait for all steps to be sorted in
+                    self._update_order()
+        self._in_steps = None
+
     def flush(self) -> None:
         """Do nothing: the node's log and snapshots keep this state."""
 
     def view(self) -> MemoryView:
         """Pin the present state."""
         with self._lock:
-            view = MemoryView(self, self._rows)
+            rows, written = self._rows, self._in_steps
+            view = MemoryView(self, rows) if written is None else _ViewInSteps(self, rows, written)
             self._views = (*self._views, view)
             return view
 
@@ -161,19 +204,23 @@ class MemoryEngine(Engine):
                 keys = list(islice(self._bookkeeping.irange(start, stop, (True, False)), _PAGE))
         else:
             with self._ordering:
-                order = self._order if self._order is not None else self._build_order()
-                with self._lock:
-                    changed, self._unordered = self._unordered or (), set()
-                for key in changed:
-                    if key not in self._rows:
-                        order.discard(key)
-                    elif key not in order:
-                        order.add(key)
-                keys = list(islice(order.irange(start, stop, (True, False)), _PAGE))
+                keys = list(islice(self._update_order().irange(start, stop, (True, False)), _PAGE))
         is_last = len(keys) < _PAGE
         with self._lock:
             gone = list(deleted.irange(start, stop if is_last else keys[-1], (True, False)))
         return (sorted({*keys, *gone}) if gone else keys), is_last
+
+    def _update_order(self) -> SortedList[bytes]:
+        """Return all keys in order; the caller holds `_ordering`."""
+        order = self._order if self._order is not None else self._build_order()
+        with self._lock:
+            changed, self._unordered = self._unordered or (), set()
+        for key in changed:
+            if key not in self._rows:
+                order.discard(key)
+            elif key not in order:
+                order.add(key)
+        return order
 
     def _build_order(self) -> SortedList[bytes]:
         """Sort all keys while writes go on; those written meanwhile are sorted in later."""
