@@ -4,7 +4,22 @@ from __future__ import annotations
 
 from dengine_sm._compat import tables
 from dengine_sm._compat.names import old_names
-from dengine_sm.application import CommandFailed, Machine, Rejected, Timer, command, query
+from dengine_sm.application import (
+    CommandFailed,
+    IdempotencyKeyReused,
+    Machine,
+    Page,
+    Rejected,
+    Table,
+    Timer,
+    UniqueViolation,
+    after_commit,
+    command,
+    current_task,
+    query,
+    table,
+    task,
+)
 from dengine_sm.clock import ManualClock
 from dengine_sm.config import NodeConfig, load_config
 from dengine_sm.contract import (
@@ -39,7 +54,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.node import Node, NodeBuilder, NodeStatus
 from dengine_sm.plugins import Backend, CliCommand, LogBackend, NoOptions, hookimpl
-from dengine_sm.session import Session, open_session
+from dengine_sm.session import Once, Session, open_session
 
 __all__ = [
     "CONTRACT_VERSION",
@@ -55,6 +70,7 @@ __all__ = [
     "DEngineError",
     "DataLossError",
     "Entry",
+    "IdempotencyKeyReused",
     "LogBackend",
     "LogId",
     "Machine",
@@ -65,7 +81,9 @@ __all__ = [
     "NodeConfig",
     "NodeStatus",
     "NotRunningError",
+    "Once",
     "Outcome",
+    "Page",
     "PluginError",
     "ProposalOutcomeUnknown",
     "ReadConsistency",
@@ -81,12 +99,18 @@ __all__ = [
     "StateMachine",
     "StorageError",
     "Survives",
+    "Table",
     "Timer",
+    "UniqueViolation",
+    "after_commit",
     "command",
+    "current_task",
     "hookimpl",
     "load_config",
     "open_session",
     "query",
+    "table",
+    "task",
 ]
 
 

@@ -38,6 +38,8 @@ class NodeSection:
     """Holds log, state and snapshots; a relative path starts at the working directory."""
     require_data: bool = False
     """Refuse to start in an empty `data_dir`, so that an unmounted volume is noticed."""
+    run_tasks: bool = True
+    """Run the tasks of a `Machine`; turn it off on a copy of production data."""
 
 
 @retired(**sections.STATE_MACHINE)

@@ -513,6 +513,27 @@ class Evaluator(Protocol):
         ...
 
 
+class TaskRunner(Protocol):
+    """Does the work that committed commands have left, such as sending e-mail."""
+
+    async def run(self) -> None:
+        """Work until it is cancelled."""
+        ...
+
+    async def finish(self) -> None:
+        """Begin nothing more, and wait briefly for what has begun; the node is stopping."""
+        ...
+
+
+@runtime_checkable
+class SupportsTasks(Protocol):
+    """An `Evaluator` whose commands may leave tasks."""
+
+    def open_tasks(self, commit: Callable[[Any], Awaitable[object]]) -> TaskRunner:
+        """Return the runner for one run of a node; `commit` hands a request to the evaluator."""
+        ...
+
+
 @runtime_checkable
 class SupportsEvaluation(Protocol):
     """A machine that logs the effects of commands: no client's bytes become a log entry."""

@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import ParamSpec, TypeAlias, TypeVar, cast
 
-from dengine_sm.application import Command, Machine, result_of
+from dengine_sm.application import Command, Machine, require, result_of
+from dengine_sm.application.calls import check_key
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import DEngineError, ProposalOutcomeUnknown, SessionExpiredError
 from dengine_sm.kv.commands import Change, InSession, OpenSession, encode_command
@@ -123,6 +124,30 @@ class Session:
                 outcome_known=outcome_known,
             )
         return result
+
+
+class Once:
+    """Runs commands under an idempotency key; made by `once` of a node, client or connection.
+
+    Raises:
+        TypeError: the key is no text of 1 to 255 characters.
+    """
+
+    def __init__(self, key: str, propose: Propose, *, timeout_s: float = 30.0) -> None:
+        self._key, self._propose, self._timeout_s = check_key(key), propose, timeout_s
+
+    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command unless the key was used; a repetition gets the first result or rejection.
+
+        Raises:
+            IdempotencyKeyReused: the key was used for another command, or other arguments.
+            Rejected, CommandFailed: as for `Node.execute`.
+            ProposalOutcomeUnknown: no answer in time; repeat the call with the same key.
+        """
+        require(Command, call)
+        command = call.to_bytes(args, kwargs, self._key)
+        result, _ = await _send_until_known(self._propose, command, self._timeout_s)
+        return cast("R", result_of(call, result))
 
 
 async def _send_until_known(

@@ -71,7 +71,7 @@ def _fill(scope: Scope, name: str, items: Any) -> None:
     *keys, value = (released_codec(one, True).decode for one in field.types)
     if field.container is None:
         setattr(machine, name, value(items))
-    elif field.container is dict:
+    elif field.has_keys:
         pairs = zip(map(keys[0], items[::2]), map(value, items[1::2]), strict=True)
         getattr(machine, name).update(pairs)
     else:
@@ -87,7 +87,7 @@ def encoded_field(machine: Any, name: str) -> bytes | None:
     if field.container is None:
         return encode([name, encoders[0](held)])
     parts: Iterator[Any] = map(encoders[0], held)
-    if field.container is dict:
+    if field.has_keys:
         parts = chain.from_iterable(zip(parts, map(encoders[1], held.values()), strict=True))
     blocks = iter(lambda: [*islice(parts, _BLOCK_PARTS)], [])
     return b"".join(encode([name, block]) for block in blocks)

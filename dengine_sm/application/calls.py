@@ -21,7 +21,7 @@ import attrs
 from dengine_sm.application import effects, records
 from dengine_sm.application.definition import MachineClass
 from dengine_sm.application.operations import Operation
-from dengine_sm.application.scalars import Codec
+from dengine_sm.application.scalars import SCALARS, Codec
 from dengine_sm.application.values import Type, call_codec
 from dengine_sm.codec import decode_any, encode
 
@@ -30,8 +30,10 @@ _FORMS: dict[tuple[Any, ...], bool] = {
     (int, str, list, int, int): False,
     (int, str, list, str): True,
     (int, str, list, str, int, int): True,
+    (int, str, list, str, str): True,
 }
 """The classes in a call, and whether it names the machine."""
+_LONGEST_KEY = 255
 _VERSION_BITS = 128
 """Messages name the version, and Python refuses to print a number with thousands of digits."""
 
@@ -52,6 +54,8 @@ class Call:
     """Session and sequence."""
     is_local: bool = False
     """The caller is in this process, and gets a value instead of an encoded answer."""
+    key: str = ""
+    """The caller's idempotency key."""
 
     @property
     def codec_of(self) -> Callable[[Type], Codec]:
@@ -66,7 +70,13 @@ class Call:
         """Return the array that encodes it."""
         if self.data_name is None:
             return [self.version, self.name, self.values, *self.once]
-        return [self.version, self.name, self.values, self.data_name, *self.once]
+        return [
+            self.version,
+            self.name,
+            self.values,
+            self.data_name,
+            *(self.once or filter(None, [self.key])),
+        ]
 
 
 def decoded(data: bytes) -> Any:
@@ -81,7 +91,20 @@ def call_in(item: Any) -> Call | None:
     is_named = _FORMS.get(tuple(map(type, item[:7]))) if type(item) is list else None
     if is_named is None or item[0].bit_length() > _VERSION_BITS:
         return None
+    if type(item[-1]) is str and len(item) == 5:
+        is_key = 0 < len(item[4]) <= _LONGEST_KEY
+        return Call(item[0], item[1], item[2], item[3], key=item[4]) if is_key else None
     return Call(item[0], item[1], item[2], item[3] if is_named else None, once=item[3 + is_named :])
+
+
+def check_key(key: str) -> str:
+    """Return an idempotency key, or raise TypeError."""
+    if type(key) is not str or not 0 < len(key) <= _LONGEST_KEY:
+        raise TypeError(
+            f"expected an idempotency key of 1 to {_LONGEST_KEY} characters, observed {key!a:.80}"
+        )
+    text: str = SCALARS[str].encode(key)
+    return text
 
 
 def caller_of(newest: MachineClass, version: int, name: str) -> Operation[Any, Any, Any]:
@@ -120,7 +143,7 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
     is_announcement = type(item) is list and item[:1] == ["node"]
     if (
         is_announcement
-        or data.startswith(effects.MAGIC)
+        or data.startswith((effects.MAGIC, effects.TASK_REPORT))
         or effects.switch_version(item) is not None
     ):
         raise TypeError("only nodes write this kind of entry; nothing was proposed")

@@ -21,15 +21,17 @@ from collections.abc import (
     ValuesView,
 )
 from collections.abc import MutableSet as AbstractMutableSet
+from enum import IntEnum
 from itertools import chain
 from operator import index as as_index
 from struct import Struct
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm.application import layout
+from dengine_sm.application._tree import entries_in_leaf
 from dengine_sm.application.layout import GARBAGE, GENERATION, ITEMS, PLAIN, Column
 from dengine_sm.application.values import NotInForceError
-from dengine_sm.codec import encode
+from dengine_sm.codec import decode_prefix, encode
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage.overlay import Overlay, Pinned
 
@@ -71,7 +73,7 @@ def _parse(row: bytes | None) -> Header:
     return _EMPTY if row is None else (*_NUMBERS.unpack_from(row), row[24:])
 
 
-class _Container:
+class Container:
     """Rows under a header.
 
     Args:
@@ -94,7 +96,8 @@ class _Container:
     def _new_prefix(self, changes: Changes) -> bytes:
         if self._pending:
             raise NotInForceError(self._pending)
-        changes[GENERATION] = generation = encode(layout.read(self._rows, GENERATION, 0) + 1)
+        last = changes.get(GENERATION) or self._rows.get(GENERATION)
+        changes[GENERATION] = generation = encode(decode_prefix(last or b"\0") + 1)
         return ITEMS + generation
 
     def _present(self, row: bytes | None) -> bytes:
@@ -111,7 +114,7 @@ class _Container:
 
 
 @_borrowing(dict, "copy", "__or__", "__ror__", "__repr__")
-class StateDict(_Container, MutableMapping[K, V]):
+class StateDict(Container, MutableMapping[K, V]):
     """A dict of immutable values. A loop sees the keys that it had when the loop began.
 
     Args:
@@ -246,17 +249,17 @@ class StateDict(_Container, MutableMapping[K, V]):
     def __reversed__(self) -> Iterator[K]:
         return self._iter_keys(-1)
 
-    def keys(self) -> _Keys[K]:
+    def keys(self) -> StateKeys[K]:
         """Return a view of the keys."""
-        return _Keys(self)
+        return StateKeys(self)
 
-    def values(self) -> _Values[V]:
+    def values(self) -> StateValues[V]:
         """Return a view of the values."""
-        return _Values(self)
+        return StateValues(self)
 
-    def items(self) -> _Items[K, V]:
+    def items(self) -> StateItems[K, V]:
         """Return a view of the items."""
-        return _Items(self)
+        return StateItems(self)
 
     def popitem(self) -> tuple[K, V]:
         """Remove and return the newest entry."""
@@ -296,7 +299,9 @@ class StateDict(_Container, MutableMapping[K, V]):
         return position if position < stop else None
 
 
-class _Keys(KeysView[K]):
+class StateKeys(KeysView[K]):
+    """The keys of a dict or table."""
+
     _mapping: StateDict[K, Any]
 
     def __iter__(self) -> Iterator[K]:
@@ -306,7 +311,9 @@ class _Keys(KeysView[K]):
         return reversed(self._mapping)
 
 
-class _Values(ValuesView[V]):
+class StateValues(ValuesView[V]):
+    """The values of a dict or table."""
+
     _mapping: StateDict[Any, V]
 
     def __iter__(self) -> Iterator[V]:
@@ -316,7 +323,9 @@ class _Values(ValuesView[V]):
         return (value for _, value in self._mapping._iter_items(-1))
 
 
-class _Items(ItemsView[K, V]):
+class StateItems(ItemsView[K, V]):
+    """The items of a dict or table."""
+
     _mapping: StateDict[K, V]
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
@@ -395,7 +404,7 @@ class StateSet(AbstractMutableSet[K]):
 
 @_borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
 @_borrowing(list, "__lt__", "__le__", "__gt__", "__ge__")
-class StateList(_Container, MutableSequence[V]):
+class StateList(Container, MutableSequence[V]):
     """A list of immutable values; both ends change in constant time.
 
     A loop that begins before a command changes the list sees the items that it had then.
@@ -512,25 +521,45 @@ class StateList(_Container, MutableSequence[V]):
         return other + [*self]  # noqa: RUF005 - refuses what a list refuses
 
 
+class Discarded(IntEnum):
+    """Which items the order rows of a discarded container name."""
+
+    DICT, LIST, TABLE = range(3)
+
+
 def discard(rows: Overlay, key: bytes, *, is_list: bool) -> None:
     """Empty the container under a key, and leave its rows to `collect`."""
     length, first, end, prefix = _parse(rows.get(key))
     if length:
-        garbage, row = StateList[Any](rows, GARBAGE), PLAIN.pack([prefix, first, end, is_list])
-        garbage._splice(len(garbage), len(garbage), [row], {key: None})
+        leave_to_collect(rows, [(prefix, first, end, Discarded(is_list))], {key: None})
+
+
+def leave_to_collect(
+    rows: Overlay, spans: Iterable[tuple[bytes, int, int, Discarded]], also: Changes
+) -> None:
+    """Note the prefixes and positions of rows that nothing uses after some changes."""
+    garbage, new = (
+        StateList[Any](rows, GARBAGE),
+        [PLAIN.pack([*one[:3], one[3].value]) for one in spans],
+    )
+    garbage._splice(len(garbage), len(garbage), new, also)
 
 
 def collect(rows: Overlay, most: int) -> bool:
     """Delete the rows of some discarded items; return whether more are left."""
     garbage = StateList[Any](rows, GARBAGE)
     while most > 0 and garbage:
-        prefix, position, end, is_list = garbage[0]
+        prefix, position, end, kind = garbage[0]
         changes: Changes = {}
         while position < end and most > 0:
             key = prefix + b"o" + _place(position)
             changes[key] = None
-            row = None if is_list else rows.get(key)
-            if row and row[0]:
+            row = None if kind == Discarded.LIST else rows.get(key)
+            if row and kind == Discarded.TABLE:
+                items = [prefix + b"k" + layout.shortened(one) for one in entries_in_leaf(row)]
+                changes.update(dict.fromkeys(items))
+                most -= len(items)
+            elif row and row[0]:
                 changes[prefix + b"k" + row[1 : row[0] + 1]] = None
             elif row:
                 (position,) = _POSITION.unpack_from(row, 1)
@@ -538,7 +567,7 @@ def collect(rows: Overlay, most: int) -> bool:
             position, most = position + 1, most - 1
         rows.update(changes)
         if position < end:
-            garbage[0] = [prefix, position, end, is_list]
+            garbage[0] = [prefix, position, end, kind]
         else:
             del garbage[0]
     return bool(garbage)
@@ -564,9 +593,9 @@ COPIES: dict[type, Callable[[Any], Any]] = {
     StateDict: lambda items: dict(items.items()),
     StateSet: set,
     StateList: list,
-    _Keys: lambda view: dict.fromkeys(view).keys(),
-    _Values: lambda view: dict(enumerate(view)).values(),
-    _Items: lambda view: dict(view).items(),
+    StateKeys: lambda view: dict.fromkeys(view).keys(),
+    StateValues: lambda view: dict(enumerate(view)).values(),
+    StateItems: lambda view: dict(view).items(),
     dict: lambda items: {key: copied(value) for key, value in items.items()},
     list: lambda items: [*map(copied, items)],
     tuple: lambda items: tuple(map(copied, items)),

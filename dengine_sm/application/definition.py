@@ -10,8 +10,12 @@ from typing import Any, ClassVar, Protocol, TypeAlias, get_args, get_origin, get
 
 import attrs
 
+from dengine_sm.application._indexes import Declared, Order, orders_of
+from dengine_sm.application._table import Table
 from dengine_sm.application.operations import Command, Operation, named
 from dengine_sm.application.values import Type, call_codec, type_of
+
+_NO_DEFAULT: Any = object()
 
 
 @attrs.frozen
@@ -19,10 +23,17 @@ class Field:
     """A part of the state: a plain value, or a container of plain values."""
 
     container: type | None
-    """`dict`, `set`, `list`, or None for a plain value."""
+    """`dict`, `set`, `list`, `Table`, or None for a plain value."""
     types: tuple[Type, ...]
-    """Of the value, or of the items; two for a dict."""
+    """Of the value, or of the items; two for a dict or table."""
     default: Any
+    orders: Mapping[str, Order] = {}
+    """Of a table: that of each index, and under no name that of the keys."""
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether it is a dict or a table."""
+        return self.container in (dict, Table)
 
 
 class Defined(Protocol):
@@ -36,6 +47,7 @@ class Defined(Protocol):
     defined_at: ClassVar[str]
     converters: ClassVar[Mapping[str, Callable[[Any], Any]]]
     __dropped__: ClassVar[frozenset[str]]
+    __key_retention_ms__: ClassVar[int]
 
 
 MachineClass: TypeAlias = type[Defined]
@@ -48,7 +60,7 @@ def check_body(cls: type, root: type, reserved: frozenset[str]) -> None:
         raise TypeError(f"{cls.__name__}: Machine uses the name {taken[0]!r} itself")
     for name, value in vars(cls).items():
         has_type = name in annotations or name.startswith("__")  # Python's own are fine
-        if not has_type and isinstance(value, dict | list | set):
+        if not has_type and isinstance(value, dict | list | set | Declared):
             raise TypeError(f"{cls.__name__}.{name}: expected a type, or ClassVar")
     if sum(issubclass(base, root) for base in cls.__bases__) > 1:
         raise TypeError(f"{cls.__name__}: expected one Machine among its bases")
@@ -71,19 +83,29 @@ def fields_of(cls: type, names: Mapping[str, Any]) -> dict[str, Field]:
         if get_origin(hint) is ClassVar:
             continue
         with named(f"{cls.__name__}.{name}"):
-            container = get_origin(hint) if get_origin(hint) in (dict, set, list) else None
-            types = tuple(
-                type_of(part, names) for part in (get_args(hint) if container else [hint])
-            )
-            default = vars(cls).get(name)
-            if container and name in vars(cls):
-                raise TypeError("expected no default: it begins empty")
-            if not container:
-                if name not in vars(cls) and NoneType not in types[0].classes:
-                    raise TypeError("expected a default")
-                call_codec(types[0]).encode(default)
-            fields[name] = Field(container, types, default)
+            fields[name] = _field(hint, vars(cls).get(name, _NO_DEFAULT), names)
     return fields
+
+
+def _field(hint: Any, default: Any, names: Mapping[str, Any]) -> Field:
+    container = get_origin(hint) if get_origin(hint) in (dict, set, list, Table) else None
+    if hint is Table or (isinstance(default, Declared) and container is not Table):
+        raise TypeError("expected the type Table[key, value]")
+    types = tuple(type_of(part, names) for part in (get_args(hint) if container else [hint]))
+    if container not in (None, list) and types[0].is_mutable:
+        raise TypeError(f"{types[0]} can change: expected an immutable type for keys and in a set")
+    if container is Table and (default is _NO_DEFAULT or isinstance(default, Declared)):
+        declared = Declared({}) if default is _NO_DEFAULT else default
+        return Field(Table, types, None, orders_of(declared, *types))
+    if container and default is not _NO_DEFAULT:
+        raise TypeError("expected no default: it begins empty")
+    if default is _NO_DEFAULT:
+        if not container and NoneType not in types[0].classes:
+            raise TypeError("expected a default")
+        default = None
+    if not container:
+        call_codec(types[0]).encode(default)
+    return Field(container, types, default)
 
 
 def converters_of(

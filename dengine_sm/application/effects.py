@@ -30,6 +30,8 @@ from dengine_sm.storage.rows import STATE, Rows
 
 MAGIC = b"\xffE2"
 """No CBOR item begins like this, so no command does."""
+TASK_REPORT = b"\xffT1"
+"""Begins the request of a task runner: `[node, [[key of a task, its error or null], ...]]`."""
 _EFFECT, _WAIT, _END = range(3)
 _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str], _END: [int, int]}
 _OVERHEAD_BYTES = 100

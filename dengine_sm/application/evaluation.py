@@ -10,9 +10,12 @@ from threading import get_ident
 from typing import Any, TypeAlias
 
 from dengine_sm.application import calls, layout, schema
+from dengine_sm.application._idempotency import IdempotencyKeys
+from dengine_sm.application._tasks import Tasks
 from dengine_sm.application.calls import Call
 from dengine_sm.application.containers import StateDict, collect
 from dengine_sm.application.definition import MachineClass
+from dengine_sm.application.effects import TASK_REPORT
 from dengine_sm.application.failures import ConversionFailed, answer_of, error_of, refusal
 from dengine_sm.application.layout import (
     CONVERTING,
@@ -73,6 +76,7 @@ class Evaluation:
         self.rows = Overlay(OwnRows())
         self.sessions = StateDict[int, list[Any]](self.rows, SESSIONS)
         """By last use: its time, the sequence, whether the command succeeded, and its answer."""
+        self._keys = IdempotencyKeys(self.rows, newest)
         self.note_timer: Callable[[int], None] = lambda number: None
         """Told the number of a timer before it runs, and 0 after."""
         self.may_run_timers = True
@@ -130,12 +134,14 @@ class Evaluation:
         for request in requests:
             if rows.get(NEXT_DUE) != self._without_due and not self.run_due(seed, len(answers)):
                 break
-            if isinstance(request, bytes):
-                answers.append(self.run_other(request))
-            elif request.once:
-                answers.append(self.run_once(request, (seed, len(answers))))
+            if not isinstance(request, bytes):
+                run = self.run_once if request.once else self.run_call
+                answers.append(run(request, (seed, len(answers))))
+            elif request.startswith(TASK_REPORT):
+                Tasks(rows).report(request, self.elapsed_ms)
+                answers.append((True, None))
             else:
-                answers.append(self.run_call(request, (seed, len(answers))))
+                answers.append(self.run_other(request))
             if len(rows.changes) > _BATCH_ROWS or clock() > end_s:
                 break
         self._keep_up()
@@ -147,6 +153,8 @@ class Evaluation:
         operation = cls.operations.get(call.name)
         if operation is None or operation.is_read_only or call.version > cls.version:
             return False, self.not_in_force(call)
+        if call.key and (answer := self._keys.answer(call, self.elapsed_ms)):
+            return answer
         if call.version != cls.version:
             old_calls = layout.read(self.rows, OLD_CALLS, {}) | {call.version: self.elapsed_ms}
             self.rows.update({OLD_CALLS: encode(old_calls)})
@@ -155,13 +163,16 @@ class Evaluation:
             if call.is_local:
                 return True, self._run(operation, args, seed, operation.copy_of)
             finish = partial(operation.answer, codec_of=call.codec_of)
-            return True, self._run(operation, args, seed, finish)
+            answer = True, self._run(operation, args, seed, finish)
         except NotInForceError as exc:
             text = f"{call.name} writes {exc}, which takes force when all nodes have it"
             return False, refusal(text)
         except BaseException as exc:
             self.check_failure(exc, operation)
-            return False, answer_of(exc, operation.function, call.codec_of)
+            answer = False, answer_of(exc, operation.function, call.codec_of)
+        if call.key:
+            self._keys.remember(call, self.elapsed_ms, *answer)
+        return answer
 
     def not_in_force(self, call: Call) -> bytes:
         """Return the answer to a call that the class in force cannot run."""
@@ -297,17 +308,22 @@ class Evaluation:
     # Upkeep
 
     def _keep_up(self) -> None:
-        """Expire sessions, collect discarded rows, and convert values: a little of each."""
+        """Expire sessions and keys, collect rows, and convert values: a little of each."""
         rows = self.rows
         if not 0 <= self.elapsed_ms - self._swept_ms < 1000:
             self._swept_ms = self.elapsed_ms
             self.expire_sessions(_UPKEEP_ITEMS)
+            self._keys.expire(self.elapsed_ms)
         if rows.get(GARBAGE):
             collect(rows, 4 * _UPKEEP_ITEMS + len(rows.changes))  # faster than it can arise
-        if rows.get(CONVERTING) and not self.conversion_error:
+        self.convert(_UPKEEP_ITEMS)
+
+    def convert(self, most: int) -> None:
+        """Convert some values, and enter them into new indexes."""
+        if self.rows.get(CONVERTING) and not self.conversion_error:
             self._watchdog.running = "that converts the state", get_ident()
             try:
-                schema.convert_some(rows, self.scope.binding, _UPKEEP_ITEMS)
+                schema.convert_some(self.rows, self.scope.binding, most)
             except (ConversionFailed, NotInForceError, ValueError) as exc:
                 self.conversion_error = str(exc)
                 logger.error("converting pauses until the node starts with a fix: %s", exc)

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import threading
 import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
-from dengine_sm.application import calls, effects
+from dengine_sm.application import calls, effects, schema
+from dengine_sm.application._runner import TaskRunner
 from dengine_sm.application.calls import Call
 from dengine_sm.application.effects import Effect
 from dengine_sm.application.evaluation import Answer, Evaluation
@@ -21,7 +20,7 @@ from dengine_sm.application.failures import ConversionFailed, SchemaError, error
 from dengine_sm.application.schema import ANNOUNCE_MS
 from dengine_sm.application.state import ApplicationState, Chore
 from dengine_sm.application.timers import code_of, name_in
-from dengine_sm.application.watchdog import TimerNote
+from dengine_sm.application.watchdog import TimerNote, in_daemon
 from dengine_sm.contract import ApplyResult, EvaluationHost, Outcome
 from dengine_sm.errors import (
     CommitLogError,
@@ -31,13 +30,13 @@ from dengine_sm.errors import (
     ProposalOutcomeUnknown,
 )
 
-T = TypeVar("T")
-
 _SILENT_TURN_S = 1.0
 """Waiters end a turn that was not renewed for so long."""
 _RENEW_S = 0.25
 _LONGEST_TURN_S = 30.0
 _UPKEEP_S = 0.005
+_BUILT_ROWS = 2000
+_PROGRESS_S = 5.0
 _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
 
 logger = logging.getLogger("dengine_sm.application")
@@ -74,8 +73,28 @@ class Evaluator:
         await self._commit([], self._begin)
         if self._note.hung:
             self._note.forget()
+        await self._build_indexes()
         progress = self._state().progress
         return progress.switched_at if progress.has_old_entries else 0
+
+    async def _build_indexes(self) -> None:
+        """Enter all rows into the indexes that were added."""
+        told_s, rows = time.monotonic(), 0
+        while unready := schema.unready_indexes(self._state().rows):
+            await self._commit([], partial(Evaluation.convert, most=_BUILT_ROWS))
+            if problem := self._evaluation.conversion_error:
+                advice = "Start without the index, correct the rows, and add it again"
+                raise SchemaError(
+                    f"an index cannot be built: {problem}. {advice}", problems=[problem]
+                )
+            rows += _BUILT_ROWS
+            if time.monotonic() - told_s >= _PROGRESS_S:
+                told_s = time.monotonic()
+                logger.info("building %s: about %d rows so far", ", ".join(unready), rows)
+
+    def open_tasks(self, commit: Callable[[Any], Awaitable[object]]) -> TaskRunner:
+        """Return what runs the tasks that commands have stored."""
+        return TaskRunner(self._host, commit)
 
     def _begin(self, evaluation: Evaluation) -> None:
         self._announce(evaluation)
@@ -181,7 +200,10 @@ class Evaluator:
             return state.evaluate(evaluation, requests, self._host.stamp(), chore)
         with state.pinned() as rows:
             stamp = self._host.stamp()
-            running = _in_daemon(lambda: state.evaluate(evaluation, requests, stamp, chore, rows))
+            running = in_daemon(
+                lambda: state.evaluate(evaluation, requests, stamp, chore, rows),
+                "dengine-sm-evaluate",
+            )
             try:
                 if not await self._hold_turn(running, has_turn):
                     return await running
@@ -259,18 +281,3 @@ def _report_parked(number: int, name: str) -> None:
         number,
         name,
     )
-
-
-def _in_daemon(function: Callable[[], T]) -> asyncio.Future[T]:
-    """Run a function in a thread that, unlike an executor's, keeps no process from ending."""
-    future: Future[Any] = Future()
-    future.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as exc:
-            future.set_exception(exc)
-
-    threading.Thread(target=run, name="dengine-sm-evaluate", daemon=True).start()
-    return asyncio.wrap_future(future)

@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from dengine_sm.application import calls, effects, layout, timers
+from dengine_sm.application import calls, effects, layout, schema, timers
+from dengine_sm.application._tasks import Tasks
 from dengine_sm.application.calls import Call
 from dengine_sm.application.containers import length_in
 from dengine_sm.application.definition import MachineClass
@@ -247,6 +248,8 @@ class Application(BaseStateMachine):
             schemas = {name: f"{max(one)}:{one[max(one)].hex()}" for name, one in offers.items()}
             unfinished = {
                 "converting": [name for name in fields if fields[name]["earlier"]],
+                "building": schema.unready_indexes(rows),
+                "tasks": Tasks(rows).describe(),
                 "parked_timers": [f"{n}: {timers.name_in(scheduled[n])}" for n in scheduled.parked],
                 "schemas": schemas if len({*schemas.values()}) > 1 else {},
             }

@@ -8,6 +8,7 @@
     03 generation "k" identity  an item of a dict or set: position, stamp, value
     03 generation "o" position  its place in the insertion order; or an item of a list
 
+A table has such rows in a form of its own, see `_table.py`.
 A container gets a new generation when it is cleared. The old rows are collected later.
 """
 
@@ -36,6 +37,11 @@ TIMER_COUNT = b"\x01timer count"
 SIGNATURES = b"\x01signatures"
 PARKED = b"\x01parked"
 NEXT_DUE = b"\x01next due"
+IDEMPOTENCY_KEYS = b"\x01idempotency keys"
+NEW_TASKS = b"\x01new tasks"
+FAILING_TASKS = b"\x01failing tasks"
+TASK_COUNT = b"\x01task count"
+TASK_RUNNER = b"\x01task runner"
 ITEMS = b"\x03"
 
 LONGEST_IDENTITY = 64

@@ -69,11 +69,12 @@ class _PlainField:
 class Machine:
     """Base of application state machines.
 
-    `class Inventory(Machine, version=1)` declares fields and methods. A field is a `dict`, `set` or
-    `list` of immutable values, which begins empty, or an immutable value with a default.
+    `class Inventory(Machine, version=1)` declares fields and methods. A field is a `dict`, `set`,
+    `list` or `Table`, which begins empty, or a single value with a default.
 
     Stored data is identified by the name of the root class; `data_name` keeps that of a class that
     was renamed or deleted. `dropped` names fields that were removed, so that their data is deleted.
+    `key_retention` is how long idempotency keys are remembered, 24 hours unless given.
     """
 
     fields: ClassVar[Mapping[str, Field]] = {}
@@ -87,6 +88,7 @@ class Machine:
     converters: ClassVar[Mapping[str, Callable[[Any], Any]]] = {}
     """For fields whose type differs from that in the version before: what converts a value."""
     __dropped__: ClassVar[frozenset[str]] = frozenset()
+    __key_retention_ms__: ClassVar[int] = timedelta(hours=24) // _MILLISECOND
 
     now: datetime = EPOCH
     """When the command runs; never before the time of an earlier one."""
@@ -95,7 +97,12 @@ class Machine:
     __scope__: Scope
 
     def __init_subclass__(
-        cls, *, version: int = 1, data_name: str = "", dropped: Iterable[str] = ()
+        cls,
+        *,
+        version: int = 1,
+        data_name: str = "",
+        dropped: Iterable[str] = (),
+        key_retention: timedelta | None = None,
     ) -> None:
         """Read the types of fields and methods; raise TypeError for what cannot work."""
         frame = sys._getframe(1)
@@ -105,6 +112,10 @@ class Machine:
                 f"{cls.__name__}: inherits the data of {cls.data_name}, whose version "
                 f"{cls.version} has to stay as it is: expected version={cls.version + 1} or more"
             )
+        if key_retention is not None:
+            if not isinstance(key_retention, timedelta) or key_retention < _MILLISECOND:
+                raise TypeError(f"{cls.__name__}: expected a positive timedelta as key_retention")
+            cls.__key_retention_ms__ = key_retention // _MILLISECOND
         cls.version = version
         cls.defined_at = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         cls.data_name = data_name or cls.data_name or cls.__name__
@@ -138,6 +149,8 @@ class Machine:
 
     def __deepcopy__(self, memo: object) -> Self:
         copy = object.__new__(type(self))
+        if self.__scope__.loans is not None and not self.__scope__.rows.has_savepoint:
+            self.__scope__.loans.settle()
         scope = BareScope(copy, dict(self.__scope__.rows.scan(b"", None)))
         scope.set_times((self.now - EPOCH) // _MILLISECOND, self.__scope__.elapsed_ms)
         return copy

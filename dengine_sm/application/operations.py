@@ -3,6 +3,7 @@
 A call is one CBOR array; `session` and `sequence` are there for a call that is executed once:
 
     [version, name, [argument, ...], class, session, sequence]
+    [version, name, [argument, ...], class, idempotency key]
 
 Release 6286cdb left out the class. Such calls are answered in that release's encoding of values.
 """
@@ -11,8 +12,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial
 from types import MappingProxyType, NoneType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, get_type_hints, overload
 
@@ -78,12 +79,21 @@ class Operation(Generic[M_contra, P, R_co]):
         self.result = call_codec(self.result_type)
         self.has_exact_result = self.result_type.is_exact
 
+    @cached_property
+    def encoded_defaults(self) -> dict[int, Any]:
+        """The defaults that fit the types of their parameters, by position."""
+        defaults = {}
+        for at, one in enumerate(self.signature.parameters.values()):
+            with suppress(TypeError):
+                defaults[at] = self.codecs[at].encode(one.default)
+        return defaults
+
     def belong_to(self, machine: Any) -> Self:
         """Give calls and answers the version of a class."""
         self.version, self.data_name = machine.version, machine.data_name
         return self
 
-    def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int) -> bytes:
+    def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int | str) -> bytes:
         """Return a call, defaults included; raise TypeError for wrong arguments."""
         values = self.encode(self.bind(args, kwargs))
         return encode([self.version, self.name, values, self.data_name, *session])

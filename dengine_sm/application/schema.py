@@ -3,12 +3,13 @@
     {"version": 2, "fields": {name: {"container": "dict", "types": [shape, shape],
                                      "stamp": 1, "earlier": {stamp: [version, shape]}}}}
 
-`earlier` describes values of a dict that are not converted yet.
+`earlier` describes values of a dict or table that are not converted yet. A table also has
+`"indexes": {"show,placed": is_unique}`; every node keeps these up to date, whatever its class says.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import sha256
 from typing import Any, TypeAlias
@@ -16,6 +17,9 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm.application import layout
+from dengine_sm.application._indexes import Order
+from dengine_sm.application._loans import LendingDict, LendingList, Loans
+from dengine_sm.application._table import Table
 from dengine_sm.application.containers import StateDict, StateList, StateSet, discard, span
 from dengine_sm.application.definition import Field, MachineClass
 from dengine_sm.application.failures import ConversionFailed, SchemaError
@@ -23,9 +27,11 @@ from dengine_sm.application.layout import CONVERTING, NODES, SCHEMA, Cache, Colu
 from dengine_sm.application.values import Merge, Scalar, Shape, Type, call_codec
 from dengine_sm.codec import encode
 from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage.rows import Rows
 
 Schema: TypeAlias = dict[str, Any]
 
+_WHOLE_TABLE = b"", None
 ANNOUNCE_MS = 60_000
 _SILENT_MS = 3 * ANNOUNCE_MS
 """After this time, a silent node no longer holds up a new schema."""
@@ -43,7 +49,9 @@ class Limits:
 def _described(field: Field) -> dict[str, Any]:
     container = field.container and field.container.__name__
     types = [one.shape() for one in field.types]
-    return {"container": container, "types": types, "stamp": 0, "earlier": {}}
+    described: dict[str, Any] = {"container": container, "types": types, "stamp": 0, "earlier": {}}
+    indexes = {name: order.is_unique for name, order in field.orders.items() if name}
+    return described | {"indexes": indexes} if field.container is Table else described
 
 
 def fingerprint(cls: MachineClass) -> bytes:
@@ -111,6 +119,15 @@ class Binding:
         self._cache = Cache()
         self.columns = {name: self._columns(name) for name in cls.fields}
         """Of the values of each field; for a dict, that of the keys comes first."""
+        self.mutable = {name for name, field in cls.fields.items() if field.types[-1].is_mutable}
+        """The fields whose values can be changed in place."""
+        self._indexes = {
+            name: {
+                index: Order.named(index, is_unique) for index, is_unique in one["indexes"].items()
+            }
+            for name, one in fields.items()
+            if "indexes" in one
+        }
 
     def _merged(self, name: str, stored: dict[str, Any] | None) -> dict[str, Any]:
         field, merge = self.cls.fields[name], self._merge
@@ -123,12 +140,14 @@ class Binding:
             return new
         types = []
         for at, shape in enumerate(stored["types"]):
-            is_key = at == 0 and field.container in (dict, set)
+            is_key = at == 0 and (field.has_keys or field.container is set)
             types.append(field.types[at].merged(shape, name, attrs.evolve(merge, is_key=is_key)))
         earlier = {
             stamp: [version, self._value_type(name, version).merged(shape, name, merge)]
             for stamp, (version, shape) in stored["earlier"].items()
         }
+        if field.container is Table and not merge.is_pending:
+            stored = stored | {"indexes": new["indexes"]}
         return stored | {"types": types, "earlier": earlier}
 
     def _value_type(self, name: str, version: int) -> Type:
@@ -146,7 +165,7 @@ class Binding:
         return [*(self._column(*key, 0, self.limits.max_key_bytes) for key in keys), column]
 
     def _column(self, type_: Type, shape: Shape, stamp: int, max_bytes: int | None) -> Column:
-        cache = None if isinstance(type_, Scalar) else self._cache
+        cache = None if isinstance(type_, Scalar) or type_.is_mutable else self._cache
         return Column(type_.codec(shape), stamp, cache, max_bytes)
 
     def _decode_earlier(
@@ -158,14 +177,22 @@ class Binding:
                 value = _converted(cls, name, value)
         return value
 
-    def container(self, name: str, rows: Overlay) -> Any:
-        """Return the container of a field."""
+    def container(self, name: str, rows: Overlay, loans: Loans | None = None) -> Any:
+        """Return the container of a field; without loans, changes in place are not saved."""
         field, (*keys, values) = self.cls.fields[name], self.columns[name]
         arguments = rows, self.keys[name], values, self.pending[name]
+        loans = loans if name in self.mutable else None
+        if field.container is Table:
+            return Table[Any, Any](*arguments, keys[0], field.orders, self._indexes[name], loans)
+        held: Any
         if field.container is list:
-            return StateList[Any](*arguments)
-        items = StateDict[Any, Any](*arguments, keys[0], field.types[0].has_own_eq)
-        return StateSet[Any](items) if field.container is set else items
+            held = (StateList if loans is None else LendingList)(*arguments)
+        else:
+            kind = StateDict if loans is None else LendingDict
+            held = kind(*arguments, keys[0], field.types[0].has_own_eq)
+        if loans is not None:
+            held.loans = loans
+        return StateSet[Any](held) if field.container is set else held
 
 
 def _converted(cls: MachineClass, name: str, value: Any) -> Any:
@@ -200,32 +227,40 @@ def _extend(rows: Overlay, newest: MachineClass, stored: Schema) -> Binding:
     for name, field in binding.cls.fields.items():
         if name not in stored["fields"] and field.container is None:
             rows.update({binding.keys[name]: binding.columns[name][0].pack(field.default)})
+        if name in stored["fields"] and field.container is Table:
+            kept = {*stored["fields"][name]["indexes"].items()}
+            kept &= {*binding.schema["fields"][name]["indexes"].items()}
+            if binding.container(name, rows)._reindex({index for index, _ in kept}):
+                _begin_converting(rows, name, _WHOLE_TABLE)
     for name in stored["fields"].keys() - binding.cls.fields.keys():
-        if container := stored["fields"][name]["container"]:
+        if (container := stored["fields"][name]["container"]) == Table.__name__:
+            Table(rows, field_key(name)).clear()
+        elif container:
             discard(rows, field_key(name), is_list=container == "list")
         rows.update({field_key(name): None})
     return binding
 
 
 def _upgrade(rows: Overlay, old: Binding, cls: MachineClass) -> Binding:
-    """Go to the next version. A dict is converted later, other fields at once."""
+    """Go to the next version. A dict or table is converted later, other fields at once."""
     fields = {**old.schema["fields"]}
     for name in cls.converters:
         before, key = fields[name], old.keys[name]
         types = [*before["types"][:-1], cls.fields[name].types[-1].shape()]
         fields[name] = before | {"types": types}
-        if before["container"] == "dict" and old.container(name, rows):
+        if is_table := cls.fields[name].container is Table:
+            fields[name]["indexes"] = {}  # their entries may change with the values
+        if cls.fields[name].has_keys and old.container(name, rows):
             earlier = before["earlier"] | {before["stamp"]: [old.cls.version, before["types"][-1]]}
             fields[name] |= {"stamp": (before["stamp"] + 1) % 256, "earlier": earlier}
-            converting = layout.read(rows, CONVERTING, {}) | {name: span(rows.get(key))}
-            rows.update({CONVERTING: encode(converting)})
+            _begin_converting(rows, name, _WHOLE_TABLE if is_table else span(rows.get(key)))
     new = _extend(rows, old.newest, {"version": cls.version, "fields": fields})
     for name in cls.converters:
         container, key = cls.fields[name].container, new.keys[name]
         if container is None:
             value = _converted(cls, name, old.columns[name][0].unpack(rows.get(key) or b""))
             rows.update({key: new.columns[name][0].pack(value)})
-        elif container is not dict:
+        elif not cls.fields[name].has_keys:
             values = [_converted(cls, name, value) for value in old.container(name, rows)]
             held = new.container(name, rows)
             held.clear()
@@ -233,12 +268,31 @@ def _upgrade(rows: Overlay, old: Binding, cls: MachineClass) -> Binding:
     return new
 
 
+def _begin_converting(rows: Overlay, name: str, span: Sequence[Any]) -> None:
+    rows.update({CONVERTING: encode(layout.read(rows, CONVERTING, {}) | {name: span})})
+
+
+def unready_indexes(rows: Rows) -> list[str]:
+    """Name the indexes that are being built."""
+    converting = layout.read(rows, CONVERTING, {})
+    return [
+        f"{name}({index})"
+        for name in converting
+        if converting[name][1] is None
+        for index in Table[Any, Any](Overlay(rows), field_key(name))._read_header()[2]
+    ]
+
+
 def convert_some(rows: Overlay, binding: Binding, most: int) -> None:
-    """Store the converted values of some items of a dict."""
+    """Store the converted values of some items of a dict or table, and index them."""
     converting = layout.read(rows, CONVERTING)
     name, (start, stop) = next(iter(converting.items()))
-    is_dict = name in binding.keys and binding.cls.fields[name].container is dict  # or dropped
-    if is_dict and (at := binding.container(name, rows)._convert(start, stop, most)):
+    field = binding.cls.fields.get(name)  # it may have been dropped
+    if (
+        field
+        and field.container is (Table if stop is None else dict)
+        and (at := binding.container(name, rows)._convert(start, stop, most))
+    ):
         converting[name] = [at, stop]
     else:
         del converting[name]

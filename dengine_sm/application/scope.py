@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import lru_cache
 from random import Random
 from typing import Any
 
 from dengine_sm.application import layout, schema
+from dengine_sm.application._loans import Loan, Loans
 from dengine_sm.application.containers import collect, copied
 from dengine_sm.application.definition import MachineClass
 from dengine_sm.application.scalars import EPOCH
@@ -18,6 +20,9 @@ from dengine_sm.application.values import NotInForceError
 from dengine_sm.codec import decode_prefix
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage.overlay import Overlay
+
+RUNNING: ContextVar[Scope] = ContextVar("scope")
+"""Of the command or query that is running."""
 
 
 class Scope:
@@ -30,10 +35,11 @@ class Scope:
         self.seed: tuple[int, ...] = ()
         """Of the random numbers; a new object for each command."""
         self._random: tuple[Any, Random | None] = (None, None)
+        self.loans = Loans() if binding.mutable else None
         self.machine = object.__new__(binding.cls) if machine is None else machine
         vars(self.machine).update(
             {
-                name: binding.container(name, rows)
+                name: binding.container(name, rows, self.loans)
                 for name, field in binding.cls.fields.items()
                 if field.container
             },
@@ -57,19 +63,32 @@ class Scope:
     def read(self, name: str) -> Any:
         """Return the value of a field that is no container."""
         binding = self.binding
-        if row := self.rows.get(binding.keys[name]):
-            return binding.columns[name][0].unpack(row)
-        if binding.pending[name]:
-            return binding.cls.fields[name].default
-        raise self.rows.fail(CorruptionError(f"the row of the field {name!r} is missing"))
+        key, column = binding.keys[name], binding.columns[name][0]
+        row = self.rows.get(key)
+        if not row:
+            if not binding.pending[name]:
+                raise self.rows.fail(CorruptionError(f"the row of the field {name!r} is missing"))
+            if name not in binding.mutable:
+                return binding.cls.fields[name].default
+            row = column.pack(binding.cls.fields[name].default)
+        if self.loans is not None and name in binding.mutable:
+            return self.loans.lend((key, name), row, column, self._save)
+        return column.unpack(row)
 
     def write(self, name: str, value: Any) -> None:
         """Set a field that is no container."""
+        row, binding = self._save(name, value), self.binding
+        if self.loans is not None and name in binding.mutable:
+            loan = Loan(value, row, binding.columns[name][0], self._save)
+            self.loans.put((binding.keys[name], name), loan)
+
+    def _save(self, name: str, value: Any) -> bytes:
         binding = self.binding
         row = binding.columns[name][0].pack(value)
         if binding.pending[name]:
             raise NotInForceError(binding.pending[name])
         self.rows.update({binding.keys[name]: row})
+        return row
 
     def run(
         self,
@@ -83,18 +102,31 @@ class Scope:
 
         `finish` converts the result of the outermost one, and may still fail it.
         """
-        rows = self.rows
-        savepoint = rows.savepoint()
+        rows, loans = self.rows, self.loans
+        if loans is not None:
+            # Outside of a call, a test may have changed values in place.
+            (loans.begin if rows.has_savepoint else loans.settle)()
+        savepoint, outer = rows.savepoint(), RUNNING.set(self)
         try:
             result = function(self.machine, *args, **kwargs)
+            if savepoint == 1:
+                result = copied(result)
+                if loans is not None:
+                    loans.settle()
             if read_only and rows.has_changed():
                 raise TypeError("a query changed the state: expected a command for that")
-            if savepoint == 1:
-                result = finish(copied(result)) if finish else copied(result)
+            if savepoint == 1 and finish:
+                result = finish(result)
         except BaseException:
             rows.rollback(savepoint)
+            if loans is not None:
+                loans.rollback(is_outermost=savepoint == 1)
             raise
+        finally:
+            RUNNING.reset(outer)
         rows.release(savepoint)
+        if loans is not None and savepoint > 1:
+            loans.release()
         return result
 
 
@@ -141,6 +173,8 @@ class BareScope(Scope):
 
     def commit(self) -> OwnRows:
         """Write the changes, and return all rows."""
+        if self.loans is not None:
+            self.loans.settle()
         while collect(self.rows, 10_000):
             pass
         self.own.write(self.rows.take())

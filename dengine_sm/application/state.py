@@ -16,7 +16,16 @@ from dengine_sm.application.containers import length_in
 from dengine_sm.application.definition import MachineClass
 from dengine_sm.application.effects import Effect, Progress
 from dengine_sm.application.evaluation import Answer, Evaluation
-from dengine_sm.application.layout import CONVERTING, GARBAGE, NEXT_DUE, PART, SCHEMA, USERS
+from dengine_sm.application.layout import (
+    CONVERTING,
+    FAILING_TASKS,
+    GARBAGE,
+    NEW_TASKS,
+    NEXT_DUE,
+    PART,
+    SCHEMA,
+    USERS,
+)
 from dengine_sm.application.schema import Binding, Limits
 from dengine_sm.application.scope import OwnRows, Scope, first_rows
 from dengine_sm.application.watchdog import Watchdog
@@ -30,7 +39,7 @@ from dengine_sm.storage.store import StoredEngine, engine_errors, refuse, store_
 Chore: TypeAlias = Callable[[Evaluation], None] | None
 """Work of the node's own, evaluated in place of requests."""
 
-_WATCHED = (NEXT_DUE, USERS, GARBAGE, CONVERTING)
+_WATCHED = (NEXT_DUE, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS)
 _AT_ONCE = 1024
 
 
@@ -97,6 +106,8 @@ class ApplicationState:
         """In force; 0 before the first."""
         self.watched: dict[bytes, bytes | None] = {}
         """The rows that a node asks for after every chunk."""
+        self.on_tasks: Callable[[], None] = lambda: None
+        """Told when a chunk has added or removed new tasks."""
         self.watchdog = Watchdog()
         self._known: tuple[bytes | None, Progress] = (None, self.progress)
         self._failure: BaseException | None = None
@@ -182,6 +193,10 @@ class ApplicationState:
         scope.set_times(progress.time_ms, progress.elapsed_ms)
         return scope
 
+    def has_tasks(self) -> bool:
+        """Tell whether any task is pending."""
+        return any(length_in(self.watched[key]) for key in (NEW_TASKS, FAILING_TASKS))
+
     def has_upkeep(self, *, converts: bool) -> bool:
         """Tell whether rows wait to be collected or converted."""
         garbage = self.watched[GARBAGE]
@@ -264,6 +279,8 @@ class ApplicationState:
         for key in _WATCHED:
             if key in changes:
                 self.watched[key] = changes[key]
+        if NEW_TASKS in changes:
+            self.on_tasks()
         if SCHEMA in changes:
             self._note_schema(changes[SCHEMA])
 

@@ -72,6 +72,11 @@ class Type:
         return all(part.is_exact for part in self.parts)
 
     @property
+    def is_mutable(self) -> bool:
+        """TEMPORARY."""
+        return bool(self.classes & {list, dict, set}) or any(part.is_mutable for part in self.parts)
+
+    @property
     def has_own_eq(self) -> bool:
         """Whether `Codec.identify` cannot tell which values are equal."""
         return any(part.has_own_eq for part in self.parts)

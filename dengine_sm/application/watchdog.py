@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import struct
@@ -9,8 +10,13 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 _POLL_S = 0.25
 _FIRST_REPORT_S = 2.0
@@ -102,3 +108,20 @@ class TimerNote:
         fd, self._fd, self._path = self._fd, -1, Path(os.devnull)
         if fd >= 0:
             os.close(fd)
+
+
+def in_daemon(function: Callable[[], T], name: str) -> asyncio.Future[T]:
+    """Run a function in a thread that, unlike an executor's, keeps no process from ending."""
+    future: Future[Any] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except StopIteration as exc:  # which a future of the event loop refuses
+            future.set_exception(RuntimeError(repr(exc)))
+        except BaseException as exc:
+            future.set_exception(exc)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return asyncio.wrap_future(future)

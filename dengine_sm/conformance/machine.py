@@ -144,7 +144,7 @@ def _expect_pure_converters(
     """Convert each value of a dict twice: until it is stored, every read converts it anew."""
     expected = "a result that depends on the argument alone"
     for name, field in old.fields.items():
-        values = [*getattr(old, name).values()] if field.container is dict else []
+        values = [*getattr(old, name).values()] if field.has_keys else []
         for version, cls in newest.versions.items():
             if version > old.version and (convert := cls.converters.get(name)):
                 tripwire.found.clear()

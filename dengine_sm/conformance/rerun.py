@@ -8,11 +8,11 @@ it, so a difference belongs to one call.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, TypeAlias
 
-from dengine_sm.application import Machine, calls, layout, schema
+from dengine_sm.application import Machine, Table, calls, layout, schema
 from dengine_sm.application.containers import Changes
 from dengine_sm.application.effects import Effect, notes_of
 from dengine_sm.application.evaluation import Answer, Evaluation
@@ -187,7 +187,9 @@ def _content(scope: Scope, name: str) -> dict[tuple[Any, ...], Any]:
         return {(): held}
     if container is set:
         return {(item,): item for item in held}
-    return {(key,): one for key, one in (held.items() if container is dict else enumerate(held))}
+    return {
+        (key,): one for key, one in (held.items() if isinstance(held, Mapping) else enumerate(held))
+    }
 
 
 def _changed_rows(scope: Scope, name: str, keys: Sequence[bytes]) -> list[Any]:
@@ -197,6 +199,8 @@ def _changed_rows(scope: Scope, name: str, keys: Sequence[bytes]) -> list[Any]:
     container = dict if is_timers else scope.binding.cls.fields[name].container
     if container is None or header is None:
         return [header]
+    if container is Table:
+        return scope.binding.container(name, scope.rows)._items_among(keys)  # type: ignore[no-any-return]
 
     def value_of(row: bytes) -> Any:
         if is_timers:

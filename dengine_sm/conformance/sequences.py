@@ -330,9 +330,7 @@ def _stored_in(machine: Any) -> Iterator[Any]:
         if field.container is None:
             yield held
         else:
-            yield from itertools.islice(
-                held.items() if field.container is dict else held, _MOST_ITEMS
-            )
+            yield from itertools.islice(held.items() if field.has_keys else held, _MOST_ITEMS)
 
 
 def _identifiers_in(value: Any) -> Iterator[Any]:

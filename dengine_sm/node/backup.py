@@ -164,7 +164,9 @@ async def _backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator
         if not _formats.is_first_release(directory.path):
             _formats.refuse_foreign(directory.path)
         await in_thread(_copy_directory, directory, scratch)
-        on_copy = attrs.evolve(config, node=attrs.evolve(config.node, data_dir=scratch))
+        on_copy = attrs.evolve(
+            config, node=attrs.evolve(config.node, data_dir=scratch, run_tasks=False)
+        )
         try:
             async with NodeBuilder(on_copy).state_machine(machine).build() as node:
                 async for piece in node.backup():

@@ -28,6 +28,8 @@ from dengine_sm.contract import (
     ScanResult,
     SnapshotMetadata,
     SupportsOperations,
+    SupportsTasks,
+    TaskRunner,
 )
 from dengine_sm.errors import (
     CommitLogError,
@@ -51,7 +53,7 @@ from dengine_sm.node.reads import Reads
 from dengine_sm.node.snapshotter import Snapshotter
 from dengine_sm.node.status import NodeStatistics, NodeStatus
 from dengine_sm.preflight import check_log
-from dengine_sm.session import Session, open_session
+from dengine_sm.session import Once, Session, open_session
 from dengine_sm.snapshots import SnapshotStore, send_files
 
 if TYPE_CHECKING:
@@ -109,6 +111,7 @@ class Node:
         self._host = MachineHost(self._source, self._directory, self._store, self._log)
         self._proposer = Proposer(self._log)
         self._committer: Committer | None = None
+        self._runner: TaskRunner | None = None
         self._front: Proposer | Committer = self._proposer
         """Takes the commands of clients."""
         self._follower = Follower(
@@ -237,6 +240,12 @@ class Node:
         covering = self._spawn(self._snapshotter.cover(index))
         if self._shared is None:  # that of a cluster waits for the other nodes
             await covering
+        if (
+            isinstance(evaluator := self._committer.evaluator, SupportsTasks)
+            and self.config.node.run_tasks
+        ):
+            self._runner = evaluator.open_tasks(self._committer.enqueue)
+            self._spawn(self._runner.run())
 
     async def _catch_up(self, applied: LogId) -> None:
         last = self._log.last_log_id.index
@@ -296,6 +305,8 @@ class Node:
     async def _finish(self) -> None:
         """Note the time that has passed, and wait for the results of what was accepted."""
         async with asyncio.timeout(_FINISH_S if self._shared else None):
+            if self._runner is not None:
+                await self._runner.finish()
             if self._committer is not None:
                 self._committer.refuse(self._refusal())
                 await self._committer.drain()
@@ -453,6 +464,15 @@ class Node:
             raise self._refusal()
         value: R = await self._committer.enqueue(request)
         return value
+
+    def once(self, key: str, *, timeout_s: float = 30.0) -> Once:
+        """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        self._operations(self._running())
+        return Once(key, self.propose, timeout_s=timeout_s)
+
+    async def _read_machine(self, read: Callable[[Any], R]) -> R:
+        """Call a function with the state machine, in a thread, like a linearizable read."""
+        return await self._reads.run(_LINEARIZABLE, lambda can: read(can.machine))
 
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query of a `Machine`, on one state, while commands go on."""

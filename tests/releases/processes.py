@@ -20,7 +20,7 @@ RELEASE = "6286cdb"
 _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120
-_NEW_KEYS = ("storage = ", "quota_bytes = ")
+_NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ")
 
 
 class Release:
