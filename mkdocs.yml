@@ -92,6 +92,8 @@ nav:
       - reference/config.md
       - reference/cli.md
       - reference/machine.md
+      - reference/tables.md
+      - reference/tasks.md
       - reference/conformance.md
       - reference/commands.md
       - reference/formats.md

@@ -1,0 +1,208 @@
+"""Tasks after commit."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from datetime import timedelta
+
+import attrs
+import pytest
+from support.applications import builder, config_of, node_of, program
+
+from dengine_sm import (
+    Machine,
+    ManualClock,
+    NodeBuilder,
+    Rejected,
+    after_commit,
+    command,
+    current_task,
+    query,
+    task,
+)
+from dengine_sm.application import PendingTask, _runner, cancel_task, pending_tasks, run_tasks
+from dengine_sm.application.effects import TASK_REPORT
+from dengine_sm.codec import encode
+
+attempts = []
+released = threading.Event()
+
+
+@pytest.fixture(autouse=True)
+def fresh(monkeypatch):
+    monkeypatch.setattr(_runner, "_POLL_S", 0.01)
+    attempts.clear()
+    released.clear()
+    yield
+    released.set()
+
+
+@task
+def send(text: str) -> None:
+    attempts.append((text, current_task()))
+    if text == "exit":
+        sys.exit("<b>")
+    if text == "fail" and not released.is_set():
+        raise OSError("no route")
+    if text == "wait":
+        released.wait()
+
+
+@task(timeout=timedelta(milliseconds=1))
+async def send_slowly() -> None:
+    await asyncio.Event().wait()
+
+
+class Mail(Machine):
+    @command
+    def post(self, text: str) -> str:
+        id = after_commit(send_slowly) if text == "slow" else after_commit(send, text)
+        if text == "refused":
+            raise Rejected
+        return id
+
+    @command
+    def drop(self, id: str) -> bool:
+        return cancel_task(self, id)
+
+    @query
+    def pending(self) -> list[PendingTask]:
+        return [*pending_tasks(self)]
+
+    @query
+    def sneak(self) -> None:
+        after_commit(send, "from a query")
+
+
+async def until(node, is_done):
+    async with asyncio.timeout(30):
+        async for tasks in node.watch(Mail.pending):
+            if is_done(tasks):
+                break
+    return tasks
+
+
+async def test_each_committed_task_runs_and_no_other(tmp_path):
+    texts = [str(number) for number in range(600)]
+    async with node_of(Mail, tmp_path) as node:
+        with pytest.raises(Rejected):
+            await node.execute(Mail.post, "refused")
+        ids = await asyncio.gather(*(node.execute(Mail.post, text) for text in texts))
+        await until(node, lambda tasks: not tasks)
+
+    assert sorted((text, one.id) for text, one in attempts) == sorted(zip(texts, ids, strict=True))
+    assert len({*ids}) == 600
+
+
+async def test_a_failing_task_is_visible_and_retried_with_back_off(tmp_path):
+    clock = ManualClock()
+    async with builder(Mail, tmp_path).clock(clock).build() as node:
+        id = await node.execute(Mail.post, "fail")
+        for failures, pause_s in enumerate([1, 2, 4], 1):
+            await until(node, lambda tasks, failures=failures: tasks[0].failures == failures)
+            clock.advance(pause_s - 0.1)
+            await node.execute(Mail.post, "another")
+            await until(node, lambda tasks: len(tasks) == 1)
+            assert [text for text, _ in attempts].count("fail") == failures
+            described = await node.describe_machine()
+            if failures == 3:
+                released.set()
+            clock.advance(0.1)
+        await until(node, lambda tasks: not tasks)
+
+    assert described["tasks"] == {"pending": 1, "failing": 1, "error": "send: OSError: no route"}
+    assert {one.id for text, one in attempts if text == "fail"} == {id}
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [("exit", "SystemExit: <b>"), ("slow", "TimeoutError: it ran for more than 0.001 s")],
+)
+async def test_a_task_cannot_stop_the_node_and_can_be_cancelled(tmp_path, text, error):
+    async with builder(Mail, tmp_path).clock(ManualClock()).build() as node:
+        id = await node.execute(Mail.post, text)
+
+        [failed] = await until(node, lambda tasks: tasks[0].failures)
+
+        assert failed.error == error
+        assert [await node.execute(Mail.drop, id) for _ in range(2)] == [True, False]
+        assert "tasks" not in await node.describe_machine()
+
+
+async def test_an_unfinished_task_runs_again_after_a_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr(_runner, "_FINISH_S", 0)
+    async with node_of(Mail, tmp_path) as node:
+        id = await node.execute(Mail.post, "wait")
+        while not attempts:
+            await asyncio.sleep(0.001)
+    released.set()
+
+    async with node_of(Mail, tmp_path) as node:
+        await until(node, lambda tasks: not tasks)
+
+    assert [one.id for _, one in attempts] == [id, id]
+
+
+async def test_a_stored_task_meets_edited_code(tmp_path):
+    source = """
+        from dengine_sm import after_commit, task
+        seen = []
+
+        @task
+        def greet_edited(name: str%s) -> None:
+            seen.append(locals())
+
+        class App(Machine):
+            @command
+            def add(self) -> None:
+                after_commit(greet_edited, "you")
+    """
+    old, config = program(source % ""), config_of(tmp_path)
+    idle = attrs.evolve(config, node=attrs.evolve(config.node, run_tasks=False))
+    async with NodeBuilder(idle).state_machine(old.App).build() as node:
+        await node.execute(old.App.add)
+    old.greet_edited._known.pop("greet_edited")
+    clock = ManualClock()
+
+    async with builder(old.App, tmp_path).clock(clock).build() as node:
+        while "error" not in (tasks := (await node.describe_machine())["tasks"]):
+            await asyncio.sleep(0.001)
+        new = program(source % ", loud: bool = False")
+        clock.advance(1)
+        while "tasks" in await node.describe_machine():
+            await asyncio.sleep(0.001)
+
+    assert "this program has no task greet_edited" in tasks["error"]
+    assert (old.seen, new.seen) == ([], [{"name": "you", "loud": False}])
+
+
+async def test_a_client_cannot_report_tasks(tmp_path):
+    async with node_of(Mail, tmp_path) as node:
+        with pytest.raises(TypeError, match="only nodes"):
+            await node.propose(TASK_REPORT + encode(["", [[1, None]]]))
+
+
+def test_a_test_runs_tasks_without_a_node():
+    mail = Mail()
+    id = mail.post("hello")
+    assert attempts == []
+
+    run_tasks(mail)
+
+    assert attempts == [("hello", PendingTask(id, "send", 0, ""))]
+    assert mail.pending() == []
+
+
+def test_misuse_is_refused():
+    with pytest.raises(TypeError, match="outside of a command"):
+        after_commit(send, "a")
+    with pytest.raises(TypeError, match="marked with @task"):
+        after_commit(print)
+    with pytest.raises(TypeError, match="send: expected str"):
+        Mail().post(1)
+    with pytest.raises(TypeError, match="a query changed the state"):
+        Mail().sneak()
+    with pytest.raises(TypeError, match="expected an annotation of text"):
+        task(lambda text: None)
