@@ -253,11 +253,11 @@ def test_a_model_is_compared_with_the_evaluated_commands(tmp_path: Path) -> None
     assert [*trial.findings] == ["result of a command"]
 
 
-def test_a_mutable_value_is_refused_when_the_class_is_defined() -> None:
-    with pytest.raises(TypeError, match=r"Basket.items: list\[str\] cannot be stored"):
+def test_a_type_that_cannot_be_stored_is_refused_when_the_class_is_defined() -> None:
+    with pytest.raises(TypeError, match=r"Basket.items: complex cannot be stored"):
 
         class Basket(Machine):
-            items: dict[str, list[str]]
+            items: dict[str, list[complex]]
 
 
 class Shop(Machine):

@@ -16,6 +16,7 @@ from dengine_sm.application.values import (
     Collection,
     OneOf,
     Record,
+    Structure,
     Type,
     call_codec,
     type_of,
@@ -25,6 +26,8 @@ from dengine_sm.application.values import (
 @lru_cache(4096)
 def released_codec(type_: Type, is_stored: bool = False) -> Codec:
     """Return the old codec of a type; `is_stored` for values that a snapshot holds."""
+    if type_.is_recursive or (isinstance(type_, Structure) and not isinstance(type_, Record)):
+        return call_codec(type_) if is_stored else _validating(call_codec(type_))
     parts = [released_codec(part, is_stored) for part in type_.parts]
     if isinstance(type_, Collection):
         return type_.codec_of(parts)
@@ -38,6 +41,17 @@ def released_codec(type_: Type, is_stored: bool = False) -> Codec:
         cls: type[Flag] = next(iter(type_.classes))
         return converted(cls, lambda value: value.value, cls)
     return call_codec(type_)
+
+
+def _validating(codec: Codec) -> Codec:
+    """Serve a type that the release lacked. Callers rely on the old decoding to validate."""
+
+    def decode(data: Any) -> Any:
+        value = codec.decode(data)
+        records.validate(value)
+        return value
+
+    return Codec(codec.encode, decode)
 
 
 def _literal(type_: Choice) -> Codec:

@@ -1,14 +1,25 @@
-"""Frozen attrs classes and dataclasses: their fields, and instances made without a constructor."""
+"""Attrs classes and dataclasses: their fields, and instances made without a constructor."""
 
 from __future__ import annotations
 
 import dataclasses
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, get_type_hints
+from copy import deepcopy
+from typing import Any, get_origin
 
 import attrs
+
+from dengine_sm.application import _pydantic
+from dengine_sm.application._hints import hints_of
+from dengine_sm.application.scalars import SCALARS
+
+_LEAVES = frozenset(SCALARS)
+
+
+def has_fields(cls: type) -> bool:
+    """Tell whether a class is an attrs class or dataclass."""
+    return attrs.has(cls) or "__dataclass_params__" in vars(cls)
 
 
 def is_record(cls: type) -> bool:
@@ -33,14 +44,24 @@ def _argument(cls: Any, field: Any) -> str | None:
     return (alias or field.name) if field.init else None
 
 
-def fields_of(cls: Any, names: Mapping[str, Any]) -> list[tuple[str, str | None, Any]]:
+def fields_of(hint: Any, names: Mapping[str, Any]) -> list[tuple[str, str | None, Any]]:
     """Return name, name in the constructor, and annotation of each field."""
-    if "<locals>" not in cls.__qualname__:  # the names of its own module come first
-        names = {**names, **vars(sys.modules[cls.__module__])}
-    hints = get_type_hints(cls, None, dict(names))
-    if any(isinstance(hint, dataclasses.InitVar) for hint in hints.values()):
+    cls, hints = get_origin(hint) or hint, hints_of(hint, names)
+    if any(isinstance(one, dataclasses.InitVar) for one in hints.values()):
         raise TypeError(f"{cls.__name__} cannot be stored: its InitVar is no part of the value")
+    if missing := [one.name for one in _fields(cls) if one.name not in hints]:
+        raise TypeError(f"{cls.__name__}.{missing[0]}: expected an annotation")
     return [(one.name, _argument(cls, one), hints[one.name]) for one in _fields(cls)]
+
+
+def has_default(cls: Any, name: str) -> bool:
+    """Tell whether a field has a default of any kind."""
+    field = next(one for one in _fields(cls) if one.name == name)
+    if info := _pydantic_field(cls, name):
+        return not info.is_required()
+    if attrs.has(cls):
+        return field.default is not attrs.NOTHING
+    return not (field.default is field.default_factory is dataclasses.MISSING)
 
 
 def default_of(cls: Any, name: str) -> Any:
@@ -112,13 +133,26 @@ def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
 def validate(value: Any) -> None:
     """Run the validators of all records in a value that a client has sent; change nothing."""
     cls = type(value)
-    if cls in (list, tuple, set, frozenset, dict):
+    if cls in _LEAVES:
+        return
+    if cls in (list, set, frozenset, dict) or isinstance(value, tuple):
         for item in value.items() if cls is dict else value:
             validate(item)
-    elif is_record(cls):
+    elif has_fields(cls):
         fields = {one: getattr(value, one.name) for one in _fields(cls)}
         validate([*fields.values()])
         if any(getattr(one, "converter", None) for one in fields):
             attrs.validate(value)  # converters need not accept their own results
         else:
-            cls(**{name: item for one, item in fields.items() if (name := _argument(cls, one))})
+            given = {name: item for one, item in fields.items() if (name := _argument(cls, one))}
+            may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
+            cls(**(_copied(given) if may_change else given))
+    elif _pydantic.is_model(cls):
+        given = _pydantic.attributes_of(value)
+        validate([*given.values()])
+        _pydantic.validate_again(value, _copied(given))
+
+
+def _copied(values: dict[str, Any]) -> dict[str, Any]:
+    """Protect values from validators that change them in place."""
+    return {name: one if type(one) in _LEAVES else deepcopy(one) for name, one in values.items()}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType
 from typing import Any
@@ -104,16 +104,22 @@ def _encode_text(value: Any) -> Any:
 
 
 def _aware(value: datetime) -> str:
-    if value.tzinfo is None:
+    if value.utcoffset() is None:
         raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
     return value.isoformat()
 
 
-def _fixed(value: datetime) -> str:
-    """Refuse zones with rules: only the offset is stored."""
-    if type(value.tzinfo) is not timezone:
-        raise TypeError(f"expected a datetime in UTC or with a fixed offset, observed {value!r}")
+def _time_text(value: time) -> str:
+    if value.tzinfo is not None and value.utcoffset() is None:
+        raise TypeError(f"expected a time with no zone or a fixed offset, observed {value!r}")
     return value.isoformat()
+
+
+def _identify_time(value: Any) -> Any:
+    moment = datetime.combine(EPOCH, checker(time)(value), UTC)
+    if (offset := value.utcoffset()) is None:
+        return {"T": (moment - EPOCH) // _MICROSECOND}
+    return {"Z": (moment - offset - EPOCH) // _MICROSECOND}
 
 
 def _native(cls: type) -> Codec:
@@ -121,15 +127,19 @@ def _native(cls: type) -> Codec:
     return Codec(check, check)
 
 
+AWARE = converted(datetime, _aware, datetime.fromisoformat)
+"""Keeps the offset that a zone had; the rules of zones differ between hosts."""
+_DATE = converted(date, date.isoformat, date.fromisoformat)
+_TIME = converted(time, _time_text, time.fromisoformat)
 ACCEPTED: dict[type, tuple[type, ...]] = {int: (int, bool), float: (float, int, bool)}
 """What mypy accepts for an annotation besides the class itself."""
 SCALARS: dict[type, Codec] = {
     **{cls: _native(cls) for cls in (int, float, bool, bytes, NoneType)},
     str: Codec(_encode_text, _check_text),
-    datetime: converted(datetime, _fixed, datetime.fromisoformat),
+    datetime: AWARE,
+    date: attrs.evolve(_DATE, identify=lambda value: {"D": _DATE.encode(value)}),
+    time: attrs.evolve(_TIME, identify=_identify_time),
     timedelta: converted(timedelta, lambda d: d // _MICROSECOND, lambda n: n * _MICROSECOND),
     Decimal: converted(Decimal, str, lambda text: Decimal(_check_text(text))),
     UUID: converted(UUID, lambda value: value.bytes, lambda data: UUID(bytes=data)),
 }
-AWARE = converted(datetime, _aware, datetime.fromisoformat)
-"""For calls, where the other side gets the offset that a zone had."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime
 from enum import Flag, auto
 from types import new_class
 from typing import Any, Literal
@@ -105,14 +105,7 @@ class Mixin:
     go = command(lambda machine: None)
 
 
-class Zone(tzinfo):
-    """Has rules, as those of `zoneinfo`."""
-
-    def utcoffset(self, _: datetime | None) -> timedelta:
-        return timedelta(hours=1)
-
-
-NOON = datetime(2026, 3, 28, 12, tzinfo=Zone())
+NOON = datetime(2026, 3, 28, 12)
 
 
 def drop(machine: Machine, item: str, why: str) -> None:
@@ -125,15 +118,14 @@ async def wait(machine: Machine) -> None:
 
 @attrs.define
 class Mutable:
-    x: int
+    x: object
 
 
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
-        (define(dict[str, list[int]]), "Sample.field: list.* cannot be stored"),
-        (define(dict[str, Mutable]), "Sample.field: Mutable cannot be stored"),
-        (define(dict[str, Any]), "Sample.field: .*Any cannot be stored"),
+        (define(dict[str, list[complex]]), "Sample.field: complex cannot be stored"),
+        (define(dict[str, Mutable]), "Sample.field: Mutable.x: object cannot be stored"),
         (define(int), "Sample.field: expected a default"),
         (define(dict[str, int], field={}), "Sample.field: expected no default: it begins empty"),
         (define(int, field="3"), "Sample.field: expected int, observed '3'"),
@@ -162,7 +154,7 @@ class Mutable:
             r"Mixin.go: expected a class that is a Mac",
         ),
         (lambda: type("No", (Rejected,), {"__init__": None}), "expected annotated fields, not"),
-        (lambda: define(dict[str, datetime])()().field.update(a=NOON), "with a fixed offset"),
+        (lambda: define(dict[str, datetime])()().field.update(a=NOON), "with a time zone"),
         (lambda: command(wait).read_types({}), "not async def"),
         (lambda: setattr(Inventory(), "cache", {}), "Inventory declares no field 'cache'"),
         (lambda: setattr(Inventory(), "stock", {}), "stock is a dict: change its items"),

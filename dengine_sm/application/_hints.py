@@ -1,0 +1,121 @@
+"""Annotations: aliases, qualifiers, forward references and type variables."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Mapping
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    NewType,
+    TypeAlias,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+if TYPE_CHECKING:
+    JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | int | float | bool | None"
+    """A JSON document."""
+else:
+    # The forward references of a recursive alias would be looked up in the module that uses it.
+    JSON = NewType("JSON", Any)
+
+_TYPING = ("typing", "typing_extensions")
+_QUALIFIERS = ("Required", "NotRequired", "ReadOnly", "Final")
+
+
+def is_alias(hint: Any) -> bool:
+    """Tell whether a hint was made by `type X = ...` or `TypeAliasType`; it may have arguments."""
+    cls = type(get_origin(hint) or hint)
+    return cls.__name__ == "TypeAliasType" and cls.__module__ in _TYPING
+
+
+def unqualified(hint: Any) -> tuple[Any, set[str]]:
+    """Return a hint without `Annotated`, `NotRequired` and their like, and the names of these."""
+    found = set()
+    while origin := get_origin(hint):
+        name = getattr(origin, "_name", "") if type(origin).__module__ in _TYPING else ""
+        if origin is not Annotated and name not in _QUALIFIERS:
+            break
+        found.add(name)
+        hint = get_args(hint)[0]
+    return hint, found
+
+
+def unaliased(hint: Any, names: Mapping[str, Any] | None = None) -> Any:
+    """Resolve the type aliases at the top of a hint, and drop `Annotated`.
+
+    Args:
+        hint: resolved, not text.
+        names: for forward references that the module of an alias lacks.
+
+    Raises:
+        TypeError: an alias stands for itself.
+    """
+    seen = []
+    while is_alias(hint := unqualified(hint)[0]):
+        alias = get_origin(hint) or hint
+        if alias.__name__ == "JsonValue" and alias.__module__.startswith("pydantic."):
+            return JSON
+        if hint in seen:
+            raise TypeError(f"the alias {alias.__name__} stands for itself")
+        seen.append(hint)
+        holder = type("Alias", (), {"__annotations__": {"value": alias.__value__}})
+        module = getattr(sys.modules.get(alias.__module__), "__dict__", {})
+        scope = {**(names or {}), **module, **_own_names(alias)}
+        value = get_type_hints(holder, {}, scope)["value"]
+        hint = substituted(value, _bound(alias.__type_params__, get_args(hint)))
+    return hint
+
+
+def _own_names(owner: Any) -> dict[str, Any]:
+    return {one.__name__: one for one in (owner, *getattr(owner, "__type_params__", ()))}
+
+
+def _bound(variables: Any, arguments: Any) -> dict[str, Any]:
+    return {one.__name__: hint for one, hint in zip(variables, arguments, strict=False)}
+
+
+def substituted(hint: Any, bound: Mapping[str, Any]) -> Any:
+    """Replace the type variables of a hint; `bound` has them by name."""
+    if isinstance(hint, TypeVar):
+        return bound.get(hint.__name__, hint)
+    if bound and get_origin(hint) and (variables := getattr(hint, "__parameters__", ())):
+        return hint[tuple(bound.get(one.__name__, one) for one in variables)]
+    return hint
+
+
+def hints_of(
+    hint: Any, names: Mapping[str, Any], *, include_extras: bool = False
+) -> dict[str, Any]:
+    """Return the annotations of a class, or of a generic one with its arguments filled in."""
+    cls = get_origin(hint) or hint
+    if "<locals>" not in cls.__qualname__:  # the names of its own module come first
+        names = {**names, **vars(sys.modules[cls.__module__])}
+    hints = get_type_hints(cls, None, {**_own_names(cls), **names}, include_extras)
+    bound = _bindings(hint)
+    anywhere = {name: one for known in reversed(bound.values()) for name, one in known.items()}
+    if not anywhere:
+        return hints
+    owners = {name: base for base in cls.__mro__[::-1] for name in inspect.get_annotations(base)}
+    # A TypedDict has the annotations of its bases as its own.
+    return {
+        name: substituted(one, anywhere | bound.get(owners[name], {}))
+        for name, one in hints.items()
+    }
+
+
+def _bindings(hint: Any) -> dict[Any, dict[str, Any]]:
+    """Return the arguments that a class and each of its bases get."""
+    cls = get_origin(hint) or hint
+    own = _bound(getattr(cls, "__parameters__", ()), get_args(hint))
+    found = {cls: own}
+    if isinstance(cls, type):
+        for base in vars(cls).get("__orig_bases__", cls.__bases__):
+            if getattr(base, "__module__", "") not in _TYPING:
+                found |= _bindings(substituted(base, own))
+    return found
