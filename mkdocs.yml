@@ -92,6 +92,7 @@ nav:
       - reference/config.md
       - reference/cli.md
       - reference/machine.md
+      - reference/values.md
       - reference/tables.md
       - reference/tasks.md
       - reference/conformance.md

@@ -12,7 +12,7 @@ import attrs
 from dengine_sm.application._order import SORTABLE, TUPLE, sort_key
 from dengine_sm.application.values import OneOf, Type
 
-Fields: TypeAlias = str | Sequence[str]
+Fields: TypeAlias = str | tuple[str, ...] | list[str]
 
 
 @attrs.frozen
@@ -80,7 +80,7 @@ class Declared:
         found = {}
         for given, is_unique in ((indexes, False), (unique, True)):
             for fields in [given] if isinstance(given, str) else given:
-                names = [fields] if isinstance(fields, str) else [*fields]
+                names = [*fields] if isinstance(fields, tuple | list) else [fields]
                 if not names or not all(type(one) is str and "," not in one for one in names):
                     raise TypeError(
                         f"expected a field's name or a tuple of them, observed {fields!r}"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, Flag
 from types import NoneType
 from typing import Any
 from uuid import UUID
@@ -35,7 +35,7 @@ def sort_key(value: Any) -> bytes:
         digits = b"%d" % value
         return b"\x14" + _magnitude(len(digits), digits)
     if isinstance(value, Enum):
-        return b"\x40" + sort_key(value.name or "") + sort_key(0 if value.name else value.value)
+        return b"\x40" + sort_key(_names_in(value) if isinstance(value, Flag) else value.name)
     if isinstance(value, str):
         return b"\x20" + _ended(value.encode(errors="surrogatepass"))
     if value is None:
@@ -49,6 +49,11 @@ def sort_key(value: Any) -> bytes:
     if isinstance(value, UUID):
         return b"\x34" + value.bytes
     return _time(value)
+
+
+def _names_in(flags: Flag) -> tuple[Any, ...]:
+    """Return the bits without a name as a number, and the names of the others."""
+    return flags.value & ~sum(one.value for one in flags), *sorted(str(one.name) for one in flags)
 
 
 def _ended(data: bytes) -> bytes:

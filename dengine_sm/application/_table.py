@@ -234,22 +234,22 @@ class Table(Container, MutableMapping[K, V]):
         """Set a row; raises `UniqueViolation`."""
         packed_key, packed = self._keys.pack(key), self._values.pack(value)
         sort = _limited(self._orders[""].bound(key), "the key")
-        self._change(sort, [packed_key, packed], value)
+        self._change(sort, [packed_key, packed])
         if self._loans is not None:
             self._loans.put((self._key, sort), Loan(value, packed, self._values, self._save))
 
     def _save(self, sort: bytes, value: V) -> None:
-        self._change(sort, [b"", self._values.pack(value)], value)
+        self._change(sort, [b"", self._values.pack(value)])
 
     def __delitem__(self, key: K) -> None:
         sort, row = self._find(key)
         if row is None:
             raise KeyError(key)
-        self._change(sort, None, None)
+        self._change(sort, None)
         if self._loans is not None:
             self._loans.take((self._key, sort))
 
-    def _change(self, sort: bytes, item: list[bytes] | None, value: Any) -> None:
+    def _change(self, sort: bytes, item: list[bytes] | None) -> None:
         """Set or delete an item, and its entries in all trees."""
         length, trees, unready = self._read_header()
         changes, before = Changes(), None
@@ -261,6 +261,8 @@ class Table(Container, MutableMapping[K, V]):
             before = self._values.unpack(packed) if self._in_force else None
             item = item and [stored_key, item[1]]
         changes[key] = None if item is None else encode(item)
+        # As it is stored, since that is what a later change removes from the indexes.
+        value = self._values.unpack(item[1]) if item and self._in_force else None
         for name, order in self._in_force.items():
             was, now = (order.key_of(before) if old else None), (item and order.key_of(value))
             if was != now:

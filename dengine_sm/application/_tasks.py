@@ -70,7 +70,7 @@ class Task(Generic[P, R]):
         with named(self.name):  # not when it is defined: its types may come later
             hints = get_type_hints(self.function, None, dict(self._names))
             return {
-                name: call_codec(type_of(hints[name], self._names, in_call=True))
+                name: call_codec(type_of(hints[name], self._names))
                 for name in self._signature.parameters
             }
 

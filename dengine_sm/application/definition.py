@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Protocol, TypeAlias, get_args, get_origin, get
 
 import attrs
 
+from dengine_sm.application._hints import unaliased
 from dengine_sm.application._indexes import Declared, Order, orders_of
 from dengine_sm.application._table import Table
 from dengine_sm.application.operations import Command, Operation, named
@@ -83,7 +84,7 @@ def fields_of(cls: type, names: Mapping[str, Any]) -> dict[str, Field]:
         if get_origin(hint) is ClassVar:
             continue
         with named(f"{cls.__name__}.{name}"):
-            fields[name] = _field(hint, vars(cls).get(name, _NO_DEFAULT), names)
+            fields[name] = _field(unaliased(hint, names), vars(cls).get(name, _NO_DEFAULT), names)
     return fields
 
 

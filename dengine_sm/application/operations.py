@@ -72,10 +72,10 @@ class Operation(Generic[M_contra, P, R_co]):
         ]:
             raise TypeError(f"expected an annotation of {', '.join(missing)}")
         self.arguments = tuple(self.signature.parameters)
-        self.types = [type_of(hints[name], names, in_call=True) for name in self.arguments]
+        self.types = [type_of(hints[name], names) for name in self.arguments]
         self.codecs = [*map(call_codec, self.types)]
         self.has_exact_arguments = all(one.is_exact for one in self.types)
-        self.result_type = type_of(hints["return"], names, in_call=True)
+        self.result_type = type_of(hints["return"], names)
         self.result = call_codec(self.result_type)
         self.has_exact_result = self.result_type.is_exact
 

@@ -1,0 +1,208 @@
+"""A change to a stored value in place is saved, or raises."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from copy import deepcopy
+from types import FunctionType
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import BaseModel
+from support.applications import node_of, program
+
+from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query, table
+
+
+class Person(BaseModel):
+    email: str = ""
+    tags: list[str] = []
+
+
+class Box(Machine):
+    owner: Person = Person()
+    lists: dict[str, list[int]]
+    queue: list[list[int]]
+    people: Table[int, Person] = table(unique=["email"])
+
+    @command
+    def do(self, name: str) -> None:
+        ACTIONS[name](self)
+
+    @query
+    def look(self, name: str) -> None:
+        ACTIONS[name](self)
+
+    @query
+    def all(self) -> tuple[Person, dict[str, list[int]], list[list[int]], dict[int, Person]]:
+        return self.owner, dict(self.lists), [*self.queue], dict(self.people)
+
+
+def fill(box):
+    box.lists.setdefault("a", []).append(1)
+    box.queue.append(first := [1])
+    first.append(2)
+    box.people[1] = person = Person()
+    person.email = "one"
+    box.people[2] = Person(email="two")
+    box.owner.tags.append("x")
+
+
+def change(box):
+    for numbers in [*box.lists.values(), *box.queue]:
+        numbers.append(3)
+    box.people.index("email").find("one").first()[1].tags.append("y")
+    box.people[1].email = "new"
+
+
+def change_and_fail(box):
+    change(box)
+    raise Rejected
+
+
+def catch(box):
+    box.lists["a"].append(2)
+    with suppress(Rejected):
+        box.do("change_and_fail")
+
+
+def use_what_was_rolled_back(box):
+    numbers = box.lists["a"]
+    with suppress(Rejected):
+        box.do("change_and_fail")
+    numbers.append(4)
+
+
+def delete_and_change(box):
+    held = box.lists.pop("a"), box.queue.pop(), box.people.pop(1).tags
+    for one in held:
+        one.append("no longer stored")
+
+
+def clear_and_change(box):
+    held = box.lists["a"], box.queue[0], box.people[1].tags
+    for container, one in zip((box.lists, box.queue, box.people), held, strict=True):
+        container.clear()
+        one.append("no longer stored")
+
+
+ACTIONS = {name: one for name, one in globals().items() if isinstance(one, FunctionType)}
+ACTIONS["collide"] = lambda box: setattr(box.people[1], "email", "two")
+ACTIONS["wrong_type"] = lambda box: box.lists["a"].append("text")
+TWO = {2: Person(email="two")}
+FILLED = Person(tags=["x"]), {"a": [1]}, [[1, 2]], {1: Person(email="one")} | TWO
+
+
+async def test_changes_in_place_are_committed(tmp_path):
+    async with node_of(Box, tmp_path) as node:
+        await node.execute(Box.do, "fill")
+        (await node.query(Box.all))[1]["a"].append("the caller's own copy")
+        assert await node.query(Box.all) == FILLED
+        await node.execute(Box.do, "change")
+
+    async with node_of(Box, tmp_path) as node:
+        people = {1: Person(email="new", tags=["y"])} | TWO
+        assert await node.query(Box.all) == (FILLED[0], {"a": [1, 3]}, [[1, 2, 3]], people)
+    assert Box.owner == Person()
+
+
+@pytest.fixture
+def box():
+    box = Box()
+    box.do("fill")
+    return box
+
+
+@pytest.mark.parametrize(
+    ("call", "action", "error", "message"),
+    [
+        ("do", "change_and_fail", Rejected, None),
+        ("do", "collide", UniqueViolation, "same email"),
+        ("do", "wrong_type", TypeError, "expected int"),
+        ("do", "use_what_was_rolled_back", TypeError, "read it from its field again"),
+        ("look", "change", TypeError, "a query changed the state"),
+    ],
+)
+def test_a_change_that_cannot_be_saved_raises(box, call, action, error, message):
+    with pytest.raises(error, match=message):
+        getattr(box, call)(action)
+
+    assert box.all() == FILLED
+
+
+def test_an_inner_command_that_fails_takes_back_only_its_own_changes(box):
+    box.do("catch")
+
+    assert box.all() == (FILLED[0], {"a": [1, 2]}, *FILLED[2:])
+
+
+@pytest.mark.parametrize(("action", "left"), [("delete_and_change", TWO), ("clear_and_change", {})])
+def test_a_removed_value_does_not_come_back(box, action, left):
+    box.do(action)
+
+    assert box.all() == (FILLED[0], {}, [], left)
+
+
+def test_a_test_may_change_values_outside_of_commands(box):
+    box.lists["a"].append(2)
+
+    assert deepcopy(box).lists == box.all()[1] == {"a": [1, 2]}
+
+
+AT = st.integers(-4, 4)
+SLICES = st.builds(slice, st.none() | AT, st.none() | AT, st.sampled_from([None, 2, -1]))
+STEPS = st.one_of(
+    st.tuples(st.just("insert"), AT, st.builds(list)),
+    st.tuples(st.just("append"), st.builds(list)),
+    st.tuples(st.sampled_from(["pop", "__getitem__"]), AT),
+    st.tuples(st.just("__setitem__"), AT, st.builds(list)),
+    st.tuples(st.just("__setitem__"), SLICES, st.lists(st.builds(list), max_size=3)),
+    st.tuples(st.just("__delitem__"), SLICES),
+    st.tuples(st.sampled_from(["reverse", "sort"])),
+)
+
+
+@given(st.lists(STEPS, max_size=8))
+def test_items_that_a_command_holds_follow_their_list(steps):
+    def play(queue):
+        held = [*queue]
+        for name, *args in deepcopy(steps):
+            with suppress(IndexError, ValueError):
+                getattr(queue, name)(*args)
+            held += [*queue]
+        for number, one in enumerate(held):
+            one.append(number)
+
+    box, model = Box(), [[number] for number in range(5)]
+    box.queue.extend(deepcopy(model))
+    box.__scope__.run(lambda box: play(box.queue), (), {}, False)
+    play(model)
+
+    assert box.queue == model
+
+
+async def test_a_query_may_read_a_value_of_an_earlier_schema(tmp_path):
+    source = """
+        @dataclasses.dataclass
+        class Note:
+            text: str
+            %s
+
+        class App(Machine):
+            notes: dict[int, Note]
+
+            @command
+            def add(self) -> None:
+                self.notes[0] = Note("a")
+
+            @query
+            def first(self) -> Note:
+                return self.notes[0]
+    """
+    old, new = program(source % ""), program(source % "stars: int = 3")
+    async with node_of(old.App, tmp_path) as node:
+        await node.execute(old.App.add)
+
+    async with node_of(new.App, tmp_path) as node:
+        assert await node.query(new.App.first) == new.Note("a", 3)
