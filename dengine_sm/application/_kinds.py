@@ -77,7 +77,7 @@ class Choice(Type):
 
         if self.kind == "literal":
             return self._literal_codec(in_force)
-        names: Any = _flag_names if self.kind == "flag" else lambda value: value.name
+        names: Any = flag_names if self.kind == "flag" else lambda value: value.name
 
         def encode(value: Any) -> Any:
             data = names(value)
@@ -123,7 +123,7 @@ class Choice(Type):
         )
 
 
-def _flag_names(value: Flag) -> list[Any]:
+def flag_names(value: Flag) -> list[Any]:
     """Return the names of the bits, and as a number those that have none."""
     members = [one for one in type(value) if one in value]
     rest = value.value & ~sum(one.value for one in members)

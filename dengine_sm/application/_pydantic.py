@@ -141,11 +141,20 @@ def built(cls: Any, values: dict[str, Any], unset: Any) -> Any:
     return model
 
 
+def takes_dicts(cls: Any) -> bool:
+    """Tell whether a model, and those within it, can be validated from dicts by field name."""
+    is_strict = cls.model_config.get("strict")
+    return not (is_strict or cls.__pydantic_root_model__ or cls.__pydantic_custom_init__)
+
+
 def validated(cls: Any, values: Mapping[str, Any]) -> Any:
     """Return a model of fields by their names, after its validators; or raise TypeError."""
     try:
         if cls.__pydantic_root_model__:
             return cls(*values.values())
+        if cls.__pydantic_custom_init__:  # pydantic calls it, and forgets `by_name`
+            fields = cls.__pydantic_fields__
+            return cls(**{key_of(cls, k) if k in fields else k: v for k, v in values.items()})
         return cls.model_validate(values, by_alias=False, by_name=True)
     except ValueError as exc:
         if not _is_subclass(type(exc), "pydantic_core", "ValidationError"):

@@ -187,12 +187,9 @@ class Record(Structure):
         return {name: annotation for name, _, annotation in declared}
 
     def construct(self, values: dict[str, Any]) -> Any:
-        """Call the constructor, and set the fields that it does not take."""
+        """Call the constructor; fields that it does not take are left to it."""
         arguments = self.arguments
-        new = self.cls(**{arguments[name]: values[name] for name in values if name in arguments})
-        for name in values.keys() - arguments.keys() if self._is_mutable else ():
-            setattr(new, name, values[name])
-        return new
+        return self.cls(**{arguments[name]: values[name] for name in values if name in arguments})
 
     def default_of(self, name: str) -> Any:
         """Return the default of a field."""

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
+from enum import Enum
 from typing import Any, get_origin
 
 import attrs
@@ -32,6 +33,11 @@ def is_record(cls: type) -> bool:
 
 def _fields(cls: Any) -> Any:
     return attrs.fields(cls) if attrs.has(cls) else dataclasses.fields(cls)
+
+
+def values_of(record: Any) -> dict[str, Any]:
+    """Return the fields of a record by their names."""
+    return {one.name: getattr(record, one.name) for one in _fields(type(record))}
 
 
 def _pydantic_field(cls: Any, name: str) -> Any:
@@ -133,7 +139,7 @@ def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
 def validate(value: Any) -> None:
     """Run the validators of all records in a value that a client has sent; change nothing."""
     cls = type(value)
-    if cls in _LEAVES:
+    if cls in _LEAVES or isinstance(value, Enum):
         return
     if cls in (list, set, frozenset, dict) or isinstance(value, tuple):
         for item in value.items() if cls is dict else value:

@@ -23,6 +23,7 @@ from dengine_sm import (
     command,
 )
 from dengine_sm.application.text import parse_arguments, to_json
+from dengine_sm.application.values import JSON
 
 
 class Colour(StrEnum):
@@ -62,7 +63,11 @@ def parsed(annotation: Any, text: str) -> Any:
     [
         (str, "3", "3"),
         (str, '"quoted"', '"quoted"'),
-        (str | None, "null", "null"),
+        (str | None, "null", None),
+        (str | None, '"null"', "null"),
+        (str, "null", "null"),
+        (JSON, '{"a": [1.5]}', {"a": [1.5]}),
+        (JSON, "red", "red"),
         (int | None, "null", None),
         (bool, "true", True),
         (float, "3", 3.0),

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import re
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time
+from decimal import Decimal
 from typing import Annotated, Any, Generic, NamedTuple, NotRequired, Required, TypedDict, TypeVar
 
 import attrs
@@ -12,6 +15,7 @@ import pytest
 from typing_extensions import TypeAliasType
 
 from dengine_sm.application import records
+from dengine_sm.application.text import from_json, json_of, json_schema
 from dengine_sm.application.values import JSON, call_codec, type_of
 from dengine_sm.codec import decode_prefix, encode
 
@@ -131,3 +135,24 @@ def test_values_come_back_as_they_were(hint: Any, value: Any) -> None:
     records.validate(copy)
 
     assert (type(value), value) == (type(copy), copy)
+
+
+def through_json(hint: Any, value: Any) -> Any:
+    text = json.dumps(json_of(value), allow_nan=False)
+    return from_json(type_of(hint, {}), json.loads(text, parse_float=Decimal))
+
+
+@pytest.mark.parametrize(("hint", "value"), EXAMPLES)
+def test_values_come_back_from_json(hint: Any, value: Any) -> None:
+    copy = through_json(hint, value)
+
+    assert (type(value), value) == (type(copy), copy)
+
+
+@pytest.mark.parametrize("hint", [hint for hint, _ in EXAMPLES])
+def test_every_reference_of_a_schema_has_its_component(hint: Any) -> None:
+    components: dict[str, Any] = {}
+
+    text = json.dumps([json_schema(type_of(hint, {}), components), components], allow_nan=False)
+
+    assert {*components} == {*re.findall(r'"#/components/schemas/(\w+)"', text)}
