@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
-from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime, timedelta
+import operator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from types import CodeType, UnionType
-from typing import Any, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
+from typing import Any, TypeAlias, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-import attrs
 from hypothesis import reject
 from hypothesis import strategies as st
 
-from dengine_sm.application import Machine, Operation
-from dengine_sm.application.records import fields_of
+from dengine_sm.application import Machine, Operation, _pydantic
+from dengine_sm.application._hints import is_alias, unqualified
+from dengine_sm.application._structures import structure_for
+from dengine_sm.application.values import JSON, Model, Record, Scalar, Structure, type_of, unaliased
 
 Strategies: TypeAlias = Mapping[Any, st.SearchStrategy[Any]]
 """By type, `"method.argument"` or `"method"`; see `MachineTests.strategies`."""
@@ -32,7 +33,13 @@ _VALUES: Strategies = {
     UUID: st.sampled_from([UUID(int=1), UUID(int=2)]),
     timedelta: st.sampled_from([timedelta(milliseconds=n) for n in (0, 1, 10, 1000, 100_000)]),
     datetime: st.datetimes(datetime(2023, 11, 1), datetime(2024, 1, 1), timezones=st.just(UTC)),
+    date: st.dates(date(2023, 11, 12), date(2023, 11, 18)),
+    time: st.sampled_from([time(0), time(12, 30), time.max]),
 }
+_ADDRESSES = st.sampled_from(["a@example.org", "b@example.org"])
+_URLS = st.sampled_from(["https://example.org/", "https://example.org/a"])
+_MOST_LEVELS = 4
+"""Of the classes and aliases that contain themselves."""
 
 
 def check_strategies(owner: str, machine: type[Machine], given: Strategies) -> None:
@@ -64,11 +71,11 @@ def parts_of(
     values = {**_VALUES, **given}
     if str not in given and (words := sorted({*_words_in(call.function.__code__)})):
         values[str] |= st.sampled_from(words)
-    parts = []
+    parts, maker = [], _Maker(call.names, values)
     for name, hint in _hints(call).items():
         strategy = given.get(f"{call.name}.{name}")
         if strategy is None:
-            strategy = _strategy_of(hint, call.names, values)
+            strategy = maker.of(hint)
         parts.append(st.fixed_dictionaries({name: strategy}))
     return parts
 
@@ -78,7 +85,7 @@ def reusable_classes(call: Operation[Any, Any, Any], given: Strategies) -> dict[
     return {
         name: classes
         for name, hint in _hints(call).items()
-        if not (classes := {*_classes_in(hint)}) & {*given}
+        if not (classes := {*_classes_in(hint, call.names)}) & {*given}
         and not {call.name, f"{call.name}.{name}"} & {*given}
     }
 
@@ -94,13 +101,15 @@ def _hints(call: Operation[Any, Any, Any]) -> dict[str, Any]:
     return {name: hints[name] for name in call.arguments}
 
 
-def _classes_in(annotation: Any) -> Iterator[Any]:
+def _classes_in(annotation: Any, names: Mapping[str, Any]) -> Iterator[Any]:
     yield annotation
-    if supertype := getattr(annotation, "__supertype__", None):
-        yield from _classes_in(supertype)
+    if (resolved := unaliased(annotation, names)) is not annotation:
+        yield from _classes_in(resolved, names)
+    elif supertype := getattr(annotation, "__supertype__", None):
+        yield from _classes_in(supertype, names)
     elif get_origin(annotation) in (Union, UnionType):
         for member in get_args(annotation):
-            yield from _classes_in(member)
+            yield from _classes_in(member, names)
 
 
 def _words_in(constant: Any) -> Iterator[str]:
@@ -114,36 +123,107 @@ def _words_in(constant: Any) -> Iterator[str]:
             yield from _words_in(item)
 
 
-def _strategy_of(
-    annotation: Any, names: Mapping[str, Any], values: Strategies
+class _Maker:
+    """Makes strategies with few values for the annotations that `type_of` accepts."""
+
+    def __init__(self, names: Mapping[str, Any], values: Strategies) -> None:
+        self._names, self._values = names, values
+        self._made: dict[tuple[Any, int], st.SearchStrategy[Any]] = {}
+
+    def of(self, hint: Any, level: int = 0, model: Any = None) -> st.SearchStrategy[Any]:
+        """Return the strategy; `model` is the pydantic model in whose field the hint is."""
+        hint = _pydantic.dereferenced(unqualified(hint)[0], model)
+        origin, parts = get_origin(hint) or hint, get_args(hint)
+        for known, strategy in self._values.items():  # a hint may be unhashable
+            if known == hint:
+                return strategy
+        if is_alias(hint) or (isinstance(origin, type) and structure_for(origin)):
+            return self._named(hint, level)
+        if supertype := getattr(hint, "__supertype__", None):
+            return self.of(supertype, level, model)
+        if hint is Any:
+            return self._values.get(JSON, self._documents())
+        if origin in (Union, UnionType):
+            return st.one_of([self.of(part, level, model) for part in parts])
+        if origin not in (dict, list, set, frozenset, tuple):
+            return self._leaf(hint)
+        parts = parts or ((str, Any) if origin is dict else (Any,))
+        items = [self.of(part, level, model) for part in parts if part is not ...]
+        if origin is tuple and ... not in parts:
+            return st.tuples(*items)
+        if any(one.is_empty for one in items):  # on the last level
+            return st.builds(origin)
+        if origin is dict:
+            return st.dictionaries(*items, max_size=3)
+        return st.lists(items[0], max_size=3).map(origin)
+
+    def _leaf(self, hint: Any) -> st.SearchStrategy[Any]:
+        type_ = type_of(hint, self._names)
+        if not isinstance(type_, Scalar):
+            return st.from_type(hint)
+        if type_.cls is hint and _pydantic.text_codec(hint):
+            return (_URLS if _pydantic.is_url(hint) else self._values[str]).map(
+                functools.partial(_made, hint)
+            )
+        if hint is not None and type_.cls is not hint:  # it only validates, as `EmailStr` does
+            return _ADDRESSES if type_.cls is str else self._values[type_.cls]
+        return st.from_type(type_.cls)
+
+    def _documents(self) -> st.SearchStrategy[Any]:
+        keys = self._values[str]
+        return st.recursive(
+            st.none() | st.booleans() | self._values[int] | keys | _VALUES[float],
+            lambda item: st.lists(item, max_size=3) | st.dictionaries(keys, item, max_size=3),
+            max_leaves=6,
+        )
+
+    def _named(self, hint: Any, level: int) -> st.SearchStrategy[Any]:
+        key = (id(get_origin(hint) or hint), repr(hint)), level
+        if key not in self._made:
+            type_ = type_of(hint, self._names)
+            level += any(type_ in part.reachable() for part in type_.parts)
+            if is_alias(hint) and type_.is_recursive and not isinstance(type_, Structure):
+                level = key[1] + 1  # a union is rebuilt where it is used, so it is in no cycle
+            if level > _MOST_LEVELS:
+                self._made[key] = st.nothing()
+            elif isinstance(type_, Structure) and not is_alias(hint):
+                self._made[key] = self._structure(type_, level)
+            else:
+                self._made[key] = self.of(unaliased(hint, self._names), level)
+        return self._made[key]
+
+    def _structure(self, type_: Structure, level: int) -> st.SearchStrategy[Any]:
+        model = type_.cls if isinstance(type_, Model) else None
+        required: dict[str, st.SearchStrategy[Any]] = {}
+        optional: dict[str, st.SearchStrategy[Any]] = {}
+        for name in type_.arguments if isinstance(type_, Record) else type_.fields:
+            hint = type_.annotations[name]
+            strategy = self.of(hint, level, model)
+            if model and hint in (int, float, str):
+                strategy = _within_limits(strategy, hint, model.model_fields[name].metadata)
+            may_lack = not isinstance(type_, Record) and not type_.is_required(name)
+            (optional if may_lack else required)[name] = strategy
+        drawn = st.fixed_dictionaries(required)
+        if optional:
+            drawn = st.fixed_dictionaries(required, optional=optional)
+        return drawn.map(functools.partial(_made, type_.construct))
+
+
+def _within_limits(
+    strategy: st.SearchStrategy[Any], cls: type, constraints: Iterable[Any]
 ) -> st.SearchStrategy[Any]:
-    """Return few values of an annotation that `type_of` accepts."""
-    if annotation in values:
-        return values[annotation]
-    if supertype := getattr(annotation, "__supertype__", None):
-        return _strategy_of(supertype, names, values)
-    origin = get_origin(annotation)
-    if origin is None and (attrs.has(annotation) or dataclasses.is_dataclass(annotation)):
-        fields = {
-            argument: _strategy_of(hint, names, values)
-            for _, argument, hint in fields_of(annotation, names)
-            if argument
-        }
-        return st.fixed_dictionaries(fields).map(functools.partial(_record, annotation))
-    if origin is None or origin is Literal:
-        return st.from_type(annotation)
-    parts = [_strategy_of(part, names, values) for part in get_args(annotation) if part is not ...]
-    if origin in (Union, UnionType):
-        return st.one_of(parts)
-    if origin is dict:
-        return st.dictionaries(*parts, max_size=3)
-    if origin is tuple and ... not in get_args(annotation):
-        return st.tuples(*parts)
-    return st.lists(parts[0], max_size=3).map(origin)
+    """Add values at the limits of a model's field: the usual ones may all be outside."""
+    for constraint in constraints:
+        if cls is str and (length := getattr(constraint, "min_length", None)):
+            strategy = strategy.map(operator.methodcaller("ljust", length, "a"))
+        for name, step in {"ge": 0, "gt": 1, "le": 0, "lt": -1}.items():
+            if cls is not str and (limit := getattr(constraint, name, None)) is not None:
+                strategy |= st.just(cls(limit) + step)
+    return strategy
 
 
-def _record(cls: Any, fields: dict[str, Any]) -> Any:
+def _made(make: Callable[[Any], Any], parts: Any) -> Any:
     try:
-        return cls(**fields)
+        return make(parts)
     except (TypeError, ValueError):  # of its validators
         reject()

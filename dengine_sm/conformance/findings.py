@@ -9,11 +9,13 @@ import sysconfig
 import textwrap
 import traceback
 from collections.abc import Iterable, Mapping, Sequence
+from enum import Enum
 from typing import Any
 
 import attrs
 
 from dengine_sm import contract
+from dengine_sm.application import _pydantic, records
 
 _CLAUSE = re.compile(
     r"^    ((?:START|APPLY|CRASH|SNAP|READ|DET)-\d+): (.+?)(?=\n    \S|\n\n|\Z)", re.M | re.S
@@ -50,7 +52,25 @@ def shown(value: Any) -> str:
 
 def differ(one: Any, other: Any) -> bool:
     """Tell whether two values differ; NaN does not differ from itself."""
-    return bool(one != other and repr(one) != repr(other))
+    return bool(one != other and _contents(one) != _contents(other))
+
+
+def _contents(value: Any) -> Any:
+    """Return all that a value holds: a `repr` may hide fields, or show an address."""
+    cls = type(value)
+    if _pydantic.is_secret(cls):
+        return cls.__qualname__, value.get_secret_value()
+    if _pydantic.is_model(cls):
+        return cls.__qualname__, _contents(_pydantic.attributes_of(value))
+    if records.has_fields(cls) and not isinstance(value, Enum):
+        return cls.__qualname__, [_contents(getattr(value, name)) for name in records.compared(cls)]
+    if isinstance(value, set | frozenset):
+        return cls.__qualname__, sorted(map(_contents, value), key=repr)
+    if isinstance(value, dict | list | tuple):
+        return cls.__qualname__, [
+            *map(_contents, value.items() if isinstance(value, dict) else value)
+        ]
+    return repr(value)
 
 
 def describe_error(error: BaseException) -> str:
