@@ -47,13 +47,12 @@ _MOST_VARIANTS = 64
 """Of one generic class or alias within a type; `Nest[list[T]]` in `Nest[T]` has no end."""
 
 
-def type_of(annotation: Any, names: Mapping[str, Any], *, in_call: bool = False) -> Type:
+def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
     """Return the type of an annotation.
 
     Args:
         annotation: resolved, not text.
         names: of the scope in which classes were defined, to resolve their annotations.
-        in_call: has no effect; calls and the state allow the same types.
 
     Raises:
         TypeError: its values cannot be stored.

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import functools
 import operator
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from types import CodeType, UnionType
@@ -216,6 +218,9 @@ def _within_limits(
     for constraint in constraints:
         if cls is str and (length := getattr(constraint, "min_length", None)):
             strategy = strategy.map(operator.methodcaller("ljust", length, "a"))
+        if cls is str and (pattern := getattr(constraint, "pattern", None)):
+            with suppress(re.error):  # pydantic has a dialect of its own
+                strategy |= st.from_regex(re.compile(pattern), fullmatch=True)
         for name, step in {"ge": 0, "gt": 1, "le": 0, "lt": -1}.items():
             if cls is not str and (limit := getattr(constraint, name, None)) is not None:
                 strategy |= st.just(cls(limit) + step)

@@ -21,8 +21,9 @@ from hypothesis.errors import Unsatisfiable
 from hypothesis.strategies import SearchStrategy
 
 from dengine_sm.application import CommandFailed, Machine, Operation, Rejected
+from dengine_sm.application._pydantic import is_model
 from dengine_sm.application.host import logger, result_of
-from dengine_sm.application.records import compared, is_record
+from dengine_sm.application.records import compared, has_fields, is_record, values_of
 from dengine_sm.conformance.arguments import Arguments, Strategies, parts_of, reusable_classes
 from dengine_sm.conformance.case import Case
 from dengine_sm.conformance.findings import Finding, describe_error, shown
@@ -341,7 +342,11 @@ def _identifiers_in(value: Any) -> Iterator[Any]:
     elif is_record(cls):
         yield value
         yield from _identifiers_in([getattr(value, name) for name in compared(cls)])
-    elif cls in (list, tuple, dict, set, frozenset):
+    elif has_fields(cls) or is_model(cls):  # itself it may change, so it is not reused
+        yield from _identifiers_in(
+            [*(values_of(value) if has_fields(cls) else vars(value)).values()]
+        )
+    elif cls in (list, dict, set, frozenset) or isinstance(value, tuple):
         items = sorted(value, key=repr) if cls in (set, frozenset) else value
         for item in itertools.islice(value.items() if cls is dict else items, _MOST_ITEMS):
             yield from _identifiers_in(item)

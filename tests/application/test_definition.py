@@ -142,7 +142,7 @@ class Mutable:
             "expected a static method convert_stock",
         ),
         (define(tuple[int, int], field=[1, 2]), "Sample.field: expected tuple"),
-        (lambda: call_codec(type_of(list[str], {}, in_call=True)).decode({"a"}), "expected list"),
+        (lambda: call_codec(type_of(list[str], {})).decode({"a"}), "expected list"),
         (
             lambda: new_class("Sample", (Old,), {"version": 2, "dropped": ["field"]}),
             "Sample.field: is dropped, and still declared",
