@@ -11,13 +11,14 @@ import os
 import shutil
 import zlib
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 from dengine_sm._compat import arguments, tables
 from dengine_sm._compat.names import old_arguments, old_members, old_names, warn
+from dengine_sm._forks import uninherited
 from dengine_sm.errors import CorruptionError, StorageError, StorageLockedError
-from dengine_sm.platform import lock, sync
+from dengine_sm.platform import lock, sync, unlock
 
 _CRC_BYTES = 4
 _KEPT_FREE_BYTES = 16 << 20
@@ -170,8 +171,24 @@ def write_at(fd: int, data: bytes, offset: int) -> None:
         written += step
 
 
+class _LockFile:
+    def __init__(self, path: Path, flags: int) -> None:
+        self._fd = os.open(path, flags, 0o600)
+
+    def fileno(self) -> int:
+        return self._fd
+
+    def close(self) -> None:
+        fd, self._fd = self._fd, -1
+        unlock(fd)
+        os.close(fd)
+
+
 class DirectoryLock:
-    """An exclusive lock on a directory, released by `release` or by the end of the process."""
+    """An exclusive lock on a directory, released by `release` or by the end of the process.
+
+    A forked child does not inherit it.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "LOCK"
@@ -201,8 +218,7 @@ class DirectoryLock:
                 os.pwrite(fd, str(os.getpid()).encode(), 0)
 
     def _lock(self, stack: ExitStack, path: Path, flags: int, is_reader: bool) -> int:
-        fd = os.open(path, flags, 0o600)
-        stack.callback(os.close, fd)
+        fd = stack.enter_context(closing(uninherited(lambda: _LockFile(path, flags)))).fileno()
         try:
             lock(fd, is_shared=is_reader)
         except BlockingIOError:

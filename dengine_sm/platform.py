@@ -58,6 +58,17 @@ def lock(fd: int, *, is_shared: bool) -> None:
     fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
+def unlock(fd: int) -> None:
+    """Give a lock back, also if a process that is being started has a copy of the descriptor."""
+    with suppress(OSError):
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def never_finalize(value: object) -> None:
+    """Keep an object, and all that it refers to, from being freed, even at exit."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+
+
 def boot_time_ns() -> int:
     """Return the time since boot, including time asleep."""
     return time.clock_gettime_ns(_BOOT_CLOCK)

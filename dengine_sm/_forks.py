@@ -1,0 +1,61 @@
+"""Descriptors that a forked child must not keep: locks, listening sockets and connections.
+
+A copy in a child would keep a directory locked, or a peer waiting, after the parent has died.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from typing import Protocol, TypeVar
+from weakref import WeakSet
+
+
+class Descriptor(Protocol):
+    """A socket or the like."""
+
+    def fileno(self) -> int:
+        """Return its number; -1 after it was closed."""
+        ...
+
+
+D = TypeVar("D", bound=Descriptor)
+
+
+class _Uninherited:
+    def __init__(self) -> None:
+        self.descriptors: WeakSet[Descriptor] = WeakSet()
+        self.lock = threading.RLock()
+        """Keeps a fork from coming between opening a descriptor and noting it."""
+        os.register_at_fork(
+            before=lambda: self.lock.acquire(),
+            after_in_parent=lambda: self.lock.release(),
+            after_in_child=self._drop,
+        )
+
+    def _drop(self) -> None:
+        self.lock = threading.RLock()
+        numbers = [number for one in self.descriptors if (number := one.fileno()) >= 0]
+        self.descriptors.clear()
+        if numbers:
+            # Replaced, not closed: their objects would later close whatever has the number then.
+            null = os.open(os.devnull, os.O_RDONLY)
+            for number in numbers:
+                with suppress(OSError):
+                    os.dup2(null, number, inheritable=False)
+            os.close(null)
+
+
+_uninherited = cache(_Uninherited)
+
+
+def uninherited(create: Callable[[], D]) -> D:
+    """Open a descriptor that is closed in every forked child; `create` must not block."""
+    known = _uninherited()
+    with known.lock:
+        descriptor = create()
+        known.descriptors.add(descriptor)
+    return descriptor
