@@ -8,11 +8,11 @@ import functools
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import Self
+from typing import Any, Self
 
 import attrs
 
-from dengine_sm.rpc import frames
+from dengine_sm.rpc import _unix, frames
 from dengine_sm.rpc.connection import Connection
 from dengine_sm.rpc.frames import END_STREAM, MAX_FRAME, ErrorCode, FrameError
 from dengine_sm.rpc.limits import Limits, Total
@@ -220,7 +220,7 @@ class Channel:
     """Calls a server, over one connection that is opened when needed, and again when it broke.
 
     Args:
-        address: `HOST:PORT`.
+        address: `HOST:PORT`, or `unix:/PATH`.
         ssl_context: encrypts; the channel sets its ALPN protocols.
         limits: what the server may send.
     """
@@ -232,6 +232,7 @@ class Channel:
         limits: Limits | None = None,
     ) -> None:
         self.address = address
+        self._authority = "localhost" if _unix.path_in(address) else address
         self._ssl_context = ssl_context
         self._limits = limits or Limits()
         self._memory = Total(self._limits.total_bytes)
@@ -322,7 +323,7 @@ class Channel:
     def _headers(
         self, path: str, seconds: float | None, metadata: Mapping[str, str] | None
     ) -> bytes:
-        headers = _headers(self._ssl_context is not None, self.address, path, seconds)
+        headers = _headers(self._ssl_context is not None, self._authority, path, seconds)
         return headers + _encoded(metadata) if metadata else headers
 
     async def _connect(self) -> ClientConnection:
@@ -330,18 +331,11 @@ class Channel:
         connection = self._connection
         if connection is not None and not connection.is_draining:
             return connection
-        host, _, port = self.address.rpartition(":")
-        loop, limits = asyncio.get_running_loop(), self._limits
         try:
             # The wait for another call's attempt counts, so that a queue of calls fails together.
-            async with asyncio.timeout(limits.handshake_s), self._connecting:
+            async with asyncio.timeout(self._limits.handshake_s), self._connecting:
                 if self._connection is connection:  # otherwise another call was faster
-                    _, self._connection = await loop.create_connection(
-                        lambda: ClientConnection(limits, self._memory),
-                        host.strip("[]"),
-                        int(port),
-                        ssl=self._ssl_context,
-                    )
+                    self._connection = await self._new_connection()
                 if self._is_closed:
                     await self.close()
         except OSError as exc:
@@ -351,6 +345,19 @@ class Channel:
             raise NotSentError(Status.UNAVAILABLE, f"the channel to {self.address!r} is closed")
         assert self._connection is not None
         return self._connection
+
+    async def _new_connection(self) -> ClientConnection:
+        host, _, port = self.address.rpartition(":")
+        place: dict[str, Any]
+        if path := _unix.path_in(self.address):
+            name = "localhost" if self._ssl_context else None
+            place = {"sock": _unix.connect(path), "server_hostname": name}
+        else:
+            place = {"host": host.strip("[]"), "port": int(port)}
+        _, connection = await asyncio.get_running_loop().create_connection(
+            lambda: ClientConnection(self._limits, self._memory), ssl=self._ssl_context, **place
+        )
+        return connection
 
 
 @functools.lru_cache(1000)

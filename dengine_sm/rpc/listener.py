@@ -12,6 +12,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from dengine_sm._forks import uninherited
+from dengine_sm.rpc import _unix
+
 _BACKLOG = 1024
 _AT_ONCE = 128
 """Connections that are accepted before other work gets its turn."""
@@ -63,7 +66,10 @@ class Listener:
         found = [one for one in found if _is_supported(one[0])] or found
         try:
             for family, _, _, _, (address, _, *scope) in dict.fromkeys(found):
-                one = socket.create_server((address, port, *scope), family=family, backlog=_BACKLOG)
+                place = address, port, *scope
+                one = uninherited(
+                    partial(socket.create_server, place, family=family, backlog=_BACKLOG)
+                )
                 self._sockets.append(one)
                 one.setblocking(False)
                 self._resume(one)
@@ -72,6 +78,11 @@ class Listener:
             self.close()
             raise
         return port
+
+    def listen_unix(self, path: str) -> None:
+        """Listen on a new Unix socket; the caller deletes its file afterwards."""
+        self._sockets.append(_unix.listen(path, _BACKLOG))
+        self._resume(self._sockets[-1])
 
     def close(self) -> None:
         """Stop listening, and end the handshakes that are under way."""
@@ -90,7 +101,7 @@ class Listener:
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         for _ in range(_AT_ONCE):
             try:
-                accepted, _ = listening.accept()
+                accepted = uninherited(lambda: listening.accept()[0])
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as exc:
@@ -108,7 +119,8 @@ class Listener:
             task.add_done_callback(partial(self._end_set_up, accepted))
 
     async def _set_up(self, accepted: socket.socket) -> None:
-        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if accepted.family != socket.AF_UNIX:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         await self._connect(accepted)
 
     def _end_set_up(self, accepted: socket.socket, task: asyncio.Task[Any]) -> None:

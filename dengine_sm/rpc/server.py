@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Mapping
 from typing import Self
 
+from dengine_sm.rpc._unix import path_in
 from dengine_sm.rpc.call import Call, Handler, Request, StreamHandler, parse_request
 from dengine_sm.rpc.connection import Connection
 from dengine_sm.rpc.frames import PREFACE, ErrorCode, FrameError
@@ -87,7 +88,7 @@ class Server:
     Args:
         unary: handlers of calls with one request and one answer, by `/package.Service/Method`.
         streaming: handlers of the other calls.
-        address: `HOST:PORT`; port 0 takes any free one.
+        address: `HOST:PORT`; port 0 takes any free one. Or `unix:/PATH` of a new socket file.
         web: answers HTTP requests that are not gRPC, on the same port.
         ssl_context: encrypts; the server sets its ALPN protocols.
         limits: what clients may use.
@@ -134,7 +135,10 @@ class Server:
         if self._ssl_context is not None:
             self._ssl_context.set_alpn_protocols(["h2", "http/1.1"])
         listener = Listener(lambda: _Door(self), self._ssl_context, self.limits.handshake_s)
-        self.address = f"{host}:{await listener.listen(host.strip('[]'), int(port))}"
+        if path := path_in(self.address):
+            listener.listen_unix(path)
+        else:
+            self.address = f"{host}:{await listener.listen(host.strip('[]'), int(port))}"
         self._listener = listener
         self._tick()
 
