@@ -158,6 +158,7 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/dengine_sm.v1.NodeService/Get": _of_keys,
     "/dengine_sm.v1.NodeService/Scan": _of_prefix,
     "/dengine_sm.v1.NodeService/CallMachine": _of_call_machine,
+    "/dengine_sm.v1.NodeService/WatchQuery": lambda request: [_of_operation(request.query)],
     "/dengine_sm.v1.NodeService/Status": _nothing,
 }
 """The rights that a request needs. Calls that are not listed are for the role `root`."""
