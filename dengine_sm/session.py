@@ -25,7 +25,8 @@ Propose: TypeAlias = Callable[[bytes], Awaitable[ApplyResult]]
 """Commits and applies an encoded command, such as `Node.propose`."""
 
 _FIRST_PAUSE_S = 0.01
-_LONGEST_PAUSE_S = 1.0
+_LONGEST_PAUSE_S = 0.2
+"""Adds to the time of a failover."""
 
 
 async def open_session(propose: Propose, *, timeout_s: float = 30.0) -> Session:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19\x64\x65ngine_sm/api/node.proto\x12\rdengine_sm.v1\"$\n\x05LogId\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\";\n\x14\x41pplyCommandsRequest\x12\x11\n\tclient_id\x18\x01 \x01(\r\x12\x10\n\x08\x63ommands\x18\x02 \x03(\x0c\"e\n\rCommandResult\x12\r\n\x05index\x18\x01 \x01(\x04\x12\'\n\x07outcome\x18\x02 \x01(\x0e\x32\x16.dengine_sm.v1.Outcome\x12\x12\n\x05value\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_value\"F\n\x15\x41pplyCommandsResponse\x12-\n\x07results\x18\x01 \x03(\x0b\x32\x1c.dengine_sm.v1.CommandResult\"K\n\nGetRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12/\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x1a.dengine_sm.v1.Consistency\"#\n\x05Value\x12\x11\n\x04\x64\x61ta\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x42\x07\n\x05_data\"3\n\x0bGetResponse\x12$\n\x06values\x18\x01 \x03(\x0b\x32\x14.dengine_sm.v1.Value\"X\n\x12\x43\x61llMachineRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\targuments\x18\x02 \x03(\t\x12\r\n\x05query\x18\x03 \x01(\x0c\x12\x12\n\nonly_query\x18\x04 \x01(\x08\"Q\n\x13\x43\x61llMachineResponse\x12\x0c\n\x04text\x18\x01 \x01(\t\x12,\n\x06result\x18\x02 \x01(\x0b\x32\x1c.dengine_sm.v1.CommandResult\"\x96\x01\n\x0bScanRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x12\n\x05limit\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\x0bstart_after\x18\x03 \x01(\x0cH\x01\x88\x01\x01\x12/\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x1a.dengine_sm.v1.ConsistencyB\x08\n\x06_limitB\x0e\n\x0c_start_after\"&\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\"w\n\x0cScanResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.dengine_sm.v1.KeyValue\x12*\n\x0clast_applied\x18\x02 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x11\n\ttruncated\x18\x03 \x01(\x08\"\x0f\n\rStatusRequest\"a\n\x10SnapshotMetadata\x12+\n\rlast_included\x18\x01 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x10\n\x08\x63hecksum\x18\x02 \x01(\x0c\x12\x0e\n\x06\x66ormat\x18\x03 \x01(\t\"\xc9\x04\n\x0eStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x62\x61\x63kend\x18\x02 \x01(\t\x12\x0f\n\x07running\x18\x03 \x01(\x08\x12*\n\x0clast_applied\x18\x04 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x14\n\x0c\x63ommit_index\x18\x05 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x06 \x01(\x04\x12\x36\n\x08snapshot\x18\x07 \x01(\x0b\x32\x1f.dengine_sm.v1.SnapshotMetadataH\x00\x88\x01\x01\x12\x14\n\x07\x66\x61ilure\x18\x08 \x01(\tH\x01\x88\x01\x01\x12\x1c\n\x0fshared_log_json\x18\t \x01(\tH\x02\x88\x01\x01\x12\x19\n\x0cmachine_json\x18\n \x01(\tH\x03\x88\x01\x01\x12\x1f\n\x0elegacy_failure\x18\x0b \x01(\tB\x02\x18\x01H\x04\x88\x01\x01\x12\'\n\x16legacy_shared_log_json\x18\x0c \x01(\tB\x02\x18\x01H\x05\x88\x01\x01\x12)\n\x0blast_log_id\x18\r \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x14\n\x07\x65ntries\x18\x0e \x01(\x04H\x06\x88\x01\x01\x12\x11\n\tin_flight\x18\x0f \x01(\x04\x12\x13\n\x0bstate_bytes\x18\x10 \x01(\x04\x42\x0b\n\t_snapshotB\n\n\x08_failureB\x12\n\x10_shared_log_jsonB\x0f\n\r_machine_jsonB\x11\n\x0f_legacy_failureB\x19\n\x17_legacy_shared_log_jsonB\n\n\x08_entries\"\x15\n\x13TakeSnapshotRequest\"I\n\x14TakeSnapshotResponse\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.dengine_sm.v1.SnapshotMetadata\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12\x14\n\x0c\x62\x65\x66ore_bytes\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x66ter_bytes\x18\x02 \x01(\x04\"\x0f\n\rBackupRequest\"\x1b\n\x0b\x42\x61\x63kupPiece\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c*E\n\x0b\x43onsistency\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x00\x12\x18\n\x14\x43ONSISTENCY_EVENTUAL\x10\x01*h\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x13\n\x0fOUTCOME_APPLIED\x10\x01\x12\x14\n\x10OUTCOME_REJECTED\x10\x02\x12\x19\n\x11OUTCOME_DUPLICATE\x10\x03\x1a\x02\x08\x01\x32\xf7\x04\n\x0bNodeService\x12Z\n\rApplyCommands\x12#.dengine_sm.v1.ApplyCommandsRequest\x1a$.dengine_sm.v1.ApplyCommandsResponse\x12<\n\x03Get\x12\x19.dengine_sm.v1.GetRequest\x1a\x1a.dengine_sm.v1.GetResponse\x12?\n\x04Scan\x12\x1a.dengine_sm.v1.ScanRequest\x1a\x1b.dengine_sm.v1.ScanResponse\x12T\n\x0b\x43\x61llMachine\x12!.dengine_sm.v1.CallMachineRequest\x1a\".dengine_sm.v1.CallMachineResponse\x12\x45\n\x06Status\x12\x1c.dengine_sm.v1.StatusRequest\x1a\x1d.dengine_sm.v1.StatusResponse\x12W\n\x0cTakeSnapshot\x12\".dengine_sm.v1.TakeSnapshotRequest\x1a#.dengine_sm.v1.TakeSnapshotResponse\x12\x44\n\x06\x42\x61\x63kup\x12\x1c.dengine_sm.v1.BackupRequest\x1a\x1a.dengine_sm.v1.BackupPiece0\x01\x12Q\n\nDefragment\x12 .dengine_sm.v1.DefragmentRequest\x1a!.dengine_sm.v1.DefragmentResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19\x64\x65ngine_sm/api/node.proto\x12\rdengine_sm.v1\"$\n\x05LogId\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\";\n\x14\x41pplyCommandsRequest\x12\x11\n\tclient_id\x18\x01 \x01(\r\x12\x10\n\x08\x63ommands\x18\x02 \x03(\x0c\"e\n\rCommandResult\x12\r\n\x05index\x18\x01 \x01(\x04\x12\'\n\x07outcome\x18\x02 \x01(\x0e\x32\x16.dengine_sm.v1.Outcome\x12\x12\n\x05value\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_value\"F\n\x15\x41pplyCommandsResponse\x12-\n\x07results\x18\x01 \x03(\x0b\x32\x1c.dengine_sm.v1.CommandResult\"K\n\nGetRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12/\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x1a.dengine_sm.v1.Consistency\"#\n\x05Value\x12\x11\n\x04\x64\x61ta\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x42\x07\n\x05_data\"3\n\x0bGetResponse\x12$\n\x06values\x18\x01 \x03(\x0b\x32\x14.dengine_sm.v1.Value\"X\n\x12\x43\x61llMachineRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\targuments\x18\x02 \x03(\t\x12\r\n\x05query\x18\x03 \x01(\x0c\x12\x12\n\nonly_query\x18\x04 \x01(\x08\"Q\n\x13\x43\x61llMachineResponse\x12\x0c\n\x04text\x18\x01 \x01(\t\x12,\n\x06result\x18\x02 \x01(\x0b\x32\x1c.dengine_sm.v1.CommandResult\"\"\n\x11WatchQueryRequest\x12\r\n\x05query\x18\x01 \x01(\x0c\"\x96\x01\n\x0bScanRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x12\n\x05limit\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\x0bstart_after\x18\x03 \x01(\x0cH\x01\x88\x01\x01\x12/\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x1a.dengine_sm.v1.ConsistencyB\x08\n\x06_limitB\x0e\n\x0c_start_after\"&\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\"w\n\x0cScanResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.dengine_sm.v1.KeyValue\x12*\n\x0clast_applied\x18\x02 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x11\n\ttruncated\x18\x03 \x01(\x08\"\x0f\n\rStatusRequest\"a\n\x10SnapshotMetadata\x12+\n\rlast_included\x18\x01 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x10\n\x08\x63hecksum\x18\x02 \x01(\x0c\x12\x0e\n\x06\x66ormat\x18\x03 \x01(\t\"\xc9\x04\n\x0eStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x62\x61\x63kend\x18\x02 \x01(\t\x12\x0f\n\x07running\x18\x03 \x01(\x08\x12*\n\x0clast_applied\x18\x04 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x14\n\x0c\x63ommit_index\x18\x05 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x06 \x01(\x04\x12\x36\n\x08snapshot\x18\x07 \x01(\x0b\x32\x1f.dengine_sm.v1.SnapshotMetadataH\x00\x88\x01\x01\x12\x14\n\x07\x66\x61ilure\x18\x08 \x01(\tH\x01\x88\x01\x01\x12\x1c\n\x0fshared_log_json\x18\t \x01(\tH\x02\x88\x01\x01\x12\x19\n\x0cmachine_json\x18\n \x01(\tH\x03\x88\x01\x01\x12\x1f\n\x0elegacy_failure\x18\x0b \x01(\tB\x02\x18\x01H\x04\x88\x01\x01\x12\'\n\x16legacy_shared_log_json\x18\x0c \x01(\tB\x02\x18\x01H\x05\x88\x01\x01\x12)\n\x0blast_log_id\x18\r \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x14\n\x07\x65ntries\x18\x0e \x01(\x04H\x06\x88\x01\x01\x12\x11\n\tin_flight\x18\x0f \x01(\x04\x12\x13\n\x0bstate_bytes\x18\x10 \x01(\x04\x42\x0b\n\t_snapshotB\n\n\x08_failureB\x12\n\x10_shared_log_jsonB\x0f\n\r_machine_jsonB\x11\n\x0f_legacy_failureB\x19\n\x17_legacy_shared_log_jsonB\n\n\x08_entries\"\x15\n\x13TakeSnapshotRequest\"I\n\x14TakeSnapshotResponse\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.dengine_sm.v1.SnapshotMetadata\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12\x14\n\x0c\x62\x65\x66ore_bytes\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x66ter_bytes\x18\x02 \x01(\x04\"\x0f\n\rBackupRequest\"\x1b\n\x0b\x42\x61\x63kupPiece\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c*E\n\x0b\x43onsistency\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x00\x12\x18\n\x14\x43ONSISTENCY_EVENTUAL\x10\x01*h\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x13\n\x0fOUTCOME_APPLIED\x10\x01\x12\x14\n\x10OUTCOME_REJECTED\x10\x02\x12\x19\n\x11OUTCOME_DUPLICATE\x10\x03\x1a\x02\x08\x01\x32\xc7\x05\n\x0bNodeService\x12Z\n\rApplyCommands\x12#.dengine_sm.v1.ApplyCommandsRequest\x1a$.dengine_sm.v1.ApplyCommandsResponse\x12<\n\x03Get\x12\x19.dengine_sm.v1.GetRequest\x1a\x1a.dengine_sm.v1.GetResponse\x12?\n\x04Scan\x12\x1a.dengine_sm.v1.ScanRequest\x1a\x1b.dengine_sm.v1.ScanResponse\x12T\n\x0b\x43\x61llMachine\x12!.dengine_sm.v1.CallMachineRequest\x1a\".dengine_sm.v1.CallMachineResponse\x12N\n\nWatchQuery\x12 .dengine_sm.v1.WatchQueryRequest\x1a\x1c.dengine_sm.v1.CommandResult0\x01\x12\x45\n\x06Status\x12\x1c.dengine_sm.v1.StatusRequest\x1a\x1d.dengine_sm.v1.StatusResponse\x12W\n\x0cTakeSnapshot\x12\".dengine_sm.v1.TakeSnapshotRequest\x1a#.dengine_sm.v1.TakeSnapshotResponse\x12\x44\n\x06\x42\x61\x63kup\x12\x1c.dengine_sm.v1.BackupRequest\x1a\x1a.dengine_sm.v1.BackupPiece0\x01\x12Q\n\nDefragment\x12 .dengine_sm.v1.DefragmentRequest\x1a!.dengine_sm.v1.DefragmentResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,10 +37,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATUSRESPONSE'].fields_by_name['legacy_failure']._serialized_options = b'\030\001'
   _globals['_STATUSRESPONSE'].fields_by_name['legacy_shared_log_json']._loaded_options = None
   _globals['_STATUSRESPONSE'].fields_by_name['legacy_shared_log_json']._serialized_options = b'\030\001'
-  _globals['_CONSISTENCY']._serialized_start=1906
-  _globals['_CONSISTENCY']._serialized_end=1975
-  _globals['_OUTCOME']._serialized_start=1977
-  _globals['_OUTCOME']._serialized_end=2081
+  _globals['_CONSISTENCY']._serialized_start=1942
+  _globals['_CONSISTENCY']._serialized_end=2011
+  _globals['_OUTCOME']._serialized_start=2013
+  _globals['_OUTCOME']._serialized_end=2117
   _globals['_LOGID']._serialized_start=44
   _globals['_LOGID']._serialized_end=80
   _globals['_APPLYCOMMANDSREQUEST']._serialized_start=82
@@ -59,30 +59,32 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CALLMACHINEREQUEST']._serialized_end=573
   _globals['_CALLMACHINERESPONSE']._serialized_start=575
   _globals['_CALLMACHINERESPONSE']._serialized_end=656
-  _globals['_SCANREQUEST']._serialized_start=659
-  _globals['_SCANREQUEST']._serialized_end=809
-  _globals['_KEYVALUE']._serialized_start=811
-  _globals['_KEYVALUE']._serialized_end=849
-  _globals['_SCANRESPONSE']._serialized_start=851
-  _globals['_SCANRESPONSE']._serialized_end=970
-  _globals['_STATUSREQUEST']._serialized_start=972
-  _globals['_STATUSREQUEST']._serialized_end=987
-  _globals['_SNAPSHOTMETADATA']._serialized_start=989
-  _globals['_SNAPSHOTMETADATA']._serialized_end=1086
-  _globals['_STATUSRESPONSE']._serialized_start=1089
-  _globals['_STATUSRESPONSE']._serialized_end=1674
-  _globals['_TAKESNAPSHOTREQUEST']._serialized_start=1676
-  _globals['_TAKESNAPSHOTREQUEST']._serialized_end=1697
-  _globals['_TAKESNAPSHOTRESPONSE']._serialized_start=1699
-  _globals['_TAKESNAPSHOTRESPONSE']._serialized_end=1772
-  _globals['_DEFRAGMENTREQUEST']._serialized_start=1774
-  _globals['_DEFRAGMENTREQUEST']._serialized_end=1793
-  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1795
-  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1858
-  _globals['_BACKUPREQUEST']._serialized_start=1860
-  _globals['_BACKUPREQUEST']._serialized_end=1875
-  _globals['_BACKUPPIECE']._serialized_start=1877
-  _globals['_BACKUPPIECE']._serialized_end=1904
-  _globals['_NODESERVICE']._serialized_start=2084
-  _globals['_NODESERVICE']._serialized_end=2715
+  _globals['_WATCHQUERYREQUEST']._serialized_start=658
+  _globals['_WATCHQUERYREQUEST']._serialized_end=692
+  _globals['_SCANREQUEST']._serialized_start=695
+  _globals['_SCANREQUEST']._serialized_end=845
+  _globals['_KEYVALUE']._serialized_start=847
+  _globals['_KEYVALUE']._serialized_end=885
+  _globals['_SCANRESPONSE']._serialized_start=887
+  _globals['_SCANRESPONSE']._serialized_end=1006
+  _globals['_STATUSREQUEST']._serialized_start=1008
+  _globals['_STATUSREQUEST']._serialized_end=1023
+  _globals['_SNAPSHOTMETADATA']._serialized_start=1025
+  _globals['_SNAPSHOTMETADATA']._serialized_end=1122
+  _globals['_STATUSRESPONSE']._serialized_start=1125
+  _globals['_STATUSRESPONSE']._serialized_end=1710
+  _globals['_TAKESNAPSHOTREQUEST']._serialized_start=1712
+  _globals['_TAKESNAPSHOTREQUEST']._serialized_end=1733
+  _globals['_TAKESNAPSHOTRESPONSE']._serialized_start=1735
+  _globals['_TAKESNAPSHOTRESPONSE']._serialized_end=1808
+  _globals['_DEFRAGMENTREQUEST']._serialized_start=1810
+  _globals['_DEFRAGMENTREQUEST']._serialized_end=1829
+  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1831
+  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1894
+  _globals['_BACKUPREQUEST']._serialized_start=1896
+  _globals['_BACKUPREQUEST']._serialized_end=1911
+  _globals['_BACKUPPIECE']._serialized_start=1913
+  _globals['_BACKUPPIECE']._serialized_end=1940
+  _globals['_NODESERVICE']._serialized_start=2120
+  _globals['_NODESERVICE']._serialized_end=2831
 # @@protoc_insertion_point(module_scope)

@@ -97,6 +97,12 @@ class CallMachineResponse(_message.Message):
     result: CommandResult
     def __init__(self, text: _Optional[str] = ..., result: _Optional[_Union[CommandResult, _Mapping]] = ...) -> None: ...
 
+class WatchQueryRequest(_message.Message):
+    __slots__ = ("query",)
+    QUERY_FIELD_NUMBER: _ClassVar[int]
+    query: bytes
+    def __init__(self, query: _Optional[bytes] = ...) -> None: ...
+
 class ScanRequest(_message.Message):
     __slots__ = ("prefix", "limit", "start_after", "consistency")
     PREFIX_FIELD_NUMBER: _ClassVar[int]

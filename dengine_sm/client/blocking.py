@@ -5,97 +5,27 @@ from __future__ import annotations
 import asyncio
 import functools
 import ssl
-import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
-from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
+from dengine_sm.application import Machine, Query
+from dengine_sm.client._loop import _Loop
 from dengine_sm.client.client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock
 from dengine_sm.client.watch import Changes
 from dengine_sm.contract import ReadConsistency, ScanResult
 from dengine_sm.errors import ClientError
 from dengine_sm.kv import Compare, Event, KeyValue
-from dengine_sm.session import Session
+from dengine_sm.session import Once, Session
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+M = TypeVar("M", bound=Machine)
 T_co = TypeVar("T_co", covariant=True)
 LeaseT = TypeVar("LeaseT", bound=Lease, covariant=True)
 LockT = TypeVar("LockT", bound=Lock, covariant=True)
-
-
-class _Loop:
-    """An event loop in a thread of its own, which runs coroutines for other threads."""
-
-    def __init__(self) -> None:
-        self._thread = threading.Thread(
-            target=lambda: asyncio.run(self._serve()), name="dengine_sm client", daemon=True
-        )
-        self._started = threading.Event()
-        self._is_open = False
-        self._lock = threading.RLock()
-        """Held to submit a coroutine: one that reaches the loop after its end is never answered."""
-
-    async def _serve(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._end: asyncio.Future[Coroutine[Any, Any, None]] = self._loop.create_future()
-        self._is_open = True
-        self._started.set()
-        last = await self._end
-        for task in asyncio.all_tasks() - {asyncio.current_task()}:
-            task.cancel()
-        await last
-
-    def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
-        self._started.wait()
-
-    def stop(self, last: Coroutine[Any, Any, None]) -> None:
-        """Cancel what still runs, run a last coroutine, and end the thread."""
-        with self._lock:
-            self._is_open = False
-        self._loop.call_soon_threadsafe(self._end.set_result, last)
-        self._thread.join()
-
-    def is_alive(self) -> bool:
-        """Return whether the thread runs; a child process has no copy of it after a fork."""
-        return self._thread.is_alive()
-
-    def run(self, work: Coroutine[Any, Any, R]) -> R:
-        """Wait for the result of a coroutine.
-
-        Raises:
-            ClientError: the thread does not run, or was stopped meanwhile.
-        """
-        future = self.submit(work)
-        try:
-            return future.result()
-        except CancelledError:
-            raise ClientError(
-                "the client was closed during the call; a write may or may not have happened",
-                code="CLOSED",
-                outcome_known=False,
-            ) from None
-        except BaseException:  # such as Ctrl-C
-            future.cancel()
-            raise
-
-    def submit(self, work: Coroutine[Any, Any, R]) -> Future[R]:
-        """Start a coroutine; raises as `run` does."""
-        if self.is_alive():  # otherwise a fork may have copied the lock while it was held
-            with self._lock:
-                if self._is_open:
-                    return asyncio.run_coroutine_threadsafe(work, self._loop)
-        work.close()
-        raise ClientError(
-            "the client is closed, use it inside 'with', in the process that opened it; "
-            "nothing was sent",
-            code="CLOSED",
-        )
 
 
 class _Blocking(Generic[T_co]):
@@ -144,6 +74,12 @@ class BlockingSession(_Blocking[Session]):
     propose = _blocking(Session.propose)
     execute = _blocking(Session.execute)
     settle = _blocking(Session.settle)
+
+
+class BlockingOnce(_Blocking[Once]):
+    """A `Once` whose method waits."""
+
+    execute = _blocking(Once.execute)
 
 
 class BlockingLease(_Blocking[LeaseT]):
@@ -252,6 +188,16 @@ class BlockingClient(_Blocking[Client]):
     status = _blocking(Client.status)
     take_snapshot = _blocking(Client.take_snapshot)
     defragment = _blocking(Client.defragment)
+
+    def once(self, key: str) -> BlockingOnce:
+        """Return what runs a command under an idempotency key; see `Client.once`."""
+        return BlockingOnce(self._inner.once(key), self._loop)
+
+    def watch_query(
+        self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Iterator[R]:
+        """Yield what a query returns whenever that has changed; see `Client.watch_query`."""
+        return self._each(self._inner.watch_query(call, *args, **kwargs))
 
     def scan_pages(
         self,

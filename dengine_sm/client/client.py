@@ -7,7 +7,7 @@ import json
 import re
 import ssl
 from base64 import b64encode
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, cast
@@ -23,7 +23,7 @@ from dengine_sm.application.calls import close_sessions
 from dengine_sm.client.batches import Batcher
 from dengine_sm.client.coordination import Election, Lease, Lock
 from dengine_sm.client.servers import Response, Servers
-from dengine_sm.client.watch import Changes, watch
+from dengine_sm.client.watch import Changes, watch, watch_query
 from dengine_sm.contract import (
     ApplyResult,
     LogId,
@@ -46,7 +46,8 @@ from dengine_sm.kv import (
     encode_command,
 )
 from dengine_sm.kv.commands import Operation
-from dengine_sm.session import Session, open_session
+from dengine_sm.rpc._unix import path_in
+from dengine_sm.session import Once, Session, open_session
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -71,7 +72,8 @@ class Client:
 
     Args:
         target: `HOST:PORT` or URL of a node's server, or several with commas between them.
-            `https://` enables TLS, by default with the system's CAs.
+            `https://` enables TLS, by default with the system's CAs. `unix:/PATH` is one Unix
+            socket.
         targets: those of the other nodes.
         timeout_s: for each call.
         token: of a user, to log in.
@@ -95,7 +97,7 @@ class Client:
     ) -> None:
         if target is None:
             raise TypeError("expected at least one HOST:PORT")
-        urls = [one for text in (target, *targets) for one in _input.items(text)] or [target]
+        urls = [one for text in (target, *targets) for one in _items(text)] or [target]
         if ssl_context is None and "https" in map(_input.scheme, urls):
             ssl_context = ssl.create_default_context()
         self.servers = Servers(_addresses(urls), timeout_s, ssl_context, _login(token, user))
@@ -334,12 +336,14 @@ class Client:
             ClientError: no server has answered in time.
         """
         require(Command, call)
-        encode_call = partial(call.to_bytes, args, kwargs)
+        return cast("R", result_of(call, await self._execute(partial(call.to_bytes, args, kwargs))))
+
+    async def _execute(self, encode_call: Callable[[int, int], bytes]) -> ApplyResult:
         while True:
             session = self._idle.pop() if self._idle else await self.open_session()
             self._opened.add(session.session_id)
             try:
-                result = await session.send(encode_call)
+                return await session.send(encode_call)
             except (SessionExpiredError, ProposalOutcomeUnknown) as exc:
                 if isinstance(exc, SessionExpiredError) and exc.outcome_known:
                     self._opened.discard(session.session_id)
@@ -348,7 +352,10 @@ class Client:
             finally:
                 if session.is_settled and session.session_id in self._opened:
                     self._idle.append(session)
-            return cast("R", result_of(call, result))
+
+    def once(self, key: str) -> Once:
+        """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        return Once(key, self._propose, timeout_s=self.servers.timeout_s)
 
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query of a `Machine`.
@@ -358,11 +365,28 @@ class Client:
             ClientError: no server has answered in time.
         """
         require(Query, call)
-        request = node_pb.CallMachineRequest(query=call.to_bytes(args, kwargs))
+        return cast("R", result_of(call, await self._query(call.to_bytes(args, kwargs))))
+
+    async def _query(self, query: bytes) -> ApplyResult:
+        request = node_pb.CallMachineRequest(query=query)
         response = await self._call(
             "CallMachine", request, node_pb.CallMachineResponse, writes=False
         )
-        return cast("R", result_of(call, _apply_result(response.result)))
+        return _apply_result(response.result)
+
+    def watch_query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> Changes[R]:
+        """Yield what a query of a `Machine` returns, and again whenever that has changed.
+
+        Results in between may be skipped. Once it has begun, it continues at any server after a
+        failure, and waits for one as long as it takes. A timeout around `anext` does not end it.
+
+        Raises:
+            Rejected, CommandFailed: as for `query`.
+            ClientError: refused, or no server answered the first time.
+        """
+        require(Query, call)
+        query = call.to_bytes(args, kwargs)
+        return watch_query(self.servers, query, lambda one: result_of(call, _apply_result(one)))
 
     async def call(self, name: str, *arguments: str, only_query: bool = False) -> str:
         """Run a command or query of an application by name, with texts; return JSON.
@@ -459,9 +483,13 @@ class Client:
         return await self.servers.call(_SERVICE + method, request, response_type, **options)
 
 
+def _items(text: str) -> list[str]:
+    return [text] if path_in(text) else _input.items(text)
+
+
 def _addresses(urls: Iterable[str]) -> tuple[str, ...]:
     try:
-        return tuple(map(_input.address, urls))
+        return tuple(url if path_in(url) else _input.address(url) for url in urls)
     except ValueError as exc:
         raise ConfigError(f"target: {exc}") from None
 

@@ -1,4 +1,4 @@
-"""Changes of keys, across lost connections."""
+"""Changes of keys and of the results of queries, across lost connections."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack
 from typing import Any, Generic, Self, TypeVar
 
+from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.client.servers import Servers, pause_after
 from dengine_sm.errors import ClientError, RevisionError
 from dengine_sm.etcd.messages import pb
@@ -14,6 +15,8 @@ from dengine_sm.kv import Event, KeyValue
 from dengine_sm.kv.state import end_of_prefix
 
 T = TypeVar("T")
+
+_WATCH_QUERY = "/dengine_sm.v1.NodeService/WatchQuery"
 
 
 class Changes(Generic[T]):
@@ -44,6 +47,36 @@ class Changes(Generic[T]):
     async def aclose(self) -> None:
         """End it."""
         await self._items.aclose()
+
+
+def watch_query(
+    servers: Servers, query: bytes, decode: Callable[[node_pb.CommandResult], T]
+) -> Changes[T]:
+    """Yield the results of an encoded query; see `Client.watch_query`."""
+    request = node_pb.WatchQueryRequest(query=query).SerializeToString()
+    last: node_pb.CommandResult | None = None
+
+    async def follow() -> AsyncGenerator[T]:
+        nonlocal last
+        failures = 0
+        while True:
+            try:
+                async with AsyncExitStack() as stack:
+                    call = await servers.stream(_WATCH_QUERY, stack)
+                    await call.send(request)
+                    call.end()
+                    async for message in call:
+                        result, failures = node_pb.CommandResult.FromString(message), 0
+                        if result != last:  # each stream begins with the present one
+                            last = result
+                            yield decode(result)
+            except ClientError as exc:
+                failures += 1
+                if last is None and failures >= len(servers.targets):
+                    raise
+                await pause_after(exc, failures, longest_s=1.0)
+
+    return Changes(follow)
 
 
 def watch(

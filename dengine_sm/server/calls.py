@@ -340,7 +340,7 @@ class Calls:
         """Run a command or query by name, with texts as arguments."""
         operations = self._node.machine_class.operations
         if request.query:
-            result = await self._query(*self._decode_query(request.query))
+            result = await run_query(self._node, request.query)
             return node_pb.CallMachineResponse(result=_command_result(result))
         if not request.name:
             return node_pb.CallMachineResponse(text=describe(self._node.machine_class))
@@ -356,7 +356,7 @@ class Calls:
             raise InvalidRequestError(f"{request.name}: {exc}") from exc
         try:
             if isinstance(call, Query):
-                value = result_of(call, await self._query(call, arguments))
+                value = result_of(call, await _query(self._node, call, arguments))
             else:
                 if self._space.is_limited:
                     self._space.admit(request.ByteSize())
@@ -365,36 +365,18 @@ class Calls:
         except (Rejected, CommandFailed) as exc:
             raise InvalidRequestError(f"{type(exc).__name__}: {exc}") from exc
 
-    def _decode_query(self, data: bytes) -> tuple[Operation[Any, Any, Any], list[Any], Call]:
-        machine, call = self._node.machine_class, call_in(decoded(data))
-        if call is not None and call.data_name not in (None, machine.data_name):
-            raise InvalidRequestError(
-                f"this node runs {machine.data_name}, not {call.data_name!r:.80}"
-            )
-        if call is None or not isinstance(query := machine.operations.get(call.name), Query):
-            raise InvalidRequestError("expected a query that this version of the machine has")
-        if (
-            call.version not in machine.versions
-            or call.name not in machine.versions[call.version].operations
-        ):
-            call.version = machine.version
+    async def WatchQuery(self, call: Any) -> None:
+        """Send what an encoded query returns, and again whenever that has changed."""
+        query, sent = (await anext(call)).query, None
         try:
-            return query, arguments_of(machine, call), call
-        except TypeError as exc:
-            raise InvalidRequestError(f"{call.name}: {exc}") from exc
-
-    async def _query(
-        self, call: Any, arguments: list[Any], sent: Call | None = None
-    ) -> ApplyResult:
-        """Run a query; return what it returned or raised, encoded as for a command."""
-        codec_of = sent.codec_of if sent else call_codec
-        try:
-            value = call.answer(await self._node.query(call, *arguments), codec_of)
-            return ApplyResult(0, Outcome.APPLIED, value)
-        except Exception as exc:
-            if isinstance(exc, DEngineError) and not isinstance(exc, Rejected):
-                raise  # of the node, such as NotRunningError
-            return ApplyResult(0, Outcome.REJECTED, answer_of(exc, call.function, codec_of))
+            while True:
+                index = self._node.last_applied.index
+                result = await run_query(self._node, query)
+                if result != sent:
+                    await call.send(_command_result(sent := result))
+                await self._node._follower.wait_applied(index + 1)
+        except (NotRunningError, CommitLogError) as exc:
+            raise RpcError(Status.UNAVAILABLE, str(exc)) from exc
 
     async def Status(self, _: node_pb.StatusRequest) -> node_pb.StatusResponse:
         """Describe the node, also a stopped one."""
@@ -441,6 +423,42 @@ class Calls:
         await anext(call)  # an empty request, but this checks who is calling
         async for piece in self._node.backup():
             await call.send(node_pb.BackupPiece(data=piece))
+
+
+async def run_query(node: Node, data: bytes) -> ApplyResult:
+    """Run an encoded query; return what it returned or raised, encoded as for a command."""
+    return await _query(node, *_decode_query(node, data))
+
+
+def _decode_query(node: Node, data: bytes) -> tuple[Operation[Any, Any, Any], list[Any], Call]:
+    machine, call = node.machine_class, call_in(decoded(data))
+    if call is not None and call.data_name not in (None, machine.data_name):
+        raise InvalidRequestError(f"this node runs {machine.data_name}, not {call.data_name!r:.80}")
+    if call is None or not isinstance(query := machine.operations.get(call.name), Query):
+        raise InvalidRequestError("expected a query that this version of the machine has")
+    if (
+        call.version not in machine.versions
+        or call.name not in machine.versions[call.version].operations
+    ):
+        call.version = machine.version
+    try:
+        return query, arguments_of(machine, call), call
+    except TypeError as exc:
+        raise InvalidRequestError(f"{call.name}: {exc}") from exc
+
+
+async def _query(
+    node: Node, call: Any, arguments: list[Any], sent: Call | None = None
+) -> ApplyResult:
+    """Run a query; return what it returned or raised, encoded as for a command."""
+    codec_of = sent.codec_of if sent else call_codec
+    try:
+        value = call.answer(await node.query(call, *arguments), codec_of)
+        return ApplyResult(0, Outcome.APPLIED, value)
+    except Exception as exc:
+        if isinstance(exc, DEngineError) and not isinstance(exc, Rejected):
+            raise  # of the node, such as NotRunningError
+        return ApplyResult(0, Outcome.REJECTED, answer_of(exc, call.function, codec_of))
 
 
 def _may_add_data(command: bytes) -> bool:
