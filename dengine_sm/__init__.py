@@ -4,6 +4,14 @@ from __future__ import annotations
 
 from dengine_sm._compat import tables
 from dengine_sm._compat.names import old_names
+from dengine_sm._connect.connection import (
+    AsyncConnection,
+    AsyncKeyed,
+    Connection,
+    Keyed,
+    connect,
+    connect_async,
+)
 from dengine_sm.application import (
     CommandFailed,
     IdempotencyKeyReused,
@@ -59,6 +67,8 @@ from dengine_sm.session import Once, Session, open_session
 __all__ = [
     "CONTRACT_VERSION",
     "ApplyResult",
+    "AsyncConnection",
+    "AsyncKeyed",
     "Backend",
     "BaseStateMachine",
     "CliCommand",
@@ -66,11 +76,13 @@ __all__ = [
     "CommandFailed",
     "CommitLogError",
     "ConfigError",
+    "Connection",
     "CorruptionError",
     "DEngineError",
     "DataLossError",
     "Entry",
     "IdempotencyKeyReused",
+    "Keyed",
     "LogBackend",
     "LogId",
     "Machine",
@@ -104,6 +116,8 @@ __all__ = [
     "UniqueViolation",
     "after_commit",
     "command",
+    "connect",
+    "connect_async",
     "current_task",
     "hookimpl",
     "load_config",

@@ -12,7 +12,7 @@ from pathlib import Path
 PACKAGE = Path(__file__).parents[1] / "dengine_sm"
 
 LAYERS = [
-    {"_compat", "rpc", "api"},
+    {"_compat", "_forks", "rpc", "api"},
     {"errors", "platform", "installation", "_processes", "_signatures", "_input"},
     {"contract", "codec", "files", "identity", "structuring", "clock", "durations", "garbage"},
     {"entries", "snapshots", "config"},
@@ -23,9 +23,11 @@ LAYERS = [
     {"application"},
     {"session", "users", "builtin"},
     {"node"},
-    {"__init__"},
     {"etcd"},
-    {"server", "client", "conformance"},
+    {"server", "client"},
+    {"_connect"},
+    {"__init__"},
+    {"conformance"},
     {"cli", "backends", "copying", "snapshot"},
 ]
 """From the lowest up; modules of one layer may import each other. `_compat` adapts all layers."""

@@ -1,0 +1,299 @@
+"""The connections that programs use."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import ssl
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
+
+from dengine_sm._connect.opener import Opener
+from dengine_sm._connect.where import Directory, Where, resolve
+from dengine_sm.application import Command, Machine, Operation, Query, require, result_of
+from dengine_sm.application.calls import check_key
+from dengine_sm.application.watchdog import in_daemon
+from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import ConfigError
+
+if TYPE_CHECKING:
+    from dengine_sm._connect.bridge import Bridge
+    from dengine_sm.client import Client
+
+P = ParamSpec("P")
+R = TypeVar("R")
+M = TypeVar("M", bound=Machine)
+
+
+def connect(
+    machine: type[M],
+    where: Where,
+    *,
+    timeout_s: float = 30.0,
+    token: str | None = None,
+    user: tuple[str, str] | None = None,
+    ssl_context: ssl.SSLContext | None = None,
+) -> Connection[M]:
+    """Return a blocking connection to a `Machine`; it opens at its first use.
+
+    Args:
+        machine: the class.
+        where: a data directory, which several processes may share; a `NodeConfig` or a `.toml`
+            file, which names such a directory; or the addresses of servers. A string is an
+            address if it has a colon, and a path if it has a slash.
+        timeout_s: for each call, including the wait for a restart or takeover.
+        token: for servers, as for `Client`.
+        user: likewise.
+        ssl_context: likewise.
+
+    Raises:
+        ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
+    """
+    return Connection(
+        machine, _opener(machine, where, timeout_s, token, user, ssl_context), timeout_s
+    )
+
+
+def connect_async(
+    machine: type[M],
+    where: Where,
+    *,
+    timeout_s: float = 30.0,
+    token: str | None = None,
+    user: tuple[str, str] | None = None,
+    ssl_context: ssl.SSLContext | None = None,
+) -> AsyncConnection[M]:
+    """Return a connection whose calls are awaited, in any event loop; see `connect`."""
+    return AsyncConnection(
+        machine, _opener(machine, where, timeout_s, token, user, ssl_context), timeout_s
+    )
+
+
+def _opener(
+    machine: type[Machine],
+    where: Where,
+    timeout_s: float,
+    token: str | None,
+    user: tuple[str, str] | None,
+    ssl_context: ssl.SSLContext | None,
+) -> Opener:
+    if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
+        raise TypeError(f"expected a subclass of Machine, observed {machine!r:.80}")
+    if not 0 < timeout_s < math.inf:
+        raise ConfigError(f"timeout_s: expected a positive number, observed {timeout_s!r}")
+    place = resolve(where)
+    targets = (f"unix:{place.socket}",) if isinstance(place, Directory) else place
+
+    def new_client() -> Client:
+        from dengine_sm.client import Client
+
+        return Client(
+            *targets, timeout_s=timeout_s, token=token, user=user, ssl_context=ssl_context
+        )
+
+    if not isinstance(place, Directory):
+        new_client()  # refuses a malformed address now
+        return Opener(machine, None, new_client)
+    settings = {"token": token, "user": user, "ssl_context": ssl_context}
+    if given := [name for name, value in settings.items() if value is not None]:
+        raise ConfigError(
+            f"{', '.join(given)}: only for addresses; file permissions protect {str(place.path)!r}"
+        )
+    return Opener(machine, place, new_client)
+
+
+class _Base(Generic[M]):
+    """Encodes calls and decodes results, in the caller's thread."""
+
+    def __init__(self, machine: type[M], opener: Opener, timeout_s: float) -> None:
+        self._machine, self._opener, self._timeout_s = machine, opener, timeout_s
+
+    def _bridge(self) -> Bridge:
+        return self._opener.bridge()
+
+    def _check(self, kind: type[Operation[Any, Any, Any]], call: Operation[Any, Any, Any]) -> None:
+        require(kind, call)
+        if call.data_name != self._machine.data_name:
+            raise TypeError(f"expected a method of {self._machine.__name__}, observed {call!r}")
+
+    def _command(
+        self, call: Command[Any, Any, Any], args: Any, kwargs: Any, key: str = ""
+    ) -> tuple[Bridge, Coroutine[Any, Any, ApplyResult]]:
+        self._check(Command, call)
+        if key:
+            command, bridge = call.to_bytes(args, kwargs, key), self._bridge()
+            return bridge, bridge.link.execute_keyed(command)
+        values, bridge = call.encode(call.bind(args, kwargs)), self._bridge()
+        return bridge, bridge.link.execute([call.version, call.name, values, call.data_name])
+
+    def _query(self, call: Query[Any, Any, Any], args: Any, kwargs: Any) -> tuple[bytes, Bridge]:
+        self._check(Query, call)
+        return call.to_bytes(args, kwargs), self._bridge()
+
+    def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
+        return cast("R", result_of(call, result, self._machine.versions))
+
+
+class Connection(_Base[M]):
+    """A `Machine` whose calls block; made by `connect`, for any thread and forked process.
+
+    Calls raise `Rejected` or `CommandFailed` for what the method raised, `TypeError` for wrong
+    arguments, and `ClientError` if there is no result. If this process cannot start the node, they
+    raise the cause, such as `SchemaError`.
+    """
+
+    def __enter__(self) -> Self:
+        self._opener.enter()
+        try:
+            self.open()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._opener.leave():
+            self.close()
+
+    def _bridge(self) -> Bridge:
+        _refuse_own_thread()
+        return self._opener.bridge()
+
+    def open(self) -> None:
+        """Wait until there is a node to call. From now on, this process may host it."""
+        bridge = self._bridge()
+        bridge.run(bridge.link.wait_ready(), None)
+
+    def close(self) -> None:
+        """Finish the calls under way, and hand the node over. A later call opens it again."""
+        _refuse_own_thread()
+        self._opener.close()
+
+    def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command at most once, also across a restart or takeover."""
+        return self._execute(call, args, kwargs)
+
+    def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
+        bridge, work = self._command(call, args, kwargs, key)
+        return self._result(call, bridge.run(work, self._timeout_s, writes=True))
+
+    def once(self, key: str) -> Keyed[M]:
+        """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        return Keyed(self, check_key(key))
+
+    def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a query; it sees every command that has returned, in any process."""
+        query, bridge = self._query(call, args, kwargs)
+        return self._result(call, bridge.run(bridge.link.query(query), self._timeout_s))
+
+    def watch(
+        self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Generator[R, None, None]:
+        """Yield what a query returns, and again whenever that has changed; outlasts a takeover."""
+        query, bridge = self._query(call, args, kwargs)
+        results = bridge.link.watch(query)
+        try:
+            while True:
+                yield self._result(call, bridge.run(_next(results), None))
+        finally:
+            bridge.forget(results.aclose())
+
+
+class AsyncConnection(_Base[M]):
+    """A `Connection` whose calls are awaited; made by `connect_async`, for any event loop.
+
+    Cancelling a call does not take its command back.
+    """
+
+    async def __aenter__(self) -> Self:
+        self._opener.enter()
+        try:
+            await self.open()
+        except BaseException:
+            await self.__aexit__()
+            raise
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        if self._opener.leave():
+            await self.close()
+
+    async def open(self) -> None:
+        """Wait until there is a node to call. From now on, this process may host it."""
+        bridge = self._bridge()
+        await bridge.run_async(bridge.link.wait_ready(), None)
+
+    async def close(self) -> None:
+        """Finish the calls under way, and hand the node over. A later call opens it again."""
+        await asyncio.shield(in_daemon(self._opener.close, "dengine_sm close"))
+
+    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command at most once, also across a restart or takeover."""
+        return await self._execute(call, args, kwargs)
+
+    async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
+        bridge, work = self._command(call, args, kwargs, key)
+        return self._result(call, await bridge.run_async(work, self._timeout_s, writes=True))
+
+    def once(self, key: str) -> AsyncKeyed[M]:
+        """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        return AsyncKeyed(self, check_key(key))
+
+    async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a query; it sees every command that has returned, in any process."""
+        query, bridge = self._query(call, args, kwargs)
+        return self._result(call, await bridge.run_async(bridge.link.query(query), self._timeout_s))
+
+    async def watch(
+        self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R]:
+        """Yield what a query returns, and again whenever that has changed; outlasts a takeover."""
+        query, bridge = self._query(call, args, kwargs)
+        results = bridge.link.watch(query)
+        try:
+            while True:
+                yield self._result(call, await bridge.run_async(_next(results), None))
+        finally:
+            bridge.forget(results.aclose())
+
+
+class Keyed(Generic[M]):
+    """A `Connection` with an idempotency key; made by its `once`."""
+
+    def __init__(self, connection: Connection[M], key: str) -> None:
+        self._connection, self._key = connection, key
+
+    def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command unless the key was used; a repetition gets the first result or rejection.
+
+        Raises:
+            IdempotencyKeyReused: the key was used for another command, or other arguments.
+            ClientError: no result in time; repeat the call with the same key.
+        """
+        return self._connection._execute(call, args, kwargs, self._key)
+
+
+class AsyncKeyed(Generic[M]):
+    """An `AsyncConnection` with an idempotency key; made by its `once`."""
+
+    def __init__(self, connection: AsyncConnection[M], key: str) -> None:
+        self._connection, self._key = connection, key
+
+    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command unless the key was used; see `Keyed.execute`."""
+        return await self._connection._execute(call, args, kwargs, self._key)
+
+
+async def _next(results: AsyncGenerator[ApplyResult]) -> ApplyResult:
+    return await anext(results)
+
+
+def _refuse_own_thread() -> None:
+    if asyncio._get_running_loop() is not None:
+        from dengine_sm.client._loop import is_own_thread
+
+        if is_own_thread():
+            raise RuntimeError(
+                "a blocking connection cannot be used in a command or an async task: the node "
+                "would wait for itself. In an async task, use connect_async"
+            )

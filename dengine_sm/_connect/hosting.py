@@ -1,0 +1,272 @@
+"""Hosts the node of a directory, or stands by while another process does.
+
+The directory's lock decides. Each standby stays connected to the host's `peers` socket, and tries
+to take the lock when that connection ends. On it, every line is a `Code` as JSON: the host sends
+its own, and a standby whose code supersedes it answers with that. The host passes the answer on to
+all standbys, and steps down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+
+import attrs
+
+from dengine_sm._connect.code import Code
+from dengine_sm._connect.where import Directory
+from dengine_sm.application import Machine
+from dengine_sm.config import ServerSection, StateMachineSection
+from dengine_sm.errors import ConfigError, StorageLockedError
+from dengine_sm.files import storage_errors
+from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node.builder import ON
+from dengine_sm.node.directory import stored_by
+from dengine_sm.rpc import _unix
+from dengine_sm.rpc.listener import Listener
+from dengine_sm.server import Access, NodeServer
+
+_RETRY_S = 0.05
+_PRECEDENCE_S = 0.5
+"""The head start of processes with newer code."""
+_AFTER_FAILURE_S = 1.0
+_MESSAGE_BYTES = 256 << 20
+"""As much as a client takes: the hosting process has no such limit either."""
+
+logger = logging.getLogger("dengine_sm.connect")
+
+
+class _OwnerAccess(Access):
+    """For the private socket: a process that reaches it could also open the files."""
+
+    def needs_login(self) -> bool:
+        return False
+
+
+class Hosting:
+    """One process's part in keeping a directory's node running.
+
+    Args:
+        machine: what the node runs.
+        directory: where.
+        code: of this process.
+        may_host: False if this process cannot open the storage.
+    """
+
+    def __init__(
+        self, machine: type[Machine], directory: Directory, code: Code, *, may_host: bool
+    ) -> None:
+        self._machine, self._directory, self._code = machine, directory, code
+        self._may_host = may_host
+        self.node: Node | None = None
+        """While this process is the host."""
+        self.has_other_host = False
+        """Whether another process is the host, and its code is not older."""
+        self.is_starting = False
+        self.has_plugin_open = False
+        """Whether a storage library has files open, which it cannot open again after a fork."""
+        self.failure: Exception | None = None
+        """Why this process could not start the node."""
+        self.obstacle = "the node is starting"
+        """Why there is no host to call."""
+        self.changed = asyncio.Event()
+        """Set, and replaced, when there is a host or a failure."""
+        self._is_superseded = False
+        self._peers: set[asyncio.StreamWriter] = set()
+        self._leave = asyncio.Event()
+        self._closing = asyncio.Event()
+
+    async def run(self) -> None:
+        """Host or stand by, until `close`."""
+        while not self._closing.is_set():
+            pause_s = _RETRY_S
+            try:
+                if await self._stand_by() or await self._host():
+                    pause_s = _PRECEDENCE_S if self._is_superseded or self.failure else 0
+            except StorageLockedError as exc:
+                self.obstacle = str(exc)
+            except Exception as exc:
+                if str(exc) != str(self.failure):
+                    logger.error("%s: cannot host the node: %s", self._directory.path, exc)
+                self.failure, pause_s = exc, _AFTER_FAILURE_S
+                self._notify()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._closing.wait(), pause_s)
+
+    def close(self) -> None:
+        """Make `run` stop the node and return."""
+        self._closing.set()
+        self._leave.set()
+        self._hang_up()
+
+    def _notify(self) -> None:
+        self.changed.set()
+        self.changed = asyncio.Event()
+
+    def _hang_up(self) -> None:
+        for peer in self._peers:
+            peer.close()
+
+    # Another process is the host
+
+    async def _stand_by(self) -> bool:
+        """Return when the host has gone; False if there was none."""
+        try:
+            connection = _unix.connect(str(self._directory.peers_socket))
+        except (FileNotFoundError, NotADirectoryError, ConnectionError, BlockingIOError):
+            return False
+        except OSError:
+            with storage_errors(self._directory.peers_socket, "connect"):
+                raise
+        reader, writer = await asyncio.open_connection(sock=connection, limit=_MESSAGE_BYTES)
+        self._peers.add(writer)
+        try:
+            if not self._closing.is_set() and (host := await _receive(reader)):
+                self._meet(host, writer)
+                while successor := await _receive(reader):
+                    self._is_superseded = successor.supersedes(self._code)
+        finally:
+            self.has_other_host = False
+            self._peers.discard(writer)
+            writer.close()
+        self.obstacle = "the host has stopped, and no process has taken over"
+        return True
+
+    def _meet(self, host: Code, writer: asyncio.StreamWriter) -> None:
+        if host.data_name != self._code.data_name:
+            raise ConfigError(
+                f"{self._directory.path}: holds {host.data_name}, not {self._code.data_name}"
+            )
+        self._is_superseded = host.supersedes(self._code)
+        if not self._code.supersedes(host):
+            self.has_other_host, self.failure = True, None
+            self._notify()
+            return
+        self.obstacle = "the host runs older code, and has not stepped down"
+        if self._may_host and self.failure is None:  # code that cannot start interrupts only once
+            _send(writer, self._code)
+
+    # This process is the host
+
+    async def _host(self) -> bool:
+        """Return when the node has stopped; False if this process must not start it."""
+        if not self._may_host:
+            self.obstacle = (
+                "no process hosts the node, and this one cannot: it was forked while its parent "
+                "had the storage open. Close the connection before forking"
+            )
+            return False
+        async with AsyncExitStack() as stack:
+            node = await self._start(stack)
+            self.node, self.failure, self._is_superseded = node, None, False
+            logger.info("%s: process %d hosts the node", self._directory.path, os.getpid())
+            self._notify()
+            ends = [asyncio.create_task(one) for one in (self._leave.wait(), node.wait_stopped())]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            self.node, self.obstacle = None, "the node has stopped, and no process has taken over"
+            for end in ends:
+                end.cancel()
+            await asyncio.gather(*ends, return_exceptions=True)  # the node logs its failure
+        if not self._closing.is_set():
+            self._leave.clear()
+        return True
+
+    async def _start(self, stack: AsyncExitStack) -> Node:
+        node, servers = self._build(), list[NodeServer]()
+        stack.callback(self._hang_up)  # last: the standbys find the lock free
+        stack.push_async_callback(self._stop, node, servers)
+        self.is_starting, self.has_plugin_open = True, ON in node.status().backend
+        try:
+            await node.start()
+        finally:
+            self.is_starting = False
+        sockets = self._directory.socket, self._directory.peers_socket
+        with storage_errors(sockets[0].parent, "create a socket"):
+            sockets[0].parent.mkdir(mode=0o700, exist_ok=True)
+            sockets[0].parent.chmod(0o700)
+            for socket in sockets:
+                socket.unlink(missing_ok=True)
+                stack.callback(_remove_while_running, node, socket.unlink)
+            for server in self._servers_of(node):
+                await server.start()
+                servers.append(server)
+            if not node.config.server.enabled:
+                node.announce("")  # other hosts cannot reach the private socket
+            listener = Listener(self._new_peer, None, 0)
+            stack.callback(listener.close)
+            listener.listen_unix(str(sockets[1]))
+        return node
+
+    def _build(self) -> Node:
+        config = self._directory.config
+        if not self._directory.is_configured:
+            storage = stored_by(self._directory.path).partition(ON)[2]
+            config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
+        return NodeBuilder(config).state_machine(self._machine).build()
+
+    def _servers_of(self, node: Node) -> list[NodeServer]:
+        private = NodeServer(
+            node,
+            listen=f"unix:{self._directory.socket}",
+            max_request_bytes=_MESSAGE_BYTES,
+            max_answer_bytes=_MESSAGE_BYTES,
+            access=_OwnerAccess(ServerSection(), node),
+        )
+        if not (section := node.config.server).enabled:
+            return [private]
+        public = NodeServer(
+            node,
+            listen=section.listen,
+            advertise=section.advertise,
+            max_request_bytes=section.max_request_bytes,
+            max_answer_bytes=section.max_answer_bytes,
+            access=Access(section, node),
+        )
+        return [private, public]
+
+    async def _stop(self, node: Node, servers: list[NodeServer]) -> None:
+        # Together: the port is free before the lock is, and watches end only with the node.
+        await asyncio.gather(*(server.stop(grace_s=0.5) for server in servers), node.stop())
+        self.has_plugin_open = False
+
+    def _new_peer(self) -> asyncio.Protocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(_MESSAGE_BYTES), self._greet)
+
+    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._peers.add(writer)
+        try:
+            if self.node is None:
+                return
+            _send(writer, self._code)
+            while successor := await _receive(reader):
+                logger.info("%s: a process with newer code takes over", self._directory.path)
+                for peer in self._peers:
+                    _send(peer, successor)
+                self._is_superseded = True
+                self._leave.set()
+        finally:
+            self._peers.discard(writer)
+            writer.close()
+
+
+def _remove_while_running(node: Node, remove: Callable[[], None]) -> None:
+    """Leave the file after a failure has released the lock: it may be that of the next host."""
+    if node.status().running:
+        with suppress(OSError):
+            remove()
+
+
+def _send(writer: asyncio.StreamWriter, code: Code) -> None:
+    writer.write(json.dumps(attrs.asdict(code)).encode() + b"\n")
+
+
+async def _receive(reader: asyncio.StreamReader) -> Code | None:
+    """Return the next message; None at the end of the connection."""
+    with suppress(OSError, ValueError):
+        fields = json.loads(await reader.readline())
+        return Code(**{name: fields[name] for name in attrs.fields_dict(Code)})
+    return None

@@ -1,0 +1,192 @@
+"""Takes each call to the node, wherever that runs now, and waits while there is none."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from dengine_sm._connect.hosting import Hosting
+from dengine_sm.client import Client
+from dengine_sm.client.client import _SERVICE, _apply_result
+from dengine_sm.client.servers import _NOTHING_DONE
+from dengine_sm.client.watch import watch_query
+from dengine_sm.codec import encode
+from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown
+from dengine_sm.node import Node
+from dengine_sm.server.calls import InvalidRequestError, run_query
+from dengine_sm.server.server import _refusal
+
+T = TypeVar("T")
+
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.2
+_FINISH_S = 5.0
+_TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
+
+
+class Link:
+    """Lives in the background thread. Every failure of a call is a `ClientError`.
+
+    Args:
+        client: of the servers, or of the host's private socket; not open.
+        hosting: None for servers.
+    """
+
+    def __init__(self, client: Client, hosting: Hosting | None) -> None:
+        self.hosting = hosting
+        self._client = client
+        self._timeout_s = client.servers.timeout_s
+        self._calls = 0
+        self._is_closing = False
+        self._hosting_task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Allow calls, and begin to compete for the directory."""
+        self._client.servers.open()
+        if self.hosting is not None:
+            self._hosting_task = asyncio.create_task(self.hosting.run())
+
+    async def close(self) -> None:
+        """Let the calls finish that are under way, and hand the node over."""
+        self._is_closing = True
+        deadline_s = time.monotonic() + _FINISH_S
+        while self._calls and time.monotonic() < deadline_s:  # noqa: ASYNC110  # an event would cost every call
+            await asyncio.sleep(_FIRST_PAUSE_S)
+        try:
+            await self._client.__aexit__()
+        finally:
+            if self.hosting is not None and self._hosting_task is not None:
+                self.hosting.close()
+                await self._hosting_task
+
+    async def wait_ready(self) -> None:
+        """Return when there is a node; starting one here may take longer than the timeout."""
+
+        async def ask(node: Node | None) -> None:
+            if self.hosting is None:
+                await self._client.status()
+
+        while True:
+            try:
+                return await self._persist(ask)
+            except ClientError:
+                if self._is_closing or not (self.hosting and self.hosting.is_starting):
+                    raise
+
+    async def execute(self, fields: list[Any]) -> ApplyResult:
+        """Run a command once, given as the fields of its call."""
+
+        async def send(node: Node | None) -> ApplyResult:
+            if node is not None:  # no connection can break, so it needs no session
+                return await _submit(node, encode(fields))
+            try:
+                return await self._client._execute(lambda *session: encode([*fields, *session]))
+            except ProposalOutcomeUnknown as exc:  # of opening a session
+                raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
+
+        return await self._persist(send, may_repeat=False)
+
+    async def execute_keyed(self, command: bytes) -> ApplyResult:
+        """Run a command that has an idempotency key."""
+
+        async def send(node: Node | None) -> ApplyResult:
+            if node is not None:
+                return await _submit(node, command)
+            return (await self._client._session_commands.ask([command]))[0]
+
+        return await self._persist(send)
+
+    async def query(self, query: bytes) -> ApplyResult:
+        """Run a query."""
+
+        async def ask(node: Node | None) -> ApplyResult:
+            if node is None:
+                return await self._client._query(query)
+            try:
+                return await run_query(node, query)
+            except DEngineError as exc:
+                raise _as_from_server(exc, writes=False) from exc
+
+        return await self._persist(ask)
+
+    async def watch(self, query: bytes) -> AsyncGenerator[ApplyResult]:
+        """Yield the results of a query; through the socket, to follow the node to another host."""
+        results = None
+
+        async def begin(_: Node | None) -> ApplyResult:
+            nonlocal results
+            results = watch_query(self._client.servers, query, _apply_result)
+            return await anext(results)
+
+        first = await self._persist(begin)
+        assert results is not None
+        try:
+            yield first
+            async for result in results:
+                yield result
+        finally:
+            await results.aclose()
+
+    async def _persist(
+        self, attempt: Callable[[Node | None], Awaitable[T]], *, may_repeat: bool = True
+    ) -> T:
+        """Try until the timeout; `attempt` gets the node if this process hosts it."""
+        deadline_s, pause_s = time.monotonic() + self._timeout_s, _FIRST_PAUSE_S
+        is_known = True
+        self._calls += 1
+        try:
+            while not self._is_closing:
+                try:
+                    return await attempt(self._route(is_known))
+                except ClientError as exc:
+                    is_known = is_known and exc.outcome_known
+                    if exc.code not in _TEMPORARY or not (is_known or may_repeat):
+                        exc.outcome_known = is_known
+                        raise
+                    if time.monotonic() >= deadline_s:
+                        text = f"no result within {self._timeout_s:g} s: {exc}"
+                        raise _ended(text, exc.code, is_known) from exc
+                await self._pause(min(pause_s, deadline_s - time.monotonic()))
+                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+            raise _ended("the connection was closed", "CLOSED", is_known)
+        finally:
+            self._calls -= 1
+
+    def _route(self, is_known: bool) -> Node | None:
+        hosting = self.hosting
+        if hosting is None or hosting.has_other_host:
+            return None
+        if hosting.node is not None:
+            return hosting.node
+        if hosting.failure is not None and is_known:
+            raise hosting.failure.with_traceback(None)
+        raise ClientError(str(hosting.failure or hosting.obstacle), code="UNAVAILABLE")
+
+    async def _pause(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await (self.hosting.changed if self.hosting else asyncio.Event()).wait()
+
+
+async def _submit(node: Node, command: bytes) -> ApplyResult:
+    try:
+        return await node.submit(command)
+    except TypeError as exc:
+        raise _as_from_server(InvalidRequestError(str(exc)), writes=True) from exc
+    except DEngineError as exc:
+        raise _as_from_server(exc, writes=True) from exc
+
+
+def _as_from_server(error: DEngineError, *, writes: bool) -> ClientError:
+    """Return the error that another process would get."""
+    status = _refusal(_SERVICE, error).status
+    is_known = not writes or status in _NOTHING_DONE
+    return ClientError(str(error), code=status.name, outcome_known=is_known)
+
+
+def _ended(text: str, code: str, is_known: bool) -> ClientError:
+    doubt = "" if is_known else "; the command may or may not have run"
+    return ClientError(text + doubt, code=code, outcome_known=is_known)

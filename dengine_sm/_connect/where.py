@@ -1,0 +1,87 @@
+"""Tells addresses, data directories and configurations apart."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TypeAlias
+
+import attrs
+
+from dengine_sm import _input
+from dengine_sm.config import NodeConfig, NodeSection, ServerSection, load_config
+from dengine_sm.errors import ConfigError
+
+Where: TypeAlias = str | os.PathLike[str] | Sequence[str] | NodeConfig
+
+_PRIVATE = ".connect"
+"""Nodes ignore names with a dot in their directory."""
+
+
+@attrs.frozen
+class Directory:
+    """A data directory, and how to run a node in it."""
+
+    config: NodeConfig
+    is_configured: bool
+    """False if the caller gave only the path."""
+
+    @property
+    def path(self) -> Path:
+        """Absolute."""
+        return self.config.node.data_dir
+
+    @property
+    def socket(self) -> Path:
+        """Where the host serves the node."""
+        return self.path / _PRIVATE / "node"
+
+    @property
+    def peers_socket(self) -> Path:
+        """Where the host tells the other processes which code it runs."""
+        return self.path / _PRIVATE / "peers"
+
+
+def resolve(where: Where) -> Directory | tuple[str, ...]:
+    """Return the directory or the addresses that are meant, or raise `ConfigError`."""
+    if isinstance(where, NodeConfig):
+        return _configured(where)
+    if isinstance(where, str):
+        if ":" in where and not where.startswith(("/", "./", "../")):
+            return (where,)
+        where = _path(where)
+    if isinstance(where, os.PathLike):
+        path = Path(where)
+        if path.suffix.lower() == ".toml":
+            return _configured(load_config(path))
+        node = NodeSection(data_dir=path.absolute())
+        return Directory(NodeConfig(node, server=ServerSection(enabled=False)), False)
+    if isinstance(where, Sequence) and where and all(isinstance(one, str) for one in where):
+        return tuple(where)
+    raise TypeError(f"expected a path, addresses or a NodeConfig, observed {where!r:.80}")
+
+
+def _path(text: str) -> Path:
+    try:
+        path = _input.path(text)
+    except ValueError as exc:
+        raise ConfigError(str(exc)) from None
+    is_clear = "/" in path or path.lower().endswith(".toml") or os.path.isdir(path)
+    if not is_clear or re.match(r"(https?|grpc|tcp)//", path):
+        raise ConfigError(
+            f"{text!r} could be a directory or an address: expected a path such as './data', or "
+            "HOST:PORT such as 127.0.0.1:9081"
+        )
+    return Path(path)
+
+
+def _configured(config: NodeConfig) -> Directory:
+    if config.server.quota_bytes:
+        raise ConfigError(
+            "server.quota_bytes: connect cannot limit the calls of the hosting process; remove "
+            "the setting, or use 'dengine-sm run' and connect to its address"
+        )
+    node = attrs.evolve(config.node, data_dir=Path(config.node.data_dir).absolute())
+    return Directory(attrs.evolve(config, node=node), True)
