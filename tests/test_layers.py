@@ -14,6 +14,7 @@ PACKAGE = Path(__file__).parents[1] / "dengine_sm"
 LAYERS = [
     {"_compat", "_forks", "rpc", "api"},
     {"errors", "platform", "installation", "_processes", "_signatures", "_input"},
+    {"_loops"},
     {"contract", "codec", "files", "identity", "structuring", "clock", "durations", "garbage"},
     {"entries", "snapshots", "config"},
     {"log"},

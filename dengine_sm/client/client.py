@@ -68,7 +68,7 @@ class Client:
     Calls that are made together travel together. When a server fails, calls go on at the next
     address; a write is sent again only if the first server has certainly not carried it out.
     Every failure is a `ClientError`; when `outcome_known` is False, a write may or may not have
-    happened.
+    happened. A call from another event loop than that of the first one raises `RuntimeError`.
 
     Args:
         target: `HOST:PORT` or URL of a node's server, or several with commas between them.
@@ -179,6 +179,7 @@ class Client:
         self, keys: Sequence[bytes], *, consistency: ReadConsistency = _LINEARIZABLE
     ) -> list[bytes | None]:
         """Return the values at one point in time, in the order of the keys."""
+        self.servers.check_loop()
         return list(await self._reads[consistency].ask(keys))
 
     async def _get(self, consistency: ReadConsistency, keys: list[bytes]) -> list[bytes | None]:
@@ -319,6 +320,7 @@ class Client:
         """
         if timeout_s is not None:  # a shared request has one deadline
             return await self._apply(list(commands), timeout_s=timeout_s)
+        self.servers.check_loop()
         return list(await self._commands.ask(commands))
 
     async def _apply(self, commands: list[bytes], **options: Any) -> list[ApplyResult]:
@@ -339,6 +341,7 @@ class Client:
         return cast("R", result_of(call, await self._execute(partial(call.to_bytes, args, kwargs))))
 
     async def _execute(self, encode_call: Callable[[int, int], bytes]) -> ApplyResult:
+        self.servers.check_loop()
         while True:
             session = self._idle.pop() if self._idle else await self.open_session()
             self._opened.add(session.session_id)
@@ -409,6 +412,7 @@ class Client:
         return await open_session(self._propose, timeout_s=timeout_s or self.servers.timeout_s)
 
     async def _propose(self, command: bytes) -> ApplyResult:
+        self.servers.check_loop()
         try:
             [result] = await self._session_commands.ask([command])
         except ClientError as exc:

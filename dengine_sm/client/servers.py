@@ -13,6 +13,7 @@ from typing import TypeVar
 import attrs
 from google.protobuf.message import Message
 
+from dengine_sm._loops import require_loop
 from dengine_sm.errors import ClientError
 from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
 
@@ -96,12 +97,20 @@ class Servers:
         """Open streams by server, method and connection."""
         self._current = 0
         """Index of the server to ask first."""
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     def open(self) -> None:
         """Allow calls."""
+        self._loop = None
         self._channels = [
             Channel(target, self._ssl_context, self._limits) for target in self.targets
         ]
+
+    def check_loop(self) -> None:
+        """Refuse a call from another event loop than that of the first one."""
+        if self._channels:
+            self._loop = self._loop or asyncio.get_running_loop()
+            require_loop(self._loop, "client")
 
     async def close(self) -> None:
         """End all calls."""
@@ -118,6 +127,7 @@ class Servers:
         Raises:
             ClientError: the last server's error.
         """
+        self.check_loop()
         data = request.SerializeToString()
 
         async def ask(index: int, channel: Channel) -> tuple[int, bytes | ClientError]:
@@ -168,6 +178,7 @@ class Servers:
         Raises:
             ClientError: the last server's error.
         """
+        self.check_loop()
         data = request.SerializeToString()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + (self.timeout_s if timeout_s is None else timeout_s)
@@ -203,6 +214,7 @@ class Servers:
         """
         if not self._channels:
             raise self._closed()
+        self.check_loop()
         index = self._current
         channel = self._channel_with_room(index, path)
         shared = index, path, channel

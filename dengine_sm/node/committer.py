@@ -12,6 +12,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._loops import require_loop, running_loop
 from dengine_sm.contract import ApplyResult, Evaluator
 from dengine_sm.durations import Durations
 from dengine_sm.errors import (
@@ -70,6 +71,8 @@ class Committer:
         """Commit a request; the future gets its outcome."""
         if self._refusal is not None:
             raise self._refusal.with_traceback(None)
+        if running_loop() is not self._loop:
+            require_loop(self._loop)
         if self._wake is not None:
             self._wake_up()
         caller = self._loop.create_future()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import shutil
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +20,7 @@ import attrs
 from dengine_sm._capabilities import Capabilities
 from dengine_sm._compat import arguments, puts
 from dengine_sm._compat.names import old_arguments, old_members
+from dengine_sm._loops import require_loop, running_loop
 from dengine_sm.clock import Clock, LogClock
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import (
@@ -78,7 +80,8 @@ logger = logging.getLogger("dengine_sm.node")
 class Node:
     """Runs a state machine; made by `NodeBuilder`, used as an async context manager.
 
-    All methods belong to the event loop that started the node.
+    All methods belong to the event loop that started the node. Commands, queries, snapshots and
+    `stop` raise `RuntimeError` elsewhere; `connect` works in any thread and process.
     """
 
     def __init__(
@@ -107,6 +110,7 @@ class Node:
 
     def _renew(self) -> None:
         """Forget the life before, and its event loop."""
+        self._loop, self._pid = running_loop(), os.getpid()
         self._clock = LogClock(self._clock_source)
         self._host = MachineHost(self._source, self._directory, self._store, self._log)
         self._proposer = Proposer(self._log)
@@ -143,7 +147,8 @@ class Node:
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self.stop()
+        if self._pid == os.getpid():  # a forked child that exits leaves the node to its parent
+            await self.stop()
 
     async def start(self) -> None:
         """Open log and state, apply what is committed, and accept proposals; may be repeated.
@@ -285,6 +290,8 @@ class Node:
 
     async def stop(self) -> None:
         """Finish what was accepted, and close everything; may be repeated."""
+        if not self._stopped.is_set():
+            require_loop(self._loop)
         async with self._life:
             if not self._stopped.is_set():
                 await asyncio.shield(self._begin_stop())
@@ -506,7 +513,7 @@ class Node:
         Raises:
             StorageError, SnapshotError: nothing was published; the node goes on.
         """
-        self._running()
+        self._running_here()
         return (await self._snapshotter.take()).metadata
 
     async def backup(self) -> AsyncGenerator[bytes]:
@@ -515,7 +522,7 @@ class Node:
         Raises:
             StorageError, SnapshotError: as for `take_snapshot`.
         """
-        self._running()
+        self._running_here()
         if self._follower.next_deadline() < math.inf:
             with suppress(DEngineError):  # the remaining TTLs are those at the last entry
                 await self._entrance().propose_many([b""])
@@ -533,7 +540,7 @@ class Node:
             StorageError, SnapshotError: the old state stays in use; the node goes on.
             NotRunningError: the node is stopped.
         """
-        self._running()
+        self._running_here()
         await self._host.defragment(self._snapshotter.take)
 
     def state_bytes(self) -> int:
@@ -552,6 +559,10 @@ class Node:
         if can is None or self._failure is not None or self._stopped.is_set():
             raise self._refusal()
         return can
+
+    def _running_here(self) -> None:
+        self._running()
+        require_loop(self._loop)
 
     def immediate_get(
         self, consistency: ReadConsistency = _LINEARIZABLE

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TypeVar, cast
 
+from dengine_sm._loops import require_loop, running_loop
 from dengine_sm.contract import ApplyResult
 from dengine_sm.durations import Durations
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
@@ -50,6 +51,7 @@ class Proposer:
         """For what is small, and for what is large."""
         self._appended: set[Batch] = set()
         self._resumed = asyncio.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._refusal: DEngineError | None = NotRunningError("the node is not running")
         self.durations = Durations()
         """From the first command of a batch to the results, for each command."""
@@ -76,6 +78,8 @@ class Proposer:
         """Commit a command; the future gets its result."""
         if type(command) is not bytes:
             raise not_bytes(command)
+        if running_loop() is not self._loop and self._refusal is None:
+            require_loop(self._loop)
         size = len(command)
         lane = self.lanes[size > _LARGE_BYTES]
         batch = lane.newest
@@ -93,6 +97,8 @@ class Proposer:
         """Commit commands in order; see `Node.propose_many`."""
         if {*map(type, commands)} - {bytes}:
             raise not_bytes(next(one for one in commands if type(one) is not bytes))
+        if self._refusal is None:
+            require_loop(self._loop)
         lane = self.lanes[sum(map(len, commands)) > _LARGE_BYTES]
         futures = []
         start = 0
@@ -168,7 +174,8 @@ class Proposer:
 
     def accept(self) -> None:
         """Accept proposals."""
-        self._new_future = asyncio.get_running_loop().create_future
+        self._loop = asyncio.get_running_loop()
+        self._new_future = self._loop.create_future
         self._refusal = None
 
     def refuse(self, refusal: DEngineError) -> None:

@@ -8,6 +8,7 @@ from contextlib import nullcontext, suppress
 from typing import TypeVar
 
 from dengine_sm._capabilities import Capabilities
+from dengine_sm._loops import require_loop, running_loop
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import CorruptionError, NotRunningError
 from dengine_sm.log.contract import SharedCommitLog
@@ -36,6 +37,7 @@ class Reads:
     ) -> None:
         self._host, self._follower, self._shared, self._running = host, follower, shared, running
         self._rounds = ReadRounds(self._reach_barrier)
+        self._loop = running_loop()
 
     async def _reach_barrier(self) -> None:
         assert self._shared is not None
@@ -44,6 +46,7 @@ class Reads:
     async def barrier(self) -> None:
         """Return when everything that was acknowledged before is applied."""
         self._running()
+        require_loop(self._loop)
         if self._shared is not None:
             await self._rounds.wait()
 

@@ -1,0 +1,24 @@
+"""Refuses calls from another event loop, thread or process than the one that owns an object."""
+
+from __future__ import annotations
+
+import asyncio
+
+from dengine_sm.errors import DEngineError
+
+running_loop = asyncio._get_running_loop
+"""Returns None outside of an event loop, and so in a child that was forked inside of one."""
+
+
+class WrongLoopError(DEngineError, RuntimeError):
+    """An object was called outside of its event loop."""
+
+
+def require_loop(loop: asyncio.AbstractEventLoop | None, owner: str = "node") -> None:
+    """Raise unless the caller runs in a loop, or between two runs of it; None allows all."""
+    current = running_loop()
+    if current is not loop and loop is not None and (current is not None or loop.is_running()):
+        raise WrongLoopError(
+            f"the {owner} belongs to another event loop, thread or process; nothing was changed. "
+            "Use connect or connect_async, which work in any of them"
+        )
