@@ -99,7 +99,12 @@ class Opener:
 @cache
 def _openers() -> WeakSet[Opener]:
     openers = WeakSet[Opener]()
-    os.register_at_fork(after_in_child=lambda: [one.disown() for one in openers])
+
+    def disown() -> None:
+        for opener in openers:
+            opener.disown()
+
+    os.register_at_fork(after_in_child=disown)
     return openers
 
 

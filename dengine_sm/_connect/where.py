@@ -36,12 +36,17 @@ class Directory:
     @property
     def socket(self) -> Path:
         """Where the host serves the node."""
-        return self.path / _PRIVATE / "node"
+        return socket_of(self.path)
 
     @property
     def peers_socket(self) -> Path:
         """Where the host tells the other processes which code it runs."""
         return self.path / _PRIVATE / "peers"
+
+
+def socket_of(data_dir: Path) -> Path:
+    """Return where the process that hosts a directory serves its node."""
+    return data_dir.absolute() / _PRIVATE / "node"
 
 
 def resolve(where: Where) -> Directory | tuple[str, ...]:

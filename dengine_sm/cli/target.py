@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import click
 
 from dengine_sm import _input
+from dengine_sm._connect.where import socket_of
 from dengine_sm.cli._types import InputFile, Seconds, UserPath
 from dengine_sm.cli.app import run_async
 from dengine_sm.errors import ConfigError
@@ -85,6 +86,12 @@ def _ssl_context(
     return context
 
 
+def _hosted(target: str) -> str | None:
+    """Return the address of a data directory's host; None if the target is no directory."""
+    is_path = ":" not in target or target.startswith(("/", "./", "../"))
+    return f"unix:{socket_of(Path(target))}" if is_path and os.path.isdir(target) else None
+
+
 def node_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add `--target`, `--timeout` and TLS; the command gets an argument `ask`, see `Ask`.
 
@@ -98,7 +105,8 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         default="127.0.0.1:9081",
         show_default=True,
         show_envvar=True,
-        help="The node to talk to; of several, the first that answers.",
+        help="The node to talk to; of several, the first that answers. Or the path of a data "
+        "directory that a program has open with `connect`.",
     )
     @click.option(
         "--timeout",
@@ -130,7 +138,7 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
 
         async def talk(call: Callable[[Client], Awaitable[T]]) -> T:
             async with Client(
-                target, timeout_s=timeout_s, token=token, ssl_context=ssl_context
+                _hosted(target) or target, timeout_s=timeout_s, token=token, ssl_context=ssl_context
             ) as client:
                 return await call(client)
 
