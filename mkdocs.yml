@@ -95,6 +95,7 @@ nav:
       - reference/values.md
       - reference/tables.md
       - reference/tasks.md
+      - reference/connect.md
       - reference/conformance.md
       - reference/commands.md
       - reference/formats.md
