@@ -173,6 +173,8 @@ class Applying:
         self._stored, self._progress, self._changes = rows, progress, changes
         self.accepted: Effect | None = None
         """The effect that was accepted last."""
+        self.notes: list[tuple[int, bytes]] = []
+        """Index and notes of each accepted effect."""
 
     def apply(self, fields: list[Any] | None) -> bool:
         """Apply what `read_entry` returned; tell whether it was accepted."""
@@ -227,6 +229,7 @@ class Applying:
             progress.switched_at = progress.index
         self._changes.update(rows)
         self.accepted = Effect(base, id, rows, notes)
+        self.notes.append((progress.index, notes))
         progress.base = id
         self._end_turn()
         return True

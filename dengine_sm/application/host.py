@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from dengine_sm.application import calls, effects, layout, schema, timers
+from dengine_sm.application._browse import RecentCalls
 from dengine_sm.application._tasks import Tasks
 from dengine_sm.application.calls import Call
 from dengine_sm.application.containers import length_in
@@ -46,7 +47,10 @@ __all__ = ["Application", "answer_of", "error_of", "logger", "result_of"]
 
 logger = logging.getLogger("dengine_sm.application")
 
-_Plan: TypeAlias = tuple[dict[bytes, bytes | None], Progress, Sequence[ApplyResult]]
+_Plan: TypeAlias = tuple[
+    dict[bytes, bytes | None], Progress, Sequence[ApplyResult], Sequence[tuple[int, bytes]]
+]
+"""Rows, progress and results of a chunk, and index and notes of its accepted effects."""
 
 
 class Application(BaseStateMachine):
@@ -81,6 +85,7 @@ class Application(BaseStateMachine):
                 f"needs {layout.LONGEST_KEY}; choose another backend"
             )
         self.state = ApplicationState(self, machine, directory, engine, _limits_in(options))
+        self.recent_calls = RecentCalls(machine)
         self._newest = machine
         self._prepared: tuple[Sequence[Entry], _Plan] | None = None
         forward_destroy(self, engine)
@@ -135,8 +140,9 @@ class Application(BaseStateMachine):
         plan = (
             prepared[1] if prepared and prepared[0] is chunk else self._plan(EntryBlock.of(chunk))
         )
-        changes, progress, results = plan
+        changes, progress, results, notes = plan
         self.state.write(changes, progress)
+        self.recent_calls.add(notes)
         return results
 
     def _plan(self, block: EntryBlock) -> _Plan:
@@ -162,7 +168,7 @@ class Application(BaseStateMachine):
             with engine_errors(self.directory, "apply"):
                 raise
         results = Results(block.first_index, len(block), rejected, values)
-        return changes, progress, [*results] if len(block) == 1 else results
+        return changes, progress, [*results] if len(block) == 1 else results, applying.notes
 
     def _replay(
         self,
