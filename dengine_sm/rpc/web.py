@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextvars import ContextVar
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import h11
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dengine_sm.rpc.server import Server
 
 Answer = tuple[int, Mapping[str, str], bytes | AsyncIterator[bytes]]
-"""Status, headers and body."""
+"""Status, headers and body. A stream that raises `ConnectionAbortedError` is broken off."""
 WebHandler = Callable[[str, str, Mapping[str, str], bytes], Awaitable[Answer]]
 """Answers `(method, path, headers, body)`.
 
@@ -30,6 +30,8 @@ The path comes without its query, and names of headers in lower case.
 
 client_host: ContextVar[str] = ContextVar("client_host", default="")
 """The address of the client, while a `WebHandler` answers."""
+client_certificate: ContextVar[Mapping[str, Any] | None] = ContextVar("certificate", default=None)
+"""The certificate that the client has shown, while a `WebHandler` answers."""
 url_query: ContextVar[str] = ContextVar("url_query", default="")
 """The part of the URL after `?`, while a `WebHandler` answers."""
 
@@ -74,6 +76,7 @@ class WebCall(Call):
     async def answer(self, handler: WebHandler) -> None:
         """Read the body, call the handler, and send what it returns."""
         client_host.set((self.peer or [""])[0])
+        client_certificate.set(self.peer_certificate)
         request, parts, size = self._headers, [], 0
         async for part in self:
             parts.append(part)
@@ -94,9 +97,15 @@ class WebCall(Call):
             return
         if isinstance(body, bytes):
             await self.send_data(body)
-        else:
+            return
+        try:
             async for part in body:
                 await self.send_data(part)
+        except ConnectionAbortedError as exc:
+            raise RpcError(Status.ABORTED, str(exc)) from exc
+        finally:
+            if isinstance(body, AsyncGenerator):
+                await body.aclose()
 
     def _begin_with(self, status: int, fields: Mapping[str, str]) -> None:
         if self.is_closed:
@@ -190,6 +199,7 @@ class Http1Connection:
     async def serve(self) -> None:
         """Read requests and answer them, one after the other."""
         client_host.set((self._writer.get_extra_info("peername") or [""])[0])
+        client_certificate.set(self._writer.get_extra_info("peercert"))
         with contextlib.suppress(ConnectionError, TimeoutError):
             try:
                 while self._http.our_state is h11.IDLE and not self._is_leaving:
