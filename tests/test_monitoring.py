@@ -7,14 +7,13 @@ import errno
 import http.client
 import json
 import re
-import shutil
-import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from support.browser import page_in_browser
 from support.disk import Disk
 from support.nodes import node_on
 
@@ -131,19 +130,10 @@ async def test_a_node_that_has_failed_is_neither_ready_nor_alive(
 
 
 async def test_the_status_page_shows_the_node_in_a_browser(tmp_path: Path) -> None:
-    chromium = shutil.which("chromium") or shutil.which("google-chrome")
-    if chromium is None:
-        pytest.skip("needs chromium or google-chrome")
     async with node_on(tmp_path / "node") as node, serving(Monitoring(node)) as port:
         await node.propose_many([PUT] * 1234)
         await node.take_snapshot()
-        browser = await asyncio.create_subprocess_exec(
-            *(chromium, "--headless", "--no-sandbox", f"--user-data-dir={tmp_path / 'browser'}"),
-            *("--virtual-time-budget=5000", "--dump-dom", f"http://127.0.0.1:{port}/"),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-        )
-        shown = (await browser.communicate())[0].decode()
+        shown = await page_in_browser(f"http://127.0.0.1:{port}/", tmp_path)
 
     assert 'class="good">ready<' in shown
     assert "<td>Last entry applied</td><td>1,234</td>" in shown

@@ -9,6 +9,8 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import hashlib
 import json
 import time
 from collections import defaultdict
@@ -48,13 +50,12 @@ _PATIENCE_S = 0.9
 """Kubernetes waits a second for a probe."""
 _PLAIN = {"content-type": "text/plain; charset=utf-8", "cache-control": "no-store"}
 _JSON = {"content-type": "application/json", "cache-control": "no-store"}
-_PAGE = {
-    "content-type": "text/html; charset=utf-8",
-    "content-security-policy": (
-        "default-src 'none'; connect-src 'self'; img-src data:; "
-        "script-src 'unsafe-inline'; style-src 'unsafe-inline'"
-    ),
-}
+_POLICY = (
+    "default-src 'none'; connect-src 'self'; img-src data:; style-src 'unsafe-inline'; "
+    "script-src 'sha256-{}'; require-trusted-types-for 'script'; base-uri 'none'; "
+    "form-action 'none'"
+)
+"""Only the page's own script runs, and it cannot turn text into markup."""
 
 
 @attrs.define
@@ -108,7 +109,11 @@ class Monitoring:
         return await page()
 
     async def _page(self) -> Answer:
-        return 200, _PAGE, files("dengine_sm.server").joinpath("status.html").read_bytes()
+        page = files("dengine_sm.server").joinpath("status.html").read_text("utf-8").encode()
+        script = page.partition(b"<script>")[2].partition(b"</script>")[0]
+        policy = _POLICY.format(base64.b64encode(hashlib.sha256(script).digest()).decode())
+        kind = "text/html; charset=utf-8"
+        return 200, {"content-type": kind, "content-security-policy": policy}, page
 
     async def _livez(self) -> Answer:
         failure = self._node.status().failure
@@ -168,7 +173,9 @@ class Monitoring:
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
         GCCollector(registry=registry)
-        registry.register(_Families([*_node_metrics(self._node, is_ready), *_calls(self._traffic)]))
+        families = [*_node_metrics(self._node, is_ready), *_calls(self._traffic)]
+        families += _tasks(await self._node.describe_machine())
+        registry.register(_Families(families))
         kind = "text/plain; version=0.0.4; charset=utf-8"
         return 200, {**_PLAIN, "content-type": kind}, generate_latest(registry)
 
@@ -232,6 +239,14 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
     if counted.syncs is not None:
         name = "etcd_disk_wal_fsync_duration_seconds"
         yield _histogram(name, "Syncs of the log.", counted.syncs)
+
+
+def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
+    if machine is not None and "error" not in machine:
+        tasks = machine.get("tasks", {})
+        texts = {"pending": "Tasks that have not succeeded yet.", "failing": "Tasks to be retried."}
+        for name, text in texts.items():
+            yield GaugeMetricFamily(f"dengine_sm_tasks_{name}", text, tasks.get(name, 0))
 
 
 def _histogram(name: str, text: str, durations: Durations) -> Metric:
