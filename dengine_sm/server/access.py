@@ -36,6 +36,7 @@ from dengine_sm.kv.commands import plain_puts
 from dengine_sm.kv.state import end_of_prefix
 from dengine_sm.node import Node
 from dengine_sm.rpc import Call, RpcError, Status, WebHandler, client_host
+from dengine_sm.rpc.web import client_certificate
 from dengine_sm.server.monitoring import ETCD_CHECKS
 from dengine_sm.users import (
     NOT_LOGGED_IN,
@@ -58,6 +59,7 @@ _NO_PASSWORD = f"{'0' * 32}:{'0' * 64}"
 _OPEN_PAGES = {"/livez", "/readyz", "/health", *ETCD_CHECKS}
 """For load balancers and supervisors, which cannot log in."""
 _REFRESH_S = 1.0
+ASKS_FOR_LOGIN = {"www-authenticate": 'Basic realm="dengine-sm", charset="UTF-8"'}
 
 logger = logging.getLogger("dengine_sm.server")
 
@@ -65,7 +67,8 @@ logger = logging.getLogger("dengine_sm.server")
 # What calls need
 
 
-def _call(name: str) -> Right:
+def right_to_call(name: str) -> Right:
+    """Return what a command or query of an application needs."""
     return Right("call", name.encode("utf-8", "surrogateescape"))
 
 
@@ -108,7 +111,7 @@ def _of_operation(data: bytes) -> Right:
     try:
         match decode_any(data):
             case [int(), str(name), list(), *_]:
-                return _call(name)
+                return right_to_call(name)
             case ["close", list()]:
                 return _SESSION
     except ValueError:
@@ -119,7 +122,7 @@ def _of_operation(data: bytes) -> Right:
 def _of_call_machine(request: Any) -> Iterable[Right]:
     if request.query:
         return [_of_operation(request.query)]
-    return [_call(request.name)] if request.name else []
+    return [right_to_call(request.name)] if request.name else []
 
 
 def _of_write(request: Any) -> Iterable[Right]:
@@ -336,6 +339,22 @@ class Access:
             found = await self._node.lease(right.lease)
             _require(login, [Right(right.kind, key) for key in found.keys] if found else [])
 
+    async def check_request(self, headers: Mapping[str, str], rights: Iterable[Right]) -> None:
+        """Check who sends an HTTP request, and that a role covers each right.
+
+        Raises:
+            RpcError: refused.
+        """
+        if not self.needs_login():
+            return
+        if authorization := headers.get("authorization"):
+            login = self._known(authorization) or await self.log_in(authorization)
+        elif certified := self._users.get(_common_name(client_certificate.get())):
+            login = certified
+        else:
+            raise RpcError(Status.UNAUTHENTICATED, NOT_LOGGED_IN)
+        _require(login, rights)
+
     def guard(self, pages: WebHandler) -> WebHandler:
         """Return pages that only users see, whatever their roles."""
 
@@ -346,8 +365,7 @@ class Access:
                 try:
                     await self.log_in(authorization)
                 except RpcError as exc:
-                    asks = {"www-authenticate": 'Basic realm="dengine-sm", charset="UTF-8"'}
-                    return 401, asks, f"{exc.message}\n".encode()
+                    return 401, ASKS_FOR_LOGIN, f"{exc.message}\n".encode()
             return await pages(method, path, headers, body)
 
         return answer

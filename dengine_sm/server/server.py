@@ -30,6 +30,7 @@ from dengine_sm.etcd import refusal as refusal_of_etcd
 from dengine_sm.etcd.access import check_again
 from dengine_sm.node import Node
 from dengine_sm.rpc import Call, Later, RpcError, Status
+from dengine_sm.server._machine import MachinePages
 from dengine_sm.server.access import Access, refuse_foreign
 from dengine_sm.server.calls import Calls, InvalidRequestError
 from dengine_sm.server.monitoring import Counts, Monitoring, Traffic
@@ -110,7 +111,11 @@ class NodeServer:
         health_service = service("grpc.health.v1.Health")
         reflection = Reflection([*_SERVICES, health_service])
         unary, streaming = self._handlers()
-        access, pages = self._access, self._monitoring
+        access, space = self._access, self._etcd.space
+        others = access.guard(self._monitoring)
+        pages = MachinePages(
+            self._node, access, space, self._traffic, self._max_answer_bytes, others
+        )
         server = rpc.Server(
             {**unary, "/grpc.health.v1.Health/Check": health.check},
             {
@@ -121,13 +126,7 @@ class NodeServer:
             },
             address=self.address,
             web=refuse_foreign(
-                Gateway(
-                    unary,
-                    streaming,
-                    self._monitoring.is_ready,
-                    self._etcd.space,
-                    access.guard(pages),
-                ),
+                Gateway(unary, streaming, self._monitoring.is_ready, space, pages),
                 self.address,
                 self._advertise,
             ),

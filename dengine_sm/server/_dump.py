@@ -1,0 +1,66 @@
+"""Streams the dump of an application.
+
+A thread writes it to a file without a name, which the response follows: a slow client must not
+hold a read view open, since stopping and rebuilding wait for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from tempfile import TemporaryFile
+
+from dengine_sm.application import _browse
+from dengine_sm.application.host import Application
+from dengine_sm.errors import NotRunningError
+from dengine_sm.files import storage_errors
+from dengine_sm.node import Node
+
+_PIECE_BYTES = 256 << 10
+_POLL_S = 0.05
+
+
+async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
+    """Yield the lines of the fields with a prefix, in pieces of any length."""
+    directory, has_ended = node.config.node.data_dir, threading.Event()
+    with storage_errors(directory, "write a dump"):
+        spool = TemporaryFile(dir=directory)  # noqa: SIM115 - closed below
+
+    whole_bytes = 0  # up to the end of a line, so that an error can follow
+
+    def write(application: Application) -> None:
+        nonlocal whole_bytes
+        with storage_errors(directory, "write a dump"), application.state.reading() as scope:
+            if spool.tell():  # the node repeats a read after a rebuild
+                raise NotRunningError("the state was rebuilt during the dump; try again")
+            for line in _browse.dump(scope, prefix):
+                if has_ended.is_set() or not application.state.is_open:
+                    raise NotRunningError("the node stopped during the dump")
+                spool.write(line)
+                if spool.tell() >= whole_bytes + _PIECE_BYTES:
+                    spool.flush()
+                    whole_bytes = spool.tell()
+            spool.flush()
+            whole_bytes = spool.tell()
+
+    writing, sent = asyncio.create_task(node._read_machine(write)), 0
+    try:
+        while True:
+            if size := min(whole_bytes - sent, _PIECE_BYTES):
+                piece = await asyncio.to_thread(os.pread, spool.fileno(), size, sent)
+                sent += len(piece)
+                yield piece
+            elif writing.done():
+                writing.result()
+                return
+            else:
+                await asyncio.wait([writing], timeout=_POLL_S)
+    finally:
+        has_ended.set()
+        if not writing.cancel() and not writing.cancelled():
+            writing.exception()  # of no interest if the client has left
+        with suppress(OSError):  # a full disk refuses the buffer again
+            spool.close()

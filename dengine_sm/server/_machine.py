@@ -1,0 +1,311 @@
+"""An application as JSON over HTTP, under `/machine/`.
+
+commands/NAME   POST; needs the role `call:NAME`
+queries/NAME    POST or GET; the same role
+openapi.json    describes these two, for every user
+fields, fields/NAME, calls, tasks, dump
+                show the state, for the role `root`
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
+from typing import Any
+from urllib.parse import parse_qsl, unquote
+
+from dengine_sm.application import CommandFailed, Machine, Operation, Rejected, _browse
+from dengine_sm.application._idempotency import IdempotencyKeyReused
+from dengine_sm.application._table import IndexNotReady
+from dengine_sm.application.failures import place_of
+from dengine_sm.application.host import Application
+from dengine_sm.application.text import json_of
+from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
+from dengine_sm.etcd.space import Space, is_disk_full
+from dengine_sm.node import Node
+from dengine_sm.rpc import RpcError, Status, WebHandler
+from dengine_sm.rpc.web import Answer, url_query
+from dengine_sm.server import _arguments, _dump, _openapi
+from dengine_sm.server.access import ASKS_FOR_LOGIN, Access, right_to_call
+from dengine_sm.server.monitoring import Counts, Traffic
+from dengine_sm.users import ROOT, Right
+
+_PREFIX = "/machine/"
+_CALLS = ("commands", "queries")
+_VIEWS = ("fields", "calls", "tasks", "dump")
+_OPENAPI = "openapi.json"
+_LONG_BYTES = 16 << 10
+"""Longer bodies are converted in a thread."""
+_JSON = {
+    "content-type": "application/json",
+    "cache-control": "no-store",
+    "x-content-type-options": "nosniff",
+}
+_CODES = {
+    200: Status.OK,
+    401: Status.UNAUTHENTICATED,
+    403: Status.PERMISSION_DENIED,
+    404: Status.NOT_FOUND,
+    409: Status.ABORTED,
+    429: Status.RESOURCE_EXHAUSTED,
+    500: Status.INTERNAL,
+    503: Status.UNAVAILABLE,
+    504: Status.UNKNOWN,
+    507: Status.RESOURCE_EXHAUSTED,
+}
+"""Under which the metrics count an HTTP status; others are invalid arguments."""
+
+logger = logging.getLogger("dengine_sm.server")
+
+
+class _HttpError(Exception):
+    """Ends a request with a status and a JSON body."""
+
+    def __init__(self, status: int, kind: str, message: object, **headers: str) -> None:
+        self.status, self.headers = status, headers
+        self.body = {"error": kind, "message": str(message), "fields": {}}
+
+
+class MachinePages:
+    """Answers the HTTP requests for an application.
+
+    Args:
+        node: may stop and fail meanwhile.
+        access: knows the users.
+        space: has the quota.
+        traffic: counts the requests.
+        max_answer_bytes: of a query's result.
+        others: answers other paths.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        access: Access,
+        space: Space,
+        traffic: Traffic,
+        max_answer_bytes: int,
+        others: WebHandler,
+    ) -> None:
+        self._node, self._access, self._space, self._traffic = node, access, space, traffic
+        self._max_answer_bytes, self._others = max_answer_bytes, others
+
+    async def __call__(
+        self, method: str, path: str, headers: Mapping[str, str], body: bytes
+    ) -> Answer:
+        """Answer a request."""
+        if not path.startswith(_PREFIX):
+            return await self._others(method, path, headers, body)
+        kind, _, name = path.removeprefix(_PREFIX).partition("/")
+        label = kind if kind in (*_CALLS, *_VIEWS, _OPENAPI) else "other"
+        counted = self._traffic.calls.setdefault(("unary", "http.machine", label), Counts())
+        counted.started += 1
+        self._traffic.received_bytes += len(body)
+        code, answer = Status.CANCELLED, None
+        try:
+            try:
+                answer = await self._answer(method, kind, unquote(name), headers, body)
+            except Exception as exc:
+                self._space.note(exc)
+                error = _http_error(exc)
+                answer = error.status, _JSON | error.headers, _encode(error.body)
+            code = _CODES.get(answer[0], Status.INVALID_ARGUMENT)
+        finally:
+            counted.handled[code.name] += 1
+        self._traffic.sent_bytes += len(answer[2]) if isinstance(answer[2], bytes) else 0
+        return answer
+
+    async def _answer(
+        self, method: str, kind: str, name: str, headers: Mapping[str, str], body: bytes
+    ) -> Answer:
+        # Browsers send no origin with a link or an image, but they do send the user's password.
+        if headers.get("sec-fetch-site") in ("cross-site", "same-site"):
+            raise _HttpError(403, "PermissionDenied", "the request comes from another site")
+        rights = [right_to_call(name)] if kind in _CALLS else [Right(ROOT)] * (kind in _VIEWS)
+        await self._access.check_request(headers, rights)
+        machine = self._machine()
+        if kind in _CALLS:
+            call = _operation(machine, kind, name)
+            return 200, _JSON, await self._call(call, method, headers, body)
+        if kind not in (*_VIEWS, _OPENAPI) or (name and kind != "fields"):
+            known = " ".join([*(f"{one}/NAME" for one in _CALLS), _OPENAPI, *_VIEWS])
+            raise _HttpError(404, "NotFound", f"no such page; {_PREFIX} has {known}")
+        _require_method(method, "GET", "HEAD")
+        options = dict(parse_qsl(url_query.get()))
+        if kind == _OPENAPI:
+            described = _openapi.document(machine, needs_login=self._access.needs_login())
+            return 200, _JSON, _encode(described)
+        if kind == "dump":
+            lines = self._dump(options.get("prefix", ""))
+            return 200, _JSON | {"content-type": "application/x-ndjson"}, lines
+        view = _view(kind, name, options.get("after", ""))
+        return 200, _JSON, await self._node._read_machine(view)
+
+    def _machine(self) -> type[Machine]:
+        try:
+            return self._node.machine_class
+        except NotRunningError:
+            raise
+        except DEngineError:
+            raise _HttpError(404, "NotFound", "this node runs no application") from None
+
+    async def _call(self, call: Any, method: str, headers: Mapping[str, str], body: bytes) -> bytes:
+        _require_method(method, "POST", *(["GET", "HEAD"] if call.is_read_only else []))
+        try:
+            if method == "POST":
+                arguments = await _posted(call, headers, body)
+            else:
+                arguments = _arguments.from_url(call, url_query.get())
+            if call.is_read_only:
+                return await self._query(call, arguments)
+            result = await self._execute(call, arguments, headers.get("idempotency-key"), len(body))
+        except TypeError as exc:
+            raise _HttpError(400, "InvalidArguments", exc) from exc
+        try:
+            return _encode({"result": json_of(result)})
+        except (TypeError, ValueError, RecursionError) as exc:
+            text = f"the command is committed, but its result has no JSON: {exc}"
+            raise _HttpError(500, "InvalidResult", text) from exc
+
+    async def _execute(self, call: Any, arguments: list[Any], key: str | None, size: int) -> Any:
+        runner = self._node if key is None else self._node.once(_key_in(key))
+        if self._space.is_limited:
+            try:
+                self._space.admit(size)
+            except RpcError as exc:
+                raise _HttpError(507, "NoSpace", exc.message) from exc
+        try:
+            return await runner.execute(call, *arguments)
+        except CommandFailed as exc:
+            raise _bug(call, exc) from exc
+
+    async def _query(self, call: Any, arguments: list[Any]) -> bytes:
+        def run(application: Application) -> bytes:
+            result = application.run_query(call, arguments, {})
+            call.result.encode(result)  # the document promises its type
+            return _encode({"result": json_of(result)})
+
+        try:
+            answer = await self._node._read_machine(run)
+        except DEngineError:
+            raise
+        except Exception as exc:
+            raise _bug(call, CommandFailed(*place_of(exc, call.function))) from exc
+        if len(answer) > self._max_answer_bytes:
+            text = f"the answer has {len(answer)} bytes, expected at most {self._max_answer_bytes}"
+            raise _HttpError(400, "AnswerTooLarge", f"{text}: ask for less")
+        return answer
+
+    async def _dump(self, prefix: str) -> AsyncGenerator[bytes]:
+        """Yield the dump; after a failure, a line with the error, and no proper end."""
+        try:
+            async with aclosing(_dump.dump(self._node, prefix)) as pieces:
+                async for piece in pieces:
+                    self._traffic.sent_bytes += len(piece)
+                    yield piece
+        except Exception as exc:
+            yield _encode(_http_error(exc).body)
+            raise ConnectionAbortedError("the dump is incomplete") from exc
+
+
+def _operation(machine: type[Machine], kind: str, name: str) -> Operation[Any, Any, Any]:
+    call = machine.operations.get(name)
+    if call is None:
+        text = f"no command or query {name!r:.80}: expected {', '.join(machine.operations)}"
+        raise _HttpError(404, "NotFound", text)
+    if kind != (expected := _CALLS[call.is_read_only]):
+        raise _HttpError(404, "NotFound", f"{name!r} is at {_PREFIX}{expected}/{name}")
+    return call
+
+
+def _require_method(method: str, *allowed: str) -> None:
+    if method not in allowed:
+        text = ", ".join(allowed)
+        raise _HttpError(405, "MethodNotAllowed", f"expected {text}", allow=text)
+
+
+async def _posted(call: Any, headers: Mapping[str, str], body: bytes) -> list[Any]:
+    # A form cannot send this type, and a script of another site would have to ask first.
+    if headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
+        raise _HttpError(415, "UnsupportedMediaType", "expected Content-Type: application/json")
+    if url_query.get():
+        raise TypeError("expected the arguments of a POST in its body, not in the URL")
+    if len(body) > _LONG_BYTES:
+        return await asyncio.to_thread(_arguments.from_body, call, body)
+    return _arguments.from_body(call, body)
+
+
+def _key_in(header: str) -> str:
+    """Return an idempotency key, which may be in double quotes."""
+    try:
+        key = header.encode("latin-1").decode()
+    except UnicodeError:
+        raise TypeError("expected an idempotency key in UTF-8") from None
+    return key[1:-1] if len(key) > 1 and key[0] == key[-1] == '"' else key
+
+
+def _view(kind: str, name: str, after: str) -> Callable[[Application], bytes]:
+    def read(application: Application) -> bytes:
+        if kind == "calls":
+            return _encode({"items": application.recent_calls.shown()})
+        with application.state.reading() as scope:
+            try:
+                if kind == "tasks":
+                    return _encode(_browse.tasks(scope, after))
+                if name:
+                    return _encode(_browse.page(scope, name, after))
+            except Rejected as exc:
+                raise _HttpError(400, "InvalidArguments", exc) from exc
+            return _encode({"items": _browse.fields(scope)})
+
+    return read
+
+
+def _encode(value: Any) -> bytes:
+    return json.dumps(value, allow_nan=False).encode() + b"\n"
+
+
+def _bug(call: Operation[Any, Any, Any], failure: CommandFailed) -> _HttpError:
+    """Log where a command or query failed; callers get only the error."""
+    logger.error("%s failed: %r", call.name, str(failure))
+    return _HttpError(500, "CommandFailed", failure.error)
+
+
+def _http_error(error: Exception) -> _HttpError:
+    match error:
+        case _HttpError():
+            return error
+        case Rejected():
+            return _rejection(error)
+        case RpcError(status=Status.UNAUTHENTICATED):
+            return _HttpError(401, "Unauthenticated", error.message, **ASKS_FOR_LOGIN)
+        case RpcError(status=Status.PERMISSION_DENIED):
+            return _HttpError(403, "PermissionDenied", error.message)
+        case RpcError(status=Status.RESOURCE_EXHAUSTED):
+            return _HttpError(429, "TooManyRequests", error.message)
+        case CommitLogError() if is_disk_full(error):
+            return _HttpError(507, "NoSpace", error)
+        case NotRunningError() | CommitLogError():
+            return _HttpError(503, "Unavailable", error)
+        case ProposalOutcomeUnknown():
+            return _HttpError(504, "OutcomeUnknown", error)
+        case DEngineError():
+            return _HttpError(500, "InternalError", error)
+    logger.error("a request for %s failed", _PREFIX, exc_info=error)
+    return _HttpError(500, "InternalError", f"{type(error).__name__}: {error}")
+
+
+def _rejection(error: Rejected) -> _HttpError:
+    kind = type(error)
+    status = {IdempotencyKeyReused: 422, IndexNotReady: 503}.get(kind, 409)
+    try:
+        found = _HttpError(status, kind.__name__, error)
+        names = [name for name in kind._types() if name != "message"]
+        found.body["fields"] = {name: json_of(getattr(error, name)) for name in names}
+        _encode(found.body)
+    except Exception as exc:  # its fields have other values than it declares
+        return _HttpError(500, "CommandFailed", f"{kind.__name__}: {exc}")
+    return found

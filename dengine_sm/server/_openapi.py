@@ -1,0 +1,127 @@
+"""The OpenAPI 3.1 document of an application's commands and queries."""
+
+from __future__ import annotations
+
+import inspect
+from contextlib import suppress
+from typing import Any, TypeAlias
+from urllib.parse import quote
+
+from dengine_sm.application import Machine, Operation
+from dengine_sm.application.text import json_of, json_schema
+
+Json: TypeAlias = dict[str, Any]
+
+_ERROR = "dengine-sm.Error"
+"""No class has such a name."""
+_ERROR_SCHEMA = {
+    "type": "object",
+    "properties": {
+        "error": {"type": "string", "description": "Its kind, such as a subclass of Rejected."},
+        "message": {"type": "string"},
+        "fields": {"type": "object", "description": "Those of a subclass of Rejected."},
+    },
+    "required": ["error", "message", "fields"],
+}
+_FAILURES = {
+    "400": "The arguments are invalid; nothing ran.",
+    "401": "The token or password is missing or wrong.",
+    "403": "The user has no role for this call.",
+    "409": "The application raised Rejected; nothing changed.",
+    "500": "The application has a bug, or the node's storage failed.",
+    "503": "The node is unavailable; nothing changed. Retry, or use another node.",
+}
+_COMMAND_FAILURES = {
+    "422": "The idempotency key was used for another command or other arguments.",
+    "504": "The command may or may not be committed. Retry with the same idempotency key.",
+    "507": "The quota is exceeded, or the disk is full; nothing changed.",
+}
+_KEY = {
+    "name": "Idempotency-Key",
+    "in": "header",
+    "description": "A repetition with the same key gets the first answer, and is not run.",
+    "schema": {"type": "string", "minLength": 1, "maxLength": 255},
+}
+_SCHEMES = {
+    "token": {"type": "http", "scheme": "bearer"},
+    "password": {"type": "http", "scheme": "basic"},
+}
+
+
+def document(machine: type[Machine], *, needs_login: bool) -> Json:
+    """Describe the commands and queries of a class."""
+    schemas: Json = {_ERROR: _ERROR_SCHEMA}
+    paths = {}
+    for name, call in machine.operations.items():
+        kind = "queries" if call.is_read_only else "commands"
+        paths[f"/machine/{kind}/{quote(name)}"] = _methods(call, schemas)
+    error = _content({"$ref": f"#/components/schemas/{_ERROR}"})
+    failures = {
+        status: {"description": text, "content": error}
+        for status, text in (_FAILURES | _COMMAND_FAILURES).items()
+    }
+    about = {"description": inspect.cleandoc(machine.__doc__)} if machine.__doc__ else {}
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": machine.data_name, "version": str(machine.version), **about},
+        "paths": paths,
+        "components": {"schemas": schemas, "responses": failures, "securitySchemes": _SCHEMES},
+        "security": [{name: []} for name in _SCHEMES] if needs_login else [],
+    }
+
+
+def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
+    arguments, required = {}, []
+    for one, type_ in zip(call.signature.parameters.values(), call.types, strict=True):
+        arguments[one.name] = schema = {**json_schema(type_, schemas)}
+        if one.default is one.empty:
+            required.append(one.name)
+        else:
+            with suppress(TypeError):
+                schema["default"] = json_of(one.default)
+    common = _common(call, schemas)
+    body = {"required": True, "content": _content(_object(arguments, required))}
+    post = {"operationId": call.name, **common, "requestBody": body}
+    if not call.is_read_only:
+        return {"post": post | {"parameters": [_KEY]}}
+    parameters = [
+        {"name": name, "in": "query", "required": name in required}
+        | ({"schema": schema} if _is_word(schema, schemas) else {"content": _content(schema)})
+        for name, schema in arguments.items()
+    ]
+    get = {"operationId": f"{call.name}.get", **common, "parameters": parameters}
+    return {"get": get, "post": post}
+
+
+def _common(call: Operation[Any, Any, Any], schemas: Json) -> Json:
+    """Return what GET and POST share: the docstring and the responses."""
+    summary, _, rest = inspect.cleandoc(call.__doc__ or "").partition("\n\n")
+    texts = {"summary": " ".join(summary.split()), "description": rest}
+    result = _object({"result": json_schema(call.result_type, schemas)}, ["result"])
+    statuses = sorted(_FAILURES if call.is_read_only else _FAILURES | _COMMAND_FAILURES)
+    return {
+        "tags": ["queries" if call.is_read_only else "commands"],
+        **{name: text for name, text in texts.items() if text},
+        "responses": {
+            "200": {"description": "The result.", "content": _content(result)},
+            **{status: {"$ref": f"#/components/responses/{status}"} for status in statuses},
+        },
+    }
+
+
+def _is_word(schema: Json, schemas: Json) -> bool:
+    """Tell whether values stand in a URL as they are; arrays and objects stand as JSON."""
+    if "$ref" in schema:
+        return _is_word(schemas[schema["$ref"].rpartition("/")[2]], schemas)
+    if members := schema.get("anyOf") or schema.get("oneOf"):
+        return all(_is_word(one, schemas) for one in members)
+    return schema.get("type") not in ("array", "object")
+
+
+def _object(properties: Json, required: list[str]) -> Json:
+    closed = {"required": required, "additionalProperties": False}
+    return {"type": "object", "properties": properties, **closed}
+
+
+def _content(schema: Json) -> Json:
+    return {"application/json": {"schema": schema}}
