@@ -18,8 +18,9 @@ from urllib.request import Request, urlopen
 
 import attrs
 import pytest
+from click.testing import CliRunner
 from google.protobuf.message_factory import GetMessageClass
-from support.applications import node_of, rows_of
+from support.applications import Inventory, node_of, rows_of
 from support.etcd import METHODS
 
 from dengine_sm import (
@@ -35,6 +36,7 @@ from dengine_sm import (
 from dengine_sm.application.containers import length_in
 from dengine_sm.application.effects import Effect
 from dengine_sm.application.layout import SESSIONS
+from dengine_sm.cli import main
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.etcd.messages import pb
@@ -613,6 +615,23 @@ async def test_a_certificate_names_its_user(node: Node, certificates: Path) -> N
         Client(server.address, ssl_context=context) as client,
     ):
         assert await client.get(b"shop/1") == b"v"
+
+
+async def test_a_certificate_names_who_dumps(tmp_path: Path, certificates: Path) -> None:
+    settings = settings_of(certificates) | {"tls_client_ca": str(certificates / "ca.crt")}
+    files = {"ca": "ca.crt", "cert": "shop.crt", "key": "shop.key"}
+    options = [f"--tls-{name}={certificates / file}" for name, file in files.items()]
+    codes = []
+    async with (
+        node_of(Inventory, tmp_path) as node,
+        serve(node, root_token=TOKEN, **settings) as server,
+    ):
+        for role in ("call:", ROOT):
+            await add(node, User("shop", (role,)))
+            words = ["dump", "--target", server.address, *options]
+            codes.append((await asyncio.to_thread(CliRunner().invoke, main, words)).exit_code)
+
+    assert codes == [5, 0]
 
 
 async def test_a_renewed_certificate_is_used_without_a_restart(

@@ -187,7 +187,14 @@ def query(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
 @json_option
 def status(ask: Ask, as_json: bool) -> None:
     """Describe a running node."""
-    _print(ask(lambda client: client.status()), as_json)
+    found = ask(lambda client: client.status())
+    machine = found["machine"] or {}
+    if "building" in machine and not as_json:
+        machine["building"] = [f"index {name}" for name in machine["building"]]
+    if (tasks := machine.get("tasks")) and not as_json:
+        error = f", such as {tasks['error']:.200}" if "error" in tasks else ""
+        machine["tasks"] = f"{tasks['pending']} pending, {tasks['failing']} of them failing{error}"
+    _print(found, as_json)
 
 
 @click.command(epilog=example("dengine-sm snapshot --timeout 60"))

@@ -16,6 +16,7 @@ import os
 import re
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,6 +33,7 @@ from dengine_sm.cli._types import InputFile, UserPath
 from dengine_sm.cli.app import example
 from dengine_sm.cli.backup import open_backup, write_backup
 from dengine_sm.cli.output import json_fields, open_with_progress, print_json
+from dengine_sm.cli.run import import_machine
 from dengine_sm.cli.target import Ask, json_option, node_options
 from dengine_sm.errors import ClientError, ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
@@ -39,6 +41,7 @@ from dengine_sm.structuring import structure
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
+    from dengine_sm.snapshots import PublishedSnapshot
 
 _BOOKMARK = b"dengine-sm/load/"
 """Begins the key under which the state remembers how far a file is loaded."""
@@ -47,6 +50,7 @@ _BATCH_BYTES = 1 << 20
 _MAX_COMMAND_BYTES = 18 << 20
 """Larger ones do not fit into a request."""
 _TOO_LARGE = re.compile(r"message of \d+ bytes, expected at most")
+_OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
 _GZIP = b"\x1f\x8b"
 
 
@@ -89,6 +93,12 @@ def load(
     again to resume, through any node of a cluster. Invalid lines are reported and skipped, with
     exit code 1.
     """
+    with suppress(StorageError):  # loading reports it
+        if any(_OF_APPLICATION.match(text) for _, text in _read_lines(file, 0, 1)):
+            raise click.UsageError(
+                "the file is the dump of an application, and load takes only keys and values. "
+                "To copy an application, use backup and restore"
+            )
     with open(file, "rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
     job = _Load(_BOOKMARK + digest.encode(), as_json)
@@ -260,7 +270,9 @@ def _command_of(text: bytes) -> bytes:
 
 @click.command(
     epilog=example(
-        "dengine-sm dump config/ > config.ndjson", "dengine-sm dump --from monday.tar > all.ndjson"
+        "dengine-sm dump config/ > config.ndjson",
+        "dengine-sm dump --from monday.tar > all.ndjson",
+        "dengine-sm dump orders --from monday.tar --machine shop:Shop",
     )
 )
 @click.argument("prefix", type=os.fsencode, default="")
@@ -271,29 +283,52 @@ def _command_of(text: bytes) -> bytes:
     metavar="BACKUP",
     help="Read a backup or a snapshot of etcd, in place of a running node.",
 )
+@click.option(
+    "--machine",
+    metavar="MODULE:CLASS",
+    help="The Machine class that reads an application's backup; a running node needs none.",
+)
 @old_option("--page", type=int, expose_value=False, advice="it has no effect: dump reads a backup")
 @node_options
-def dump(prefix: bytes, file: Path | None, ask: Ask) -> None:
-    """Print everything as lines that `load` reads.
+def dump(prefix: bytes, file: Path | None, machine: str | None, ask: Ask) -> None:
+    """Print everything as lines of JSON, at one point in time.
 
-    With PREFIX, only keys that begin with it. All are of one point in time, with times to live: a
-    running node is backed up for this.
+    Keys and values come with their times to live, as lines that `load` reads; a running node is
+    backed up for this. Of an application, there is a line for each item of each field, which `load`
+    does not read. With PREFIX, only keys or fields that begin with it.
     """
-    with TemporaryDirectory() as directory:
-        if file is None:
-            file = Path(directory, "backup.tar")
-            ask(lambda client: write_backup(client.backup(), file))
-        for key, value, ttl_ms in _read_backup(file, Path(directory, "files")):
-            if key.startswith(prefix) and not key.startswith(_BOOKMARK):
-                ttl = {} if ttl_ms is None else {"ttl_ms": ttl_ms}
-                print_json({"op": "put", **json_fields(key=key, value=value), **ttl})
-
-
-def _read_backup(file: Path, directory: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
+    from dengine_sm.cli import _dump
     from dengine_sm.node.backup import _unpack
 
-    with open_backup(file) as stream:
-        snapshot = _unpack(stream, directory)
-        if not (name := snapshot.metadata.format).startswith("kv/"):
-            raise SnapshotError(f"has the format {name!r}, expected keys and values")
-    yield from read_snapshot(snapshot.directory)
+    cls = None if machine is None else import_machine(machine)
+    if file is None and cls is None and (client := ask(_of_application)):
+        _dump.print_lines(_dump.lines_of_node(client, os.fsdecode(prefix)))
+        return
+    with TemporaryDirectory() as name:
+        directory = Path(name)
+        if file is None:
+            file = directory / "backup.tar"
+            ask(lambda client: write_backup(client.backup(), file))
+        with open_backup(file) as stream:
+            snapshot = _unpack(stream, directory / "files")
+            if cls is None and not (found := snapshot.metadata.format).startswith("kv/"):
+                advice = ", or --machine MODULE:CLASS" if found.startswith("machine ") else ""
+                raise SnapshotError(f"has the format {found!r}, expected keys and values{advice}")
+        if cls is None:
+            _print_keys(snapshot, prefix)
+        else:
+            _dump.print_lines(
+                _dump.lines_of_snapshot(snapshot, cls, directory, os.fsdecode(prefix))
+            )
+
+
+async def _of_application(client: Client) -> Client | None:
+    """Return the client if its node runs an application."""
+    return client if (await client.status())["machine"] else None
+
+
+def _print_keys(snapshot: PublishedSnapshot, prefix: bytes) -> None:
+    for key, value, ttl_ms in read_snapshot(snapshot.directory):
+        if key.startswith(prefix) and not key.startswith(_BOOKMARK):
+            ttl = {} if ttl_ms is None else {"ttl_ms": ttl_ms}
+            print_json({"op": "put", **json_fields(key=key, value=value), **ttl})

@@ -51,13 +51,14 @@ def _printable(cell: object) -> str:
 
 
 @contextmanager
-def _progress() -> Iterator[Progress]:
-    """Yield a display of bytes and elapsed time, which only a terminal on standard error shows."""
+def _progress(*, counts_bytes: bool = True) -> Iterator[Progress]:
+    """Yield a display of amount and elapsed time, which only a terminal on stderr shows."""
     from rich import progress
     from rich.console import Console
 
     console = Console(stderr=True)
-    columns = progress.BarColumn(), progress.DownloadColumn(), progress.TimeElapsedColumn()
+    amount = progress.DownloadColumn() if counts_bytes else progress.MofNCompleteColumn()
+    columns = progress.BarColumn(), amount, progress.TimeElapsedColumn()
     shown = progress.Progress(
         "{task.description}", *columns, console=console, transient=True, redirect_stdout=False
     )

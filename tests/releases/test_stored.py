@@ -22,6 +22,7 @@ from dengine_sm import ManualClock, NodeBuilder, NodeConfig
 from dengine_sm._compat.stored import directory
 from dengine_sm._compat.stored.convert import convert
 from dengine_sm.cli.backup import verify
+from dengine_sm.cli.load import dump
 from dengine_sm.codec import decode, encode
 from dengine_sm.config import NodeSection
 from dengine_sm.entries import EntryBlock
@@ -122,6 +123,16 @@ async def test_data_of_6286cdb_opens_whole(stored, case):
 
     async with node_of(case.split("-")[0], clock) as node:
         assert expected == json.loads(json.dumps(await read_6286cdb.read(case, node, clock)))
+
+
+def test_dumps_an_applications_backup_of_6286cdb(stored):
+    stored("6286cdb/machine-backup")
+
+    words = ["--from", "backup.tar", "--machine", "releases.data.raffle:NewRaffle"]
+    head, *lines = map(json.loads, CliRunner().invoke(dump, words).stdout.splitlines())
+
+    assert head["last_applied"] > 0
+    assert len(lines) == sum(head["fields"].values()) > len(head["fields"])
 
 
 @pytest.mark.parametrize("case", cases("memory", "ledger"))
