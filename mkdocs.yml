@@ -63,6 +63,7 @@ nav:
       - tutorial.md
       - howto/choose-a-backend.md
       - howto/test-an-application.md
+      - howto/inspect-an-application.md
   - Write a plugin:
       - tutorial-backend.md
       - howto/engine-on-a-server.md

@@ -220,5 +220,6 @@ class Tasks:
         """Return counts, and an error, for the status; nothing if there is no task."""
         failing, first = len(self.failing), self.failing.range().first()
         counts = {"pending": len(self.new) + failing, "failing": failing}
-        error = {"error": f"{first[1][2]}: {first[1][5]}"} if first else {}
+        # Every user may read the status, so it has only the class of the error.
+        error = {"error": f"{first[1][2]}: {first[1][5].partition(':')[0]}"} if first else {}
         return counts | error if counts["pending"] else {}

@@ -118,8 +118,6 @@ def in_daemon(function: Callable[[], T], name: str) -> asyncio.Future[T]:
     def run() -> None:
         try:
             future.set_result(function())
-        except StopIteration as exc:  # which a future of the event loop refuses
-            future.set_exception(RuntimeError(repr(exc)))
         except BaseException as exc:
             future.set_exception(exc)
 

@@ -16,6 +16,7 @@ from dengine_sm.application import Machine, _browse
 from dengine_sm.application.host import Application
 from dengine_sm.cli.output import _progress
 from dengine_sm.errors import ClientError, ConfigError, SnapshotError, StorageError
+from dengine_sm.rpc import _unix
 from dengine_sm.storage.overlay import Overlay
 from dengine_sm.storage.rows import SNAPSHOT_FILE, read_rows
 
@@ -44,11 +45,16 @@ def lines_of_node(client: Client, prefix: str) -> Iterator[bytes]:
     connection = (
         http.client.HTTPSConnection(target, timeout=servers.timeout_s, context=context)
         if context
-        else http.client.HTTPConnection(target, timeout=servers.timeout_s)
+        else http.client.HTTPConnection(
+            "localhost" if _unix.path_in(target) else target, timeout=servers.timeout_s
+        )
     )
     path = f"/machine/dump?prefix={quote(prefix, errors='replace')}"
     try:
         with closing(connection):
+            if socket_path := _unix.path_in(target):
+                connection.sock = _unix.connect(socket_path)
+                connection.sock.settimeout(servers.timeout_s)
             connection.request("GET", path, headers=dict(servers._metadata))
             with connection.getresponse() as response:
                 if response.status != 200:

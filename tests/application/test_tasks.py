@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import attrs
 import pytest
-from support.applications import builder, config_of, node_of, program
+from support.applications import application_of, builder, config_of, node_of, program
 
 from dengine_sm import (
     Machine,
@@ -112,7 +112,7 @@ async def test_a_failing_task_is_visible_and_retried_with_back_off(tmp_path):
             clock.advance(0.1)
         await until(node, lambda tasks: not tasks)
 
-    assert described["tasks"] == {"pending": 1, "failing": 1, "error": "send: OSError: no route"}
+    assert described["tasks"] == {"pending": 1, "failing": 1, "error": "send: OSError"}
     assert {one.id for text, one in attempts if text == "fail"} == {id}
 
 
@@ -167,14 +167,15 @@ async def test_a_stored_task_meets_edited_code(tmp_path):
     clock = ManualClock()
 
     async with builder(old.App, tmp_path).clock(clock).build() as node:
-        while "error" not in (tasks := (await node.describe_machine())["tasks"]):
+        machine = application_of(node)
+        while not (failed := next(pending_tasks(machine.machine))).error:
             await asyncio.sleep(0.001)
         new = program(source % ", loud: bool = False")
         clock.advance(1)
         while "tasks" in await node.describe_machine():
             await asyncio.sleep(0.001)
 
-    assert "this program has no task greet_edited" in tasks["error"]
+    assert "this program has no task greet_edited" in failed.error
     assert (old.seen, new.seen) == ([], [{"name": "you", "loud": False}])
 
 
@@ -182,6 +183,28 @@ async def test_a_client_cannot_report_tasks(tmp_path):
     async with node_of(Mail, tmp_path) as node:
         with pytest.raises(TypeError, match="only nodes"):
             await node.propose(TASK_REPORT + encode(["", [[1, None]]]))
+
+
+@task(timeout=timedelta(milliseconds=50))
+def hang() -> None:
+    released.wait()
+
+
+class Stuck(Mail, version=2):
+    @command
+    def block(self) -> None:
+        for _ in range(20):
+            after_commit(hang)
+
+
+async def test_tasks_that_hang_make_room_for_others(tmp_path):
+    async with builder(Stuck, tmp_path).clock(ManualClock()).build() as node:
+        await node.execute(Stuck.block)
+        await node.execute(Stuck.post, "after them")
+
+        await until(node, lambda tasks: [one.failures for one in tasks] == [1] * 20)
+
+    assert [text for text, _ in attempts] == ["after them"]
 
 
 def test_a_test_runs_tasks_without_a_node():
