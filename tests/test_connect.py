@@ -183,12 +183,14 @@ def test_the_server_of_a_config_moves_with_the_host(tmp_path: Path, data: Path) 
 
 
 def test_the_command_line_reaches_the_host(data: Path) -> None:
-    status = [sys.executable, "-m", "dengine_sm.cli", "status", "--json", "--target", str(data)]
+    def first_line(*words: str) -> Any:
+        command = [sys.executable, "-m", "dengine_sm.cli", *words, "--target", str(data)]
+        done = subprocess.run(command, capture_output=True, text=True, check=True)
+        return json.JSONDecoder().raw_decode(done.stdout)[0]
 
     with connect(Tickets, data):
-        shown = subprocess.run(status, capture_output=True, text=True, check=True)
-
-    assert json.loads(shown.stdout)["running"]
+        assert first_line("status", "--json")["running"]
+        assert first_line("dump")["machine"] == "Tickets"
 
 
 # Calls
