@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Coroutine
 from contextlib import suppress
-from contextvars import Context
 from typing import Any, TypeVar
 
 from dengine_sm._connect.link import Link
@@ -27,8 +27,7 @@ class Bridge:
         self._unsent: dict[asyncio.AbstractEventLoop, list[_Call]] = {}
         """The calls that each event loop has made in its present turn."""
         self._loop.start()
-        # Timers and tasks must not see the context variables of the request that came first.
-        Context().run(self._loop.call_soon, link.start)
+        self._loop.call_soon(link.start)
 
     def close(self) -> None:
         """Close the link, and end the thread."""
@@ -39,10 +38,25 @@ class Bridge:
 
     def run(self, work: Coroutine[Any, Any, T], timeout_s: float | None, writes: bool = False) -> T:
         """Block until a coroutine has run in the background thread."""
+        running = threading.Lock()
+        running.acquire()
+        tasks: list[asyncio.Task[T]] = []
+
+        def start() -> None:
+            tasks.append(asyncio.create_task(work))
+            tasks[0].add_done_callback(lambda _: running.release())
+
+        if not self._loop.call_soon(start):
+            raise _not_sent(work)
         try:
-            return self._loop.run(work, timeout_s and timeout_s + _GRACE_S)
-        except TimeoutError:
-            raise _too_late(timeout_s, writes) from None
+            if not running.acquire(timeout=timeout_s + _GRACE_S if timeout_s else -1):
+                raise _too_late(timeout_s, writes)
+        except BaseException:  # also Ctrl-C
+            self._loop.call_soon(lambda: tasks[0].cancel())
+            raise
+        if tasks[0].cancelled():
+            raise interrupted()
+        return tasks[0].result()
 
     async def run_async(
         self, work: Coroutine[Any, Any, T], timeout_s: float | None, writes: bool = False
@@ -68,8 +82,7 @@ class Bridge:
         calls = self._unsent.pop(loop)
         if not self._loop.call_soon(_Batch(loop).start, calls):
             for call in calls:
-                call.work.close()
-                call.fail(ClientError("the connection was closed; nothing was sent", code="CLOSED"))
+                call.fail(_not_sent(call.work))
 
     def forget(self, work: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine whose outcome does not matter."""
@@ -140,6 +153,11 @@ class _Batch:
 def _answer(calls: list[_Call]) -> None:
     for call in calls:
         call.answer()
+
+
+def _not_sent(work: Coroutine[Any, Any, Any]) -> ClientError:
+    work.close()
+    return ClientError("the connection was closed; nothing was sent", code="CLOSED")
 
 
 def _too_late(timeout_s: float | None, writes: bool) -> ClientError:

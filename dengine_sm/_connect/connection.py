@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import ssl
+import threading
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
 
@@ -79,8 +79,8 @@ def _opener(
 ) -> Opener:
     if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
         raise TypeError(f"expected a subclass of Machine, observed {machine!r:.80}")
-    if not 0 < timeout_s < math.inf:
-        raise ConfigError(f"timeout_s: expected a positive number, observed {timeout_s!r}")
+    if not 0 < timeout_s < threading.TIMEOUT_MAX:
+        raise ConfigError(f"timeout_s: expected a finite, positive number, observed {timeout_s!r}")
     place = resolve(where)
     targets = (f"unix:{place.socket}",) if isinstance(place, Directory) else place
 

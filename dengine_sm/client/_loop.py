@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Executor, Future
+from contextvars import Context
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -73,6 +74,7 @@ class _Loop:
         self._is_open = False
         self._lock = threading.RLock()
         """Held to submit a coroutine: one that reaches the loop after its end is never answered."""
+        self._inbox: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
 
     def _run(self) -> None:
         with asyncio.Runner(loop_factory=_EventLoop) as runner:
@@ -104,16 +106,15 @@ class _Loop:
         """Return whether the thread runs; a child process has no copy of it after a fork."""
         return self._thread.is_alive()
 
-    def run(self, work: Coroutine[Any, Any, R], timeout_s: float | None = None) -> R:
+    def run(self, work: Coroutine[Any, Any, R]) -> R:
         """Wait for the result of a coroutine.
 
         Raises:
             ClientError: the thread does not run, or was stopped meanwhile.
-            TimeoutError: the time is over; the coroutine is cancelled.
         """
         future = self.submit(work)
         try:
-            return future.result(timeout_s)
+            return future.result()
         except CancelledError:
             raise interrupted() from None
         except BaseException:  # such as Ctrl-C
@@ -134,13 +135,24 @@ class _Loop:
         )
 
     def call_soon(self, function: Callable[..., object], *args: Any) -> bool:
-        """Call a function in the thread; return False if that has stopped."""
+        """Call a function in the thread; return False if that has stopped.
+
+        Calls that wait together wake the thread once. None sees its caller's context variables.
+        """
         if self.is_alive():
             with self._lock:
                 if self._is_open:
-                    self._loop.call_soon_threadsafe(function, *args)
+                    self._inbox.append((function, args))
+                    if len(self._inbox) == 1:
+                        self._loop.call_soon_threadsafe(self._empty_inbox, context=Context())
                     return True
         return False
+
+    def _empty_inbox(self) -> None:
+        with self._lock:
+            calls, self._inbox = self._inbox, []
+        for function, args in calls:
+            function(*args)
 
 
 def is_own_thread() -> bool:
