@@ -11,8 +11,11 @@ from typing import TypeAlias
 import attrs
 
 from dengine_sm import _input
-from dengine_sm.config import NodeConfig, NodeSection, ServerSection, load_config
+from dengine_sm.config import NodeConfig, NodeSection, ServerSection, SnapshotSection, load_config
 from dengine_sm.errors import ConfigError
+
+_REPLAYED_BYTES = 16 << 20
+"""A takeover replays the log since the last snapshot; so much takes about a second."""
 
 Where: TypeAlias = str | os.PathLike[str] | Sequence[str] | NodeConfig
 
@@ -62,7 +65,10 @@ def resolve(where: Where) -> Directory | tuple[str, ...]:
         if path.suffix.lower() == ".toml":
             return _configured(load_config(path))
         node = NodeSection(data_dir=path.absolute())
-        return Directory(NodeConfig(node, server=ServerSection(enabled=False)), False)
+        snapshot = SnapshotSection(min_log_bytes=_REPLAYED_BYTES)
+        return Directory(
+            NodeConfig(node, snapshot=snapshot, server=ServerSection(enabled=False)), False
+        )
     if isinstance(where, Sequence) and where and all(isinstance(one, str) for one in where):
         return tuple(where)
     raise TypeError(f"expected a path, addresses or a NodeConfig, observed {where!r:.80}")

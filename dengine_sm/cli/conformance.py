@@ -113,6 +113,7 @@ def conformance(
     # The present directory may belong to a project with a configuration of its own.
     arguments += ["-c", os.devnull, "-p", "no:cacheprovider", "-p", "no:asyncio"]
     arguments += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]
+    arguments += ["-W", "ignore:Slow code in plugin"]  # strategies were checked above
     arguments += ["-o", f"faulthandler_timeout={_LIMITS_S[profile]}"]
     arguments += ["-o", "faulthandler_exit_on_timeout=true"]
     arguments += ["--state-machine", name, "--conformance-profile", profile]
