@@ -1,0 +1,26 @@
+"""The booking in Flask. In `examples/`, run `gunicorn --preload -w 3 tickets.flask_app:app`."""
+
+from flask import Flask, request
+from flask.typing import ResponseReturnValue
+from pydantic import ValidationError
+
+from dengine_sm import ClientError, Rejected, connect
+from tickets.shop import DATA, Booking, Shop, status_of
+
+shop = connect(Shop, DATA)
+app = Flask(__name__)
+
+
+@app.post("/tickets")
+def book() -> ResponseReturnValue:
+    """Book a seat."""
+    key = request.headers.get("Idempotency-Key", "")
+    if not 1 <= len(key) <= 255:
+        return {"detail": "expected an Idempotency-Key of 1 to 255 characters"}, 422
+    try:
+        ticket = shop.once(key).execute(Shop.book, Booking.model_validate_json(request.data))
+    except ValidationError as error:
+        return {"detail": str(error)}, 422
+    except (Rejected, ClientError) as error:
+        return {"detail": str(error)}, status_of(error)
+    return ticket.model_dump(mode="json"), 201

@@ -1,0 +1,99 @@
+"""The state and rules of the shop, without a web framework."""
+
+import os
+from datetime import date, datetime
+from pathlib import Path
+
+from pydantic import BaseModel, Field
+
+from dengine_sm import (
+    ClientError,
+    IdempotencyKeyReused,
+    Machine,
+    Page,
+    Rejected,
+    Table,
+    UniqueViolation,
+    after_commit,
+    command,
+    current_task,
+    query,
+    table,
+    task,
+)
+
+SEATS = 500
+DATA = os.environ.get("TICKETS_DATA", "data/")
+"""A directory, a `.toml` file, or the address of a server."""
+MAIL = Path(os.environ.get("TICKETS_MAIL", "mail"))
+
+
+class Booking(BaseModel):
+    """What a customer asks for."""
+
+    show: date
+    seat: int = Field(ge=1, le=SEATS)
+    email: str = Field(max_length=254, pattern=r"^[^@\s]+@[^@\s]+$")
+
+
+class Ticket(Booking):
+    """A seat that is sold."""
+
+    number: int
+    sold_at: datetime
+
+
+class SeatTaken(Rejected):
+    """Another customer has the seat."""
+
+
+class NoSuchTicket(Rejected):
+    """No ticket has the number."""
+
+
+class Shop(Machine):
+    """Sells each seat of a show once."""
+
+    tickets: Table[int, Ticket] = table(indexes=["email"], unique=[("show", "seat")])
+
+    @command
+    def book(self, booking: Booking) -> Ticket:
+        """Sell a seat, and send a receipt after the commit."""
+        ticket = Ticket(**dict(booking), number=len(self.tickets) + 1, sold_at=self.now)
+        try:
+            self.tickets[ticket.number] = ticket
+        except UniqueViolation:
+            raise SeatTaken(f"seat {booking.seat} is taken") from None
+        after_commit(send_receipt, ticket.email, ticket.number)
+        return ticket
+
+    @query
+    def ticket(self, number: int) -> Ticket:
+        """Return a ticket by its number."""
+        if number not in self.tickets:
+            raise NoSuchTicket(f"there is no ticket {number}")
+        return self.tickets[number]
+
+    @query
+    def tickets_of(self, email: str, after: str | None = None) -> Page[int, Ticket]:
+        """Return a page of a customer's tickets, newest first."""
+        return self.tickets.index("email").find(email, reverse=True).page(20, after)
+
+
+@task
+def send_receipt(email: str, number: int) -> None:
+    """Send a receipt; a repetition has the same id, so it is delivered once."""
+    deliver(current_task().id, email, number)
+
+
+def deliver(message_id: str, email: str, number: int) -> None:
+    """Stand in for a mail service: write one file per message id."""
+    MAIL.mkdir(exist_ok=True)
+    text = f"To: {email}\nSubject: Ticket {number}\n\nEnjoy the show.\n"
+    (MAIL / f"{message_id}.eml").write_text(text, encoding="utf-8")
+
+
+def status_of(error: Exception) -> int:
+    """Return the HTTP status for a `Rejected` or a `ClientError`."""
+    statuses = {NoSuchTicket: 404, SeatTaken: 409, IdempotencyKeyReused: 422, ClientError: 503}
+    return next((status for kind, status in statuses.items() if isinstance(error, kind)), 400)

@@ -1,0 +1,86 @@
+"""The endpoints, each test on a new data directory."""
+
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from dengine_sm import connect, connect_async
+from tickets import api, django_app, flask_app
+from tickets.shop import Shop
+
+URL = "http://localhost"
+BOOKING = {"show": "2030-01-01", "seat": 7, "email": "buyer@example.org"}
+
+
+@pytest.fixture(autouse=True)
+def mail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tickets.shop.MAIL", tmp_path / "mail")
+
+
+@pytest.fixture
+async def client(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[httpx.AsyncClient]:
+    monkeypatch.setattr(api, "shop", connect_async(Shop, tmp_path / "data"))
+    transport = httpx.ASGITransport(api.app)
+    async with api.shop, httpx.AsyncClient(transport=transport, base_url=URL) as client:
+        yield client
+
+
+async def book(client: httpx.AsyncClient, key: str, seat: int = 7) -> httpx.Response:
+    booking = BOOKING | {"seat": seat}
+    return await client.post("/tickets", json=booking, headers={"Idempotency-Key": key})
+
+
+async def test_a_repeated_request_gets_the_same_ticket(client: httpx.AsyncClient) -> None:
+    first, second = await book(client, "a"), await book(client, "a")
+
+    assert (first.status_code, second.status_code) == (201, 201)
+    assert first.json() == second.json() == (await client.get("/tickets/1")).json()
+
+
+async def test_each_refusal_has_its_status(client: httpx.AsyncClient) -> None:
+    await book(client, "a")
+
+    assert (await book(client, "b")).status_code == 409
+    assert (await book(client, "a", seat=8)).status_code == 422
+    assert (await book(client, "c", seat=501)).status_code == 422
+    assert (await book(client, "")).status_code == 422
+    assert (await client.get("/tickets/2")).status_code == 404
+    assert (await client.get("/tickets?email=buyer@example.org&after=!")).status_code == 400
+
+
+async def test_pages_list_the_newest_tickets_first(client: httpx.AsyncClient) -> None:
+    for seat in range(1, 26):
+        await book(client, f"seat-{seat}", seat)
+
+    first = (await client.get("/tickets?email=buyer@example.org")).json()
+    rest = (await client.get(f"/tickets?email=buyer@example.org&after={first['cursor']}")).json()
+
+    assert [ticket["seat"] for ticket in first["tickets"]] == [*range(25, 5, -1)]
+    assert [ticket["seat"] for ticket in rest["tickets"]] == [5, 4, 3, 2, 1]
+    assert rest["cursor"] is None
+
+
+@pytest.fixture(params=[flask_app, django_app], ids=["flask", "django"])
+def wsgi_client(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[httpx.Client]:
+    transport = httpx.WSGITransport(request.param.app)
+    with connect(Shop, tmp_path / "data") as shop:
+        monkeypatch.setattr(request.param, "shop", shop)
+        yield httpx.Client(transport=transport, base_url=URL)
+
+
+def test_a_blocking_view_has_the_same_statuses(wsgi_client: httpx.Client) -> None:
+    requests = [("a", 7), ("a", 7), ("b", 7), ("a", 8), ("c", 501), ("", 9)]
+
+    responses = [
+        wsgi_client.post("/tickets", json=BOOKING | {"seat": seat}, headers={"Idempotency-Key": k})
+        for k, seat in requests
+    ]
+
+    assert [response.status_code for response in responses] == [201, 201, 409, 422, 422, 422]
+    assert responses[0].json() == responses[1].json()

@@ -1,0 +1,42 @@
+"""The rules of the shop, without a node."""
+
+from datetime import date
+from pathlib import Path
+
+import pytest
+from hypothesis import strategies as st
+
+from dengine_sm.application import pending_tasks, run_tasks
+from dengine_sm.conformance import MachineTests
+from tickets.shop import Booking, SeatTaken, Shop
+
+SHOW = date(2030, 1, 1)
+EMAILS = st.sampled_from(["first@example.org", "second@example.org"])
+BOOKINGS = st.builds(Booking, show=st.just(SHOW), seat=st.integers(1, 9), email=EMAILS)
+
+
+def test_only_the_first_buyer_of_a_seat_gets_a_receipt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tickets.shop.MAIL", tmp_path)
+    shop = Shop()
+
+    shop.book(Booking(show=SHOW, seat=7, email="first@example.org"))
+    with pytest.raises(SeatTaken):
+        shop.book(Booking(show=SHOW, seat=7, email="second@example.org"))
+    run_tasks(shop)
+
+    [receipt] = tmp_path.iterdir()
+    assert receipt.read_text().startswith("To: first@example.org\nSubject: Ticket 1\n")
+
+
+class TestShop(MachineTests):
+    machine = Shop
+    strategies = {Booking: BOOKINGS}  # noqa: RUF012 - the kit only reads it
+
+    def invariant_no_seat_is_sold_twice(self, shop: Shop) -> None:
+        seats = {(ticket.show, ticket.seat) for ticket in shop.tickets.values()}
+        assert len(seats) == len(shop.tickets)
+
+    def invariant_each_ticket_has_a_receipt_to_send(self, shop: Shop) -> None:
+        assert len([*pending_tasks(shop)]) == len(shop.tickets)
