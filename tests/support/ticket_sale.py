@@ -1,0 +1,250 @@
+"""Sells out a show of examples/tickets on a real web server, and kills its workers meanwhile.
+
+    python tests/support/ticket_sale.py uvicorn|reload|gunicorn --kills 50
+
+Two buyers compete for each seat, and each sends the request twice.
+"""
+
+from __future__ import annotations
+
+import argparse
+import http.client
+import json
+import os
+import random
+import shutil
+import signal
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import psutil
+
+T = TypeVar("T")
+
+ROOT = Path(__file__).parents[2]
+SERVERS = {
+    "uvicorn": "uvicorn tickets.api:app --workers 3 --timeout-worker-healthcheck 60 --fd {fd}",
+    "reload": "uvicorn tickets.api:app --reload --reload-dir tickets --fd {fd}",
+    "gunicorn": "gunicorn tickets.flask_app:app --preload --workers 3 --bind fd://{fd}",
+}
+PATIENCE_S = 120
+
+
+class Buyer(NamedTuple):
+    key: str
+    seat: int
+
+    @classmethod
+    def of(cls, seat: int) -> Buyer:
+        return cls(uuid.uuid4().hex, seat)
+
+    @property
+    def email(self) -> str:
+        return f"{self.key}@example.org"
+
+
+class Answer(NamedTuple):
+    status: int
+    body: Any
+
+
+def until(what: str, attempt: Callable[[], T | None]) -> T:
+    deadline = time.monotonic() + PATIENCE_S
+    while not (result := attempt()):
+        assert time.monotonic() < deadline, f"waited {PATIENCE_S} s for {what}"
+        time.sleep(0.01)
+    return result
+
+
+class Server:
+    """A running web server, in a directory with a copy of the example."""
+
+    def __init__(self, kind: str, directory: Path, pid: int, port: int) -> None:
+        self.kind, self.directory, self._port = kind, directory, port
+        self._supervisor = psutil.Process(pid)
+        self.answers: list[tuple[Buyer, Answer]] = []
+        self.broken_requests = 0
+        self._starts = 1 if kind == "reload" else 3
+        self._refusal = "is taken"
+
+    def try_to_book(self, buyer: Buyer) -> Answer | None:
+        booking = {"show": "2030-01-01", "seat": buyer.seat, "email": buyer.email}
+        headers = {"Idempotency-Key": buyer.key, "Content-Type": "application/json"}
+        try:
+            with closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=10)) as link:
+                link.request("POST", "/tickets", json.dumps(booking), headers)
+                response = link.getresponse()
+                body = response.read()
+        except (OSError, http.client.HTTPException):
+            self.broken_requests += 1
+            return None
+        if response.status == 503:
+            return None
+        assert response.status in (201, 409), (response.status, body)
+        answer = Answer(response.status, json.loads(body))
+        self.answers.append((buyer, answer))
+        return answer
+
+    def book(self, buyer: Buyer) -> Answer:
+        return until(f"an answer to {buyer}", lambda: self.try_to_book(buyer))
+
+    def wait_for_workers(self) -> None:
+        """Wait until every killed worker is replaced."""
+        line = "Booting worker" if self.kind == "gunicorn" else "Application startup complete"
+        log = self.directory / "log"
+        until("the workers", lambda: log.read_text().count(line) >= self._starts)
+
+    def worker(self, *, hosting: bool) -> psutil.Process | None:
+        data = str(self.directory / "data/log")
+        for child in self._supervisor.children():
+            with suppress(psutil.Error):
+                is_host = any(file.path.startswith(data) for file in child.open_files())
+                if is_host == hosting and "resource_tracker" not in " ".join(child.cmdline()):
+                    return child
+        return None
+
+    def kill(self, worker: psutil.Process) -> float:
+        """Return the seconds from SIGKILL until a new command has committed."""
+        start = time.monotonic()
+        worker.kill()
+        self._starts += 1
+        if self.kind == "reload":  # the reloader replaces its worker only after an edit
+            self.edit()
+        else:
+            self.book(Buyer.of(1))  # a refusal, which commits its key
+        return time.monotonic() - start
+
+    def edit(self) -> None:
+        """Change the text of a command's refusal, and wait until buyers get the new one."""
+        source, old = self.directory / "tickets/shop.py", self._refusal
+        self._refusal += "."  # another size, or Python may use the bytecode of the same second
+        draft = source.with_suffix(".draft")
+        draft.write_text(source.read_text().replace(f'{old}"', f'{self._refusal}"'))
+        draft.replace(source)
+        edited = time.monotonic()
+
+        def is_served() -> bool:
+            nonlocal edited
+            if time.monotonic() - edited > 20:  # the reloader misses an edit before its first scan
+                source.touch()
+                edited = time.monotonic()
+            answer = self.try_to_book(Buyer.of(1))
+            return answer is not None and answer.body["detail"].endswith(self._refusal)
+
+        until("the edited command", is_served)
+
+    def receipts(self) -> list[str]:
+        files = (self.directory / "mail").glob("*.eml")
+        return sorted(file.read_text().partition("\n\n")[0] for file in files)
+
+
+@contextmanager
+def serving(kind: str, directory: Path) -> Iterator[Server]:
+    shutil.copytree(ROOT / "examples/tickets", directory / "tickets")
+    settings = {"TICKETS_DATA": "data/", "TICKETS_MAIL": "mail", "XDG_RUNTIME_DIR": str(directory)}
+    with socket.create_server(("127.0.0.1", 0)) as listener, (directory / "log").open("w") as log:
+        process = subprocess.Popen(
+            [sys.executable, "-m", *SERVERS[kind].format(fd=listener.fileno()).split()],
+            cwd=directory,
+            env=os.environ | settings | {"HOME": str(directory)},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=log,
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+        )
+        port = listener.getsockname()[1]
+    try:
+        yield Server(kind, directory, process.pid, port)
+        process.terminate()
+        process.wait(PATIENCE_S)
+    except BaseException as error:
+        error.add_note((directory / "log").read_text()[-5000:])
+        raise
+    finally:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def sell(server: Server, seats: int, kills: int) -> list[float]:
+    """Kill the host in two rounds of three; return how long each of its takeovers took."""
+    buyers = [Buyer.of(seat) for seat in range(2, seats + 1) for _ in range(2)]
+    takeovers = []
+    server.wait_for_workers()
+    server.book(Buyer.of(1))
+    with ThreadPoolExecutor(16) as pool:
+        for number in range(kills):
+            batch = 2 * buyers[len(buyers) * number // kills : len(buyers) * (number + 1) // kills]
+            random.shuffle(batch)
+            hosting = server.kind == "reload" or number % 3 != 1
+            victim = until("a worker", lambda hosting=hosting: server.worker(hosting=hosting))
+            requests = [pool.submit(server.book, buyer) for buyer in batch]
+            random.choice(requests[: len(requests) // 2]).result()
+            took_s = server.kill(victim)
+            takeovers += [took_s] if hosting else []
+            if server.kind == "reload":  # and an ordinary reload, with requests under way
+                requests += [pool.submit(server.book, buyer) for buyer in batch]
+                server.edit()
+            for request in requests:
+                request.result()
+            server.wait_for_workers()
+    return takeovers
+
+
+def check(server: Server, seats: int) -> None:
+    """Compare the answers with each other and with the receipts; then ask for every seat again."""
+    first: dict[Buyer, Answer] = {}
+    for buyer, answer in server.answers:
+        assert first.setdefault(buyer, answer) == answer, f"{buyer} got two answers"
+    sold = {buyer: answer.body for buyer, answer in first.items() if answer.status == 201}
+    assert sorted(buyer.seat for buyer in sold) == [*range(1, seats + 1)]
+    assert sorted(ticket["number"] for ticket in sold.values()) == [*range(1, seats + 1)]
+
+    expected = sorted(f"To: {b.email}\nSubject: Ticket {t['number']}" for b, t in sold.items())
+    until("a receipt for each booking", lambda: set(expected) <= set(server.receipts()))
+    assert server.receipts() == expected
+
+    with ThreadPoolExecutor(4) as pool:
+        late = pool.map(server.book, map(Buyer.of, range(1, seats + 1)))
+        assert {answer.status for answer in late} == {409}, "a sold seat was lost"
+    assert server.receipts() == expected
+
+
+def run(kind: str, directory: Path, seats: int, kills: int) -> str:
+    """Raise AssertionError if a promise is broken; otherwise return a summary."""
+    with serving(kind, directory.resolve()) as server:
+        takeovers = sell(server, seats, kills)
+        check(server, seats)
+    return (
+        f"{kind}: {seats} of {seats} seats sold, each with one receipt; {len(server.answers)} "
+        f"answers, {server.broken_requests} broken requests; {kills} kills, {len(takeovers)} of "
+        f"the host; takeover: median {statistics.median(takeovers):.2f} s, "
+        f"longest {max(takeovers):.2f} s"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("server", choices=SERVERS)
+    parser.add_argument("--kills", type=int, default=50)
+    parser.add_argument("--seats", type=int, default=500)
+    options = parser.parse_args()
+    if not 0 < options.kills < options.seats <= 500:
+        parser.error("expected 0 < kills < seats <= 500")
+    with tempfile.TemporaryDirectory() as directory:
+        print(run(options.server, Path(directory), options.seats, options.kills))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,16 @@
+"""The ticket example on real web servers; support/ticket_sale.py also runs at full size."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from support import ticket_sale
+
+
+@pytest.mark.storm
+@pytest.mark.parametrize(("server", "kills"), [("uvicorn", 2), ("reload", 1), ("gunicorn", 3)])
+def test_each_seat_is_sold_once_while_workers_are_killed(
+    server: str, kills: int, tmp_path: Path
+) -> None:
+    ticket_sale.run(server, tmp_path, seats=40, kills=kills)
