@@ -1,0 +1,207 @@
+"""The booking endpoint of examples/tickets, against the same on SQLAlchemy with PostgreSQL.
+
+Both run under uvicorn, sync each commit, and write a receipt after it. A round ends with its last
+receipt. Needs the `dev` and `bench` extras, and PostgreSQL's programs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import os
+import pwd
+import secrets
+import shutil
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import date, timedelta
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, cast
+
+import psutil
+
+from benchmarks.measure import compare
+from dengine_sm.cli.app import run_async
+
+_ROOT = Path(__file__).parents[1]
+_CLIENTS, _REQUESTS, _SEATS = 100, 4000, 500
+_PATIENCE_S = 120
+
+
+def _request(number: int) -> bytes:
+    show = date(2030, 1, 1) + timedelta(number // _SEATS)
+    email = f"customer{number * 7919 % 10_000}@example.org"
+    body = json.dumps({"show": str(show), "seat": number % _SEATS + 1, "email": email})
+    return (
+        "POST /tickets HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+        f"Idempotency-Key: {uuid.uuid4()}\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+    ).encode()
+
+
+class _Buyer(asyncio.Protocol):
+    """Sends prepared requests on one connection, each after the response to the last."""
+
+    def __init__(self, requests: Iterator[bytes]) -> None:
+        self._requests, self._response = requests, b""
+        self.done: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        """Empty if every response was a 201."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def send(self) -> None:
+        if request := next(self._requests, None):
+            self._response = b""
+            self._transport.write(request)
+        else:
+            self._end(b"")
+
+    def data_received(self, data: bytes) -> None:
+        self._response += data
+        if not b"HTTP/1.1 201".startswith(self._response[:12]):
+            self._end(self._response)
+        elif self._response.endswith(b"}"):  # a ticket is a flat object
+            self.send()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._end(b"the server closed a connection")
+
+    def _end(self, failure: bytes) -> None:
+        if not self.done.done():
+            self.done.set_result(failure)
+        self._transport.close()
+
+
+async def _load(port: int, requests: Iterator[bytes]) -> None:
+    loop, buyers = asyncio.get_running_loop(), []
+    for _ in range(_CLIENTS):
+        _, buyer = await loop.create_connection(lambda: _Buyer(requests), "127.0.0.1", port)
+        buyers.append(buyer)
+        buyer.send()
+    failures = await asyncio.wait_for(asyncio.gather(*(one.done for one in buyers)), _PATIENCE_S)
+    assert not any(failures), max(failures)
+
+
+class _Service:
+    """A running service; calling it runs one round, and returns bookings per second."""
+
+    def __init__(self, port: int, mail: Path, parents: Sequence[int]) -> None:
+        self._port, self._mail, self._parents = port, mail, parents
+        self._numbers = itertools.count()
+        self._costs: list[tuple[float, float]] = []
+
+    def __call__(self) -> float:
+        requests = [_request(next(self._numbers)) for _ in range(_REQUESTS)]
+        cpu_s, own_cpu_s, start = self._cpu_s(), time.process_time(), time.perf_counter()
+        run_async(_load(self._port, iter(requests)))
+        while len(os.listdir(self._mail)) < _REQUESTS:
+            assert time.perf_counter() - start < _PATIENCE_S, "receipts are missing"
+            time.sleep(0.02)
+        rate = _REQUESTS / (time.perf_counter() - start)
+        self._costs.append((self._cpu_s() - cpu_s, time.process_time() - own_cpu_s))
+        for receipt in self._mail.iterdir():
+            receipt.unlink()
+        return rate
+
+    def _cpu_s(self) -> float:
+        total = 0.0
+        for parent in map(psutil.Process, self._parents):
+            for process in (parent, *parent.children()):
+                with suppress(psutil.NoSuchProcess):
+                    total += sum(process.cpu_times()[:4])
+        return total
+
+    def costs(self) -> str:
+        served, sent = (statistics.median(c) / _REQUESTS for c in zip(*self._costs, strict=True))
+        return f"{served * 1e6:,.0f} µs of CPU a booking, and {sent * 1e6:.0f} in the clients"
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+@contextmanager
+def _serve(
+    app: str, workers: int, root: Path, database_url: str = "", others: Sequence[int] = ()
+) -> Iterator[_Service]:
+    with tempfile.TemporaryDirectory(dir=root) as name:
+        port, log, mail = _free_port(), Path(name, "log"), Path(name, "mail")
+        mail.mkdir()
+        paths = [str(_ROOT), str(_ROOT / "examples"), os.environ.get("PYTHONPATH", "")]
+        settings = {
+            "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+            "TICKETS_DATA": "data/",
+            "TICKETS_MAIL": "mail",
+            "TICKETS_DATABASE": database_url,
+        }
+        options = f"--port {port} --workers {workers} --loop uvloop --http httptools"
+        command = [sys.executable, "-m", "uvicorn", app, "--no-access-log", *options.split()]
+        with log.open("w") as file:
+            server = subprocess.Popen(command, cwd=name, env=os.environ | settings, stderr=file)
+        try:
+            deadline = time.monotonic() + _PATIENCE_S
+            while log.read_text().count("Application startup complete") < workers:
+                assert server.poll() is None and time.monotonic() < deadline, log.read_text()
+                time.sleep(0.1)
+            time.sleep(0.1)  # a single worker listens after that line
+            yield _Service(port, mail, [server.pid, *others])
+        finally:
+            server.terminate()
+            server.wait()
+
+
+@contextmanager
+def _postgres(programs: Path, root: Path) -> Iterator[tuple[str, int]]:
+    """Yield the URL and process id of a new server, whose default settings sync each commit."""
+    with tempfile.TemporaryDirectory(dir=root) as name:
+        port, password = _free_port(), secrets.token_hex()
+        Path(name, "password").write_text(password)
+        account: dict[str, Any] = {}
+        if os.getuid() == 0:  # PostgreSQL refuses to run as root
+            user = pwd.getpwnam("nobody")
+            account = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+            root.chmod(0o711)
+            for path in (name, Path(name, "password")):
+                os.chown(path, user.pw_uid, user.pw_gid)
+
+        def call(program: str, *arguments: str) -> None:
+            command = [str(programs / program), "-D", "data", *arguments]
+            subprocess.run(command, cwd=name, stdout=subprocess.DEVNULL, check=True, **account)
+
+        call("initdb", "-U", "shop", "-A", "password", "--pwfile=password", "--no-locale", "-EUTF8")
+        call("pg_ctl", "start", "--wait", "-l", "log", "-o", f"-h 127.0.0.1 -p {port} -k ''")
+        try:
+            pid = int(Path(name, "data/postmaster.pid").read_text().split()[0])
+            yield f"postgresql+asyncpg://shop:{password}@127.0.0.1:{port}/postgres", pid
+        finally:
+            call("pg_ctl", "stop", "--wait", "-m", "immediate")
+
+
+def run(directory: Path, worker_counts: Sequence[int] = (1, 2, 3)) -> None:
+    """Print the rates for each number of workers."""
+    for name in ("fastapi", "uvicorn", "uvloop", "httptools", "sqlalchemy", "asyncpg"):
+        if find_spec(name) is None:
+            print(f"{name} is not installed: pip install '.[dev,bench]'")
+            return
+    debian = Path("/usr/lib/postgresql").glob("*/bin/initdb")
+    if not (initdb := shutil.which("initdb") or max(debian, default="")):
+        print("PostgreSQL is not installed; on Debian: apt-get install postgresql")
+        return
+    for workers in worker_counts:
+        with (
+            _postgres(Path(initdb).resolve().parent, directory) as (url, pid),
+            _serve("benchmarks.services_postgres:app", workers, directory, url, [pid]) as other,
+            _serve("tickets.api:app", workers, directory) as ours,
+        ):
+            compare(f"bookings, --workers {workers}", ours, other, "SQLAlchemy with PostgreSQL")
+            print(f"  ours: {ours.costs()}\n  PostgreSQL: {other.costs()}", flush=True)
