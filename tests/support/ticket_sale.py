@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 ROOT = Path(__file__).parents[2]
 SERVERS = {
-    "uvicorn": "uvicorn tickets.api:app --workers 3 --timeout-worker-healthcheck 60 --fd {fd}",
+    "uvicorn": "uvicorn tickets.api:app --workers 3 --fd {fd}",
     "reload": "uvicorn tickets.api:app --reload --reload-dir tickets --fd {fd}",
     "gunicorn": "gunicorn tickets.flask_app:app --preload --workers 3 --bind fd://{fd}",
 }
