@@ -4,15 +4,12 @@ from datetime import date
 from pathlib import Path
 
 import pytest
-from hypothesis import strategies as st
 
 from dengine_sm.application import pending_tasks, run_tasks
 from dengine_sm.conformance import MachineTests
 from tickets.shop import Booking, SeatTaken, Shop
 
 SHOW = date(2030, 1, 1)
-EMAILS = st.sampled_from(["first@example.org", "second@example.org"])
-BOOKINGS = st.builds(Booking, show=st.just(SHOW), seat=st.integers(1, 9), email=EMAILS)
 
 
 def test_only_the_first_buyer_of_a_seat_gets_a_receipt(
@@ -32,7 +29,6 @@ def test_only_the_first_buyer_of_a_seat_gets_a_receipt(
 
 class TestShop(MachineTests):
     machine = Shop
-    strategies = {Booking: BOOKINGS}  # noqa: RUF012 - the kit only reads it
 
     def invariant_no_seat_is_sold_twice(self, shop: Shop) -> None:
         seats = {(ticket.show, ticket.seat) for ticket in shop.tickets.values()}
