@@ -24,6 +24,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -188,7 +189,7 @@ def sell(server: Server, seats: int, kills: int) -> list[float]:
             batch = 2 * buyers[len(buyers) * number // kills : len(buyers) * (number + 1) // kills]
             random.shuffle(batch)
             hosting = server.kind == "reload" or number % 3 != 1
-            victim = until("a worker", lambda hosting=hosting: server.worker(hosting=hosting))
+            victim = until("a worker", partial(server.worker, hosting=hosting))
             requests = [pool.submit(server.book, buyer) for buyer in batch]
             random.choice(requests[: len(requests) // 2]).result()
             took_s = server.kill(victim)
