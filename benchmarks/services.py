@@ -33,7 +33,7 @@ from benchmarks.measure import compare
 from dengine_sm.cli.app import run_async
 
 _ROOT = Path(__file__).parents[1]
-_CLIENTS, _REQUESTS, _SEATS = 100, 4000, 500
+_CLIENTS, _REQUESTS, _SEATS = 100, 2000, 500
 _PATIENCE_S = 120
 
 
