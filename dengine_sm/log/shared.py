@@ -1,0 +1,494 @@
+"""`SharedLog`: the commit log of a cluster, on any `LogStore`.
+
+Every node follows the store by itself, and reads its records as `_counting.py` describes. A command
+is acknowledged only when its node has read it back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import math
+import secrets
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.clock import LogClock
+from dengine_sm.contract import LogId, SnapshotMetadata
+from dengine_sm.errors import (
+    CommitLogError,
+    DataLossError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+)
+from dengine_sm.log._board import Published, SnapshotBoard
+from dengine_sm.log._counting import Counting, Position, pack_commands, pack_mark, pack_state
+from dengine_sm.log._known import Known
+from dengine_sm.log._patience import PAUSE_S, InDoubtError, Outage, Patience
+from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark
+from dengine_sm.log.store import (
+    Identity,
+    LogStore,
+    Member,
+    Place,
+    Record,
+    StoreFullError,
+    StoreUnavailableError,
+)
+from dengine_sm.log.worker import in_thread
+
+__all__ = ["SharedLog"]
+
+_OVERHEAD_BYTES = 16 << 10
+"""More than what a record has beside its commands."""
+_BEAT_S = 1.0
+_ANSWER_S = 2.0
+"""For announcing and describing, which are not repeated."""
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+class SharedLog:
+    """A `SharedCommitLog` on a store; what the factory of a `LogBackend` returns.
+
+    Args:
+        directory: keeps this node's name, and how far it has read.
+        store: not open.
+        timeout_s: for how long a call to the store is repeated.
+    """
+
+    is_shared = True
+
+    def __init__(self, directory: Path, store: LogStore, *, timeout_s: float = 30.0) -> None:
+        self.store = store
+        self._directory, self._timeout_s = directory, timeout_s
+        self._is_open = False
+        self._address = ""
+        self._published: list[Published] = []
+        self._fetched: SnapshotMetadata | None = None
+        self._sent: dict[int, Batch] = {}
+        """Batches that were sent and not read back, by key."""
+        self._stored: deque[tuple[float, int]] = deque()
+        """When their appends returned."""
+        self._keys = count(secrets.randbits(62) + 1)
+        self._outage = Outage()
+        self._identity = Identity("", 0)
+        self._counting: Counting | None = None
+
+    # Life
+
+    async def open(self, clock: LogClock, *, is_new: bool) -> None:
+        """Connect, and find or make the log."""
+        self._clock, self._patience = clock, Patience(self._timeout_s)
+        self._board = SnapshotBoard(self.store, self._patience)
+        self._progress, self._turn = asyncio.Event(), asyncio.Lock()
+        self._announce_now, self._outage = asyncio.Event(), Outage()
+        self._loss: DataLossError | None = None
+        self._beating: asyncio.Task[None] | None = None
+        self._known = known = await in_thread(Known, self._directory)
+        self._sent.clear()
+        self._is_open = True
+        try:
+            self._identity = await self._patience.ask(
+                f"open {self.store.name}", self._open_store, may_be_long=True
+            )
+            if known.identity not in ("", self._identity.text):
+                raise self._foreign("this node's data")
+            await in_thread(known.open, self._identity.text)
+            if known.place.position:
+                await self._ask("find the end of the log", partial(self.store.tail, known.place))
+            self._published = await self._board.published()
+            # The newest entry may be old. If this node went on with its time, what has passed
+            # since would be lost, and keys would live longer.
+            for member in await self._ask("find the other nodes", self.store.members):
+                clock.observe(0, member.elapsed_ms if member.name != known.node else 0)
+            self._count_from(self._starts()[0], 0)
+            await self._ask("announce this node", self._announce)
+        except BaseException:
+            await self.close()
+            raise
+        self._beating = asyncio.create_task(self._beat())
+
+    async def _open_store(self) -> Identity:
+        try:
+            return await self.store.open(self._known.identity)
+        except StoreUnavailableError:
+            await self.store.close()
+            raise
+
+    async def close(self) -> None:
+        """Disconnect; the follower ends."""
+        if not self._is_open:
+            return
+        self._is_open, self._patience.is_closed = False, True
+        self._progress.set()
+        if self._beating is not None:
+            self._beating.cancel()
+            await asyncio.wait([self._beating])
+        try:
+            await self.store.close()
+        finally:
+            await in_thread(self._known.close)
+
+    async def _ask(self, what: str, call: Callable[[], Awaitable[Any]]) -> Any:
+        """Call the store; make room if it is full, and stop the node if it has lost records."""
+        try:
+            try:
+                return await self._patience.ask(what, call)
+            except StoreFullError:
+                if not (published := await self._board.published()):
+                    raise
+                await self._trim(published[0])  # else the one before is kept, too
+                return await self._patience.ask(what, call)
+        except DataLossError as exc:
+            raise self._lost(exc) from exc
+
+    def _lost(self, cause: object) -> DataLossError:
+        self._loss = self._loss or DataLossError(
+            f"{self.store.name} lacks records that this node has read ({cause}): its servers have "
+            "lost what was acknowledged, as after a failover to a replica that lagged. Keep a copy "
+            "of this node's data directory; with an empty one, it accepts the log as it is now"
+        )
+        self._progress.set()
+        return self._loss
+
+    async def _beat(self) -> None:
+        """Announce this node, sync its place, and give up batches that do not come back."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_BEAT_S):
+                    await self._announce_now.wait()
+            self._announce_now.clear()
+            began_s = time.monotonic()
+            try:
+                async with asyncio.timeout(_ANSWER_S):
+                    await self._announce()
+                self._outage.succeeded("announce")
+            except Exception as exc:  # also a bug of the store, which must not end this loop
+                self._outage.failed(
+                    "announce", began_s, f"{self.store.name}: {str(exc) or 'no answer'}"
+                )
+            if not self._known.is_synced:
+                await in_thread(self._known.sync)
+            while self._stored and self._stored[0][0] + self._timeout_s < began_s:
+                if batch := self._sent.pop(self._stored.popleft()[1], None):
+                    text = "the command is committed and will be applied, but no server delivers it"
+                    batch.fail(ProposalOutcomeUnknown(text))
+
+    async def _announce(self) -> None:
+        position, elapsed_ms = self._position.sequence, self._clock.elapsed_ms()
+        await self.store.announce(Member(self.node_name, self._address, position, elapsed_ms))
+
+    def announce(self, address: str) -> None:
+        """Tell the other nodes where clients reach this one."""
+        self._address = address
+        if self._is_open:
+            self._announce_now.set()
+
+    # What the node asks
+
+    @property
+    def term(self) -> int:
+        """The term of all entries: the second in which the log was made."""
+        return self._identity.created_s
+
+    @property
+    def cluster_id(self) -> int:
+        """Derived from the log's identity, which all nodes see alike."""
+        digest = hashlib.sha256(f"{self.store.name} {self._identity.text}".encode()).digest()
+        return int.from_bytes(digest[:8], "big") >> 1 or 1
+
+    @property
+    def node_name(self) -> str:
+        """Host and data directory, with some random digits that the directory keeps."""
+        return self._known.node
+
+    @property
+    def outage(self) -> str:
+        """Why the store has been out of reach for three seconds or more; else empty."""
+        return self._outage.reason
+
+    @property
+    def max_append_bytes(self) -> int:
+        """Most bytes of commands in one record."""
+        return self.store.max_record_bytes - _OVERHEAD_BYTES
+
+    @property
+    def max_bytes(self) -> float:
+        """Most bytes that the store holds."""
+        return self.store.max_bytes
+
+    @property
+    def first_index(self) -> int:
+        """The oldest index from which the log can be followed."""
+        return self._starts()[-1].index + 1
+
+    @property
+    def _position(self) -> Position:
+        return self._counting.position if self._counting else Position()
+
+    @property
+    def last_log_id(self) -> LogId:
+        """Id of the newest entry that was read."""
+        index = self._position.index
+        return LogId(self.term, index) if index else LogId.ZERO
+
+    def bytes_since(self, index: int) -> int:
+        """Return about how many bytes the records after an index take."""
+        return self._counting.bytes_since(index) if self._counting else 0
+
+    # Appending
+
+    async def append(self, batch: Batch) -> None:
+        """Store commands as one record; they come back from `follow`."""
+        key, is_sent = next(self._keys), False
+        try:
+            if not self._is_open:
+                raise NotRunningError(f"{self.store.name} is closed")
+            if batch.size_bytes > self.max_append_bytes:
+                raise CommitLogError(
+                    f"a command has {batch.size_bytes} bytes: {self.store.name} takes "
+                    f"{self.max_append_bytes}"
+                )
+            async with self._turn:
+                self._sent[key], is_sent = batch, True
+                data = pack_commands(key, self._clock.stamp(), batch.commands)
+                await self._store(key, "log", data)
+        except DEngineError as exc:
+            if not is_sent or self._sent.pop(key, None) is batch:  # else it was read back
+                batch.fail(_outcome(exc))
+            return
+        if key in self._sent:
+            self._stored.append((time.monotonic(), key))
+
+    async def _store(self, key: int, kind: str, data: bytes) -> int:
+        """Append one record, with the turn held."""
+        after = self._known.place
+        position: int = await self._ask(
+            "append to the log", partial(self.store.append, key, kind, data, after)
+        )
+        if position <= after.position:
+            raise self._lost(f"a new record is number {position}, it has read {after.position}")
+        return position
+
+    async def _store_own(self, kind: str, data: bytes) -> int:
+        async with self._turn:
+            return await self._store(next(self._keys), kind, data)
+
+    # Reading
+
+    async def follow(self, first_index: int) -> AsyncGenerator[Committed | SnapshotMark]:
+        """Yield committed entries from an index on, and marks, until the log is closed."""
+        if not self._is_open:
+            return
+        start = next((one for one in self._starts() if one.index < first_index), None)
+        if start is None:
+            raise PurgedError(f"the log begins at index {self.first_index}, not {first_index}")
+        counting, place = self._count_from(start, first_index), Place(start.sequence)
+        self._known.advance(place)
+        while self._is_open:
+            try:
+                records = await self._read(place)
+            except PurgedError as exc:
+                self._published = await self._board.published()
+                if start == self._starts()[0]:
+                    raise DataLossError(f"{exc}, and no published snapshot has them") from exc
+                raise
+            if records and self._is_open:
+                place = Place(*records[-1][:2])
+                self._known.advance(place)
+                items = counting.read(records)
+                self._progress.set()
+                for item in items:
+                    yield item
+
+    async def _read(self, after: Place) -> Sequence[Record]:
+        """Return the next records, if there are some soon."""
+        began_s, known = time.monotonic(), self._known.place
+        try:
+            records = () if self._loss else await self.store.read(after)
+        except DEngineError as exc:
+            if not self._is_open:
+                return ()
+            if isinstance(exc, DataLossError):
+                raise self._lost(exc) from exc
+            if not isinstance(exc, StoreUnavailableError):
+                raise
+            self._outage.failed("read", began_s, f"{self.store.name}: {exc}")
+            await asyncio.sleep(PAUSE_S)
+            return ()
+        self._outage.succeeded("read")
+        for expected, (position, tag, *_) in enumerate(records, after.position + 1):
+            if position != expected:
+                text = f"returned record {position} in place of {expected}, against STORE-1"
+                raise CommitLogError(f"{self.store.name} has {text}")
+            if position == known.position and known.tag not in (0, tag):
+                self._lost(f"record {position} is another one")
+        if self._loss:
+            raise self._loss
+        return records
+
+    def _starts(self) -> list[Position]:
+        """Return from where entries can be counted, the newest first."""
+        return [one.position for one in self._published] or [Position()]
+
+    def _count_from(self, start: Position, first_index: int) -> Counting:
+        self._clock.observe(start.time_ms, start.elapsed_ms)
+        self._counting = counting = Counting(
+            start, first_index, self.term, self.node_name, self._clock, self._sent
+        )
+        if self._fetched and self._fetched.last_included.index == start.index == first_index - 1:
+            counting.marks[start.index].checksum = _comparable(self._fetched)
+        return counting
+
+    async def read_barrier(self) -> int:
+        """Ask where the log ends, and return the index that is reached when that is read."""
+        known = self._known.place
+        tail = await self._ask("find the end of the log", partial(self.store.tail, known))
+        if tail < known.position:
+            raise self._lost(f"it ends at record {tail}, the node has read {known.position}")
+        await self._until(lambda: self._position.sequence >= tail)
+        return self._position.index
+
+    async def _until(self, is_reached: Callable[[], bool]) -> None:
+        """Wait as long as records are read: the node may have much to catch up."""
+        while not is_reached():
+            if self._loss or not self._is_open:
+                raise self._loss or NotRunningError(f"{self.store.name} was closed")
+            self._progress.clear()
+            try:
+                async with asyncio.timeout(self._timeout_s):
+                    await self._progress.wait()
+            except TimeoutError:
+                raise CommitLogError("no server delivers the log") from None
+
+    async def check_state(self, last_applied: LogId) -> None:
+        """Refuse a state of another log."""
+        origins = [one.origin for one in self._published]
+        if last_applied.term != self.term and last_applied not in origins:
+            raise self._foreign(f"the state at {last_applied}")
+
+    def _foreign(self, what: str) -> CommitLogError:
+        return CommitLogError(
+            f"{what} is not from {self.store.name}, whose entries have the term {self.term}. To "
+            "join it, start with an empty data directory; to begin a new log with this state, see "
+            "'dengine-sm cluster seed'"
+        )
+
+    # Snapshots
+
+    async def request_snapshot(self) -> None:
+        """Store a mark; it counts unless another node's is on its way."""
+        await self._store_own("mark", pack_mark(self._position.sequence))
+
+    async def publish_snapshot(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        """Tell all nodes the checksum; the first one to do so uploads its snapshot.
+
+        If other nodes run, one of them must hold the same.
+        """
+        index, checksum = metadata.last_included.index, _comparable(metadata)
+        told_at = await self._store_own("state", pack_state(self.node_name, index, checksum))
+        await self._until(lambda: self._position.sequence >= told_at)
+        mark = self._counting.marks.get(index) if self._counting else None
+        if mark is None or mark.uploader != self.node_name:
+            return
+        for _ in range(math.ceil(self._timeout_s)):  # a node that is gone counts for some seconds
+            if len(mark.told) > 1:
+                break
+            if len(await self._ask("find the other nodes", self.store.members)) < 2:
+                break
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self._until(lambda: len(mark.told) > 1)
+        if len(mark.told) == 1 or [*mark.told.values()].count(checksum) > 1:
+            await self._board.commit(await self._board.upload(metadata, directory, mark.position))
+
+    async def fetch_snapshot(self, newer_than: LogId, directory: Path) -> SnapshotMetadata | None:
+        """Download the newest published snapshot."""
+        while True:
+            self._published = await self._board.published()
+            if not self._published or self._published[0].metadata.last_included <= newer_than:
+                return None
+            newest = self._published[0]
+            try:
+                await self._board.fetch(newest, directory)
+            except PurgedError as exc:
+                if newest in await self._board.published():
+                    raise DataLossError(f"the published snapshot is incomplete: {exc}") from exc
+                continue  # it was replaced meanwhile
+            self._fetched = newest.metadata
+            return self._fetched
+
+    async def purge(self, up_to: int) -> None:
+        """Drop what the older published snapshot makes superfluous."""
+        self._published = await self._board.published()
+        if len(self._published) > 1 and self._published[-1].position.index <= up_to:
+            await self._trim(self._published[-1])
+
+    async def _trim(self, published: Published) -> None:
+        trim = partial(self.store.trim, published.position.sequence)
+        await self._patience.ask("purge the log", trim)
+
+    async def seed(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        """Begin this log, which must be new, after a snapshot of another one.
+
+        Raises:
+            CommitLogError: it is not new, or the servers refused.
+        """
+        start = Position(0, metadata.last_included.index)
+        if not self._published and await self._is_unused():
+            uploaded = await self._board.upload(metadata, directory, start)
+            if await self._is_unused() and await self._board.commit(uploaded, only_as_first=True):
+                return
+        raise CommitLogError(
+            f"{self.store.name} is in use; expected a new one. Name another in [log.options]"
+        )
+
+    async def _is_unused(self) -> bool:
+        """Tell whether the store has only barriers, as `tail` may leave them."""
+        tail, place = await self._ask("find its end", partial(self.store.tail, Place())), Place()
+        with suppress(PurgedError):
+            while place.position < tail:
+                for record in await self._ask("read the log", partial(self.store.read, place)):
+                    if record.kind != "barrier":
+                        return False
+                    place = Place(*record[:2])
+            return True
+        return False
+
+    async def describe(self) -> Mapping[str, Any]:
+        """Return what the store tells of its servers, and the nodes that follow it."""
+        try:
+            if self.outage:
+                raise CommitLogError(f"this node is cut off from the log: {self.outage}")
+            async with asyncio.timeout(2 * _ANSWER_S):
+                described, members = await self.store.describe(), await self.store.members()
+        except TimeoutError:
+            raise CommitLogError(f"the servers of {self.store.name} do not answer") from None
+        last = max([self._position.sequence, *(one.position for one in members)])
+        nodes = [
+            {"node": one.name, "address": one.address, "unread_messages": last - one.position}
+            for one in members
+        ]
+        return {**described, "nodes": nodes}
+
+
+def _outcome(error: DEngineError) -> DEngineError:
+    """Return what the callers of a batch get when it was not stored for certain."""
+    if isinstance(error, InDoubtError | DataLossError):
+        return ProposalOutcomeUnknown(f"{error}; the command may be committed")
+    kind = NotRunningError if isinstance(error, NotRunningError) else CommitLogError
+    return kind(f"{error}; nothing was committed")
+
+
+def _comparable(metadata: SnapshotMetadata) -> bytes:
+    """Return the checksum if equal states have equal ones (SNAP-3), else nothing."""
+    return metadata.checksum if metadata.format.startswith(("kv/", "machine ")) else b""
