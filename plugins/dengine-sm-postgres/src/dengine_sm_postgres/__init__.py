@@ -1,0 +1,41 @@
+"""The commit log `postgres` of dengine_sm: one database makes any number of nodes a cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import attrs
+from attrs.validators import gt, matches_re
+
+from dengine_sm.log.contract import CommitLog
+from dengine_sm.plugins import LogBackend, hookimpl
+
+__all__ = ["PostgresLogOptions"]
+
+
+@attrs.frozen(kw_only=True)
+class PostgresLogOptions:
+    """`[log.options]` of the log `postgres`."""
+
+    dsn: str = attrs.field(default="", repr=False)
+    """A URI or `key=value` pairs, with all hosts that may become the primary; see the README."""
+    schema: str = attrs.field(default="dengine", validator=matches_re("[a-z_][a-z0-9_]{0,59}"))
+    """Holds the tables of this log; the first node makes them."""
+    pgbouncer: bool = False
+    """The hosts are poolers in transaction mode: use no prepared statements or notifications."""
+    timeout_s: float = attrs.field(default=30.0, validator=gt(0))
+    """Seconds of trying until the servers count as silent."""
+
+
+def _create_log(directory: Path, options: PostgresLogOptions) -> CommitLog:
+    from dengine_sm.log.shared import SharedLog
+    from dengine_sm_postgres._store import PostgresStore
+
+    return SharedLog(directory, PostgresStore(options), timeout_s=options.timeout_s)
+
+
+@hookimpl
+def dengine_sm_commit_logs() -> list[LogBackend]:
+    """Return the log."""
+    summary = "in a PostgreSQL database, replicated by its synchronous standby"
+    return [LogBackend("postgres", _create_log, options=PostgresLogOptions, summary=summary)]

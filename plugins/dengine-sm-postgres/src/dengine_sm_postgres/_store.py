@@ -1,0 +1,220 @@
+"""The `LogStore` on PostgreSQL; `schema.sql` has its tables and functions."""
+
+# ruff: noqa: S608 - only the name of the schema, which is validated, becomes part of a statement
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from importlib.resources import files
+from typing import Any
+
+from dengine_sm.errors import CommitLogError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import Identity, Member, Place, Record
+from dengine_sm_postgres import PostgresLogOptions
+from dengine_sm_postgres._dsn import servers_of
+from dengine_sm_postgres._primary import Primary
+
+_FORMAT = "postgres-log/1"
+_BUSY_POLL_S, _BUSY_S, _IDLE_POLL_S = 0.01, 0.03, 0.1
+"""Notifications are only hints; none is sent while records follow each other closely."""
+_TRIMMED_ROWS = 5000
+
+
+class PostgresStore:
+    """One log in one schema."""
+
+    max_record_bytes = 16 << 20
+    max_bytes = math.inf
+
+    def __init__(self, options: PostgresLogOptions) -> None:
+        self.name = f"the PostgreSQL log {options.schema!r}"
+        self._options, self._servers = options, servers_of(options.dsn)
+        self._primary: Primary | None = None
+
+    async def _fetch(self, sql: str, *arguments: Any) -> list[Any]:
+        if self._primary is None:
+            raise CommitLogError(f"{self.name} is closed")
+        return await self._primary.fetch(
+            sql.replace("{s}", f'"{self._options.schema}"'), *arguments
+        )
+
+    async def _checked(self, sql: str, *arguments: Any) -> list[Any]:
+        """Run a statement that has `{ok}` as a condition: the log and its server are sound."""
+        condition = f"(SELECT {{s}}.verify(${len(arguments) + 1}, 0, 0) >= 0)"
+        return await self._fetch(sql.replace("{ok}", condition), *arguments, self._identity)
+
+    async def open(self, identity: str) -> Identity:
+        """Find the primary, and there the log; make it for a new node."""
+        options, self._changed = self._options, asyncio.Event()
+        self._ready: dict[Place, Record] = {}
+        """Records that came with other answers, by the place before them."""
+        self._last, self._busy_until_s = 0, 0.0
+        listen = f'"{options.schema}"', lambda *_: self._changed.set()
+        self._primary = Primary(self._servers, None if options.pgbouncer else listen)
+        tables = "SELECT relname FROM pg_class WHERE relnamespace = to_regnamespace('{s}')"
+        found = {name for (name,) in await self._fetch(tables)}
+        if identity and not found:
+            raise CommitLogError(
+                f"{self.name} does not exist, but this node has data of it: the database has "
+                "lost what was acknowledged, or is another"
+            )
+        if not found:
+            script = files(__package__).joinpath("schema.sql").read_text()
+            await self._fetch(_CREATE.replace("{script}", script))
+        elif not found >= {"log", "records", "blob_ids"}:
+            raise CommitLogError(
+                f"the schema {options.schema!r} belongs to another program: it has {min(found)!r}, "
+                "and was left unchanged. Choose another in log.options.schema"
+            )
+        [(format,)] = await self._fetch("SELECT format FROM {s}.log")
+        if format != _FORMAT:
+            raise CommitLogError(f"{self.name} has the format {format!r:.80}; upgrade this plugin")
+        [row] = await self._fetch(
+            "SELECT identity, created_s, {s}.verify(identity, 0, 0), {s}.confirm() FROM {s}.log"
+        )
+        self._identity: str = row[0]
+        return Identity(*row[:2])
+
+    async def close(self) -> None:
+        """Disconnect."""
+        primary, self._primary = self._primary, None
+        if primary is not None:
+            self._changed.set()
+            await primary.close()
+
+    # Records
+
+    async def _call(self, call: str, after: Place, *arguments: Any, own: bytes = b"") -> int:
+        """Return the position that a function answers, and keep the records that come with it."""
+        head, *rows = await self._fetch(
+            f"SELECT * FROM {{s}}.{call}", self._identity, *after, *arguments
+        )
+        for position, key, kind, data, stored_ms in rows:
+            if position == after.position + 1:
+                data = own if data is None else data
+                self._ready[after] = Record(position, key, kind, data, stored_ms)
+                after = Place(position, key)
+        self._last = head[0]
+        if rows:
+            self._changed.set()
+        return self._last
+
+    async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
+        """Store a record, and fetch those before it in the same round trip."""
+        return await self._call("append($1, $2, $3, $4, $5, $6)", after, key, kind, data, own=data)
+
+    async def tail(self, after: Place) -> int:
+        """Return the last position, confirmed by the synchronous standbys."""
+        return await self._call("read($1, $2, $3, true)", after)
+
+    async def read(self, after: Place) -> Sequence[Record]:
+        """Return the records that are at hand; or ask for some, after a notification or a pause."""
+        if after not in self._ready and self._last <= after.position:
+            pause_s = _BUSY_POLL_S if time.monotonic() < self._busy_until_s else _IDLE_POLL_S
+            timer = asyncio.get_running_loop().call_later(pause_s, self._changed.set)
+            await self._changed.wait()
+            timer.cancel()
+        self._changed.clear()
+        if after not in self._ready:
+            last = await self._call("read($1, $2, $3, false)", after)
+            if last > after.position and after not in self._ready:
+                raise PurgedError(f"the records after {after.position} were trimmed")
+        records = []
+        while record := self._ready.get(after):
+            records.append(record)
+            after = Place(*record[:2])
+        if records:
+            self._ready.clear()
+            self._changed.clear()
+            self._busy_until_s = time.monotonic() + _BUSY_S
+        return records
+
+    async def trim(self, position: int) -> None:
+        """Delete records in short transactions; the row at the position holds its place."""
+        sql = """WITH gone AS (DELETE FROM {s}.records WHERE {ok} AND at < least(
+            $1, (SELECT min(at) + $2 FROM {s}.records), (SELECT max(at) FROM {s}.records)
+        ) RETURNING 1) SELECT FROM gone LIMIT 1"""
+        while await self._checked(sql, position, _TRIMMED_ROWS):
+            pass
+
+    # Snapshots
+
+    async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
+        """Store a row for each chunk; return the blob's id, and how many there are."""
+        [(id,)], number = await self._checked("SELECT nextval('{s}.blob_ids') WHERE {ok}"), 0
+        async for chunk in chunks:
+            await self._checked(
+                "INSERT INTO {s}.blobs SELECT $1, $2, $3 WHERE {ok}", id, number, chunk
+            )
+            number += 1
+        return [id, number]
+
+    async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
+        """Yield the chunks."""
+        sql = "SELECT data FROM {s}.blobs WHERE id = $1 AND number = $2 AND {ok}"
+        for number in range(reference[1]):
+            if not (rows := await self._checked(sql, reference[0], number)):
+                raise PurgedError(f"chunk {number} of the snapshot was deleted")
+            yield rows[0][0]
+
+    async def trim_blobs(self, reference: Any) -> None:
+        """Delete the blobs that began earlier."""
+        await self._checked("DELETE FROM {s}.blobs WHERE id < $1 AND {ok}", reference[0])
+
+    async def read_manifest(self) -> tuple[bytes, int]:
+        """Return the manifest and its version."""
+        [row] = await self._checked(
+            "SELECT manifest, version, {s}.confirm() FROM {s}.log WHERE {ok}"
+        )
+        return row[0], row[1]
+
+    async def swap_manifest(self, data: bytes, version: int) -> None:
+        """Set the manifest, if it has a version."""
+        sql = (
+            "UPDATE {s}.log SET manifest = $1, version = $2::bigint + 1 WHERE version = $2 AND {ok}"
+        )
+        await self._checked(sql, data, version)
+
+    # Nodes
+
+    async def announce(self, member: Member) -> None:
+        """Write the row of this node, and delete those that are a day old."""
+        await self._checked(_ANNOUNCE, *member)
+
+    async def members(self) -> Sequence[Member]:
+        """Return the nodes that wrote their rows in the last three seconds."""
+        return [Member(*row) for row in await self._checked(_MEMBERS)]
+
+    async def describe(self) -> Mapping[str, Any]:
+        """Return the primary, its synchronous standbys, and the size of the tables."""
+        [row] = await self._checked(_DESCRIBE)
+        return {
+            "schema": self._options.schema,
+            "leader": self._primary and self._primary.name,
+            **row,
+        }
+
+
+_CREATE = """DO $create$ BEGIN
+    PERFORM pg_advisory_xact_lock(1146309938, 0);
+    PERFORM FROM pg_namespace WHERE format('"%s"', nspname) = '{s}';  -- not from a cache
+    IF NOT FOUND THEN CREATE SCHEMA {s}; END IF;
+    IF NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace('{s}')) THEN
+        EXECUTE $script${script}$script$;
+        PERFORM {s}.verify(NULL, 0, 0);
+    END IF;
+END $create$"""
+_ANNOUNCE = """
+    WITH old AS (DELETE FROM {s}.members WHERE seen < now() - interval '1 day' AND name <> $1)
+    INSERT INTO {s}.members SELECT $1, $2, $3, $4, now() WHERE {ok} ON CONFLICT (name) DO UPDATE
+    SET address = $2, at = $3, elapsed_ms = $4, seen = now()"""
+_MEMBERS = """
+    SELECT name, address, at, elapsed_ms + (extract(epoch FROM now() - seen) * 1000)::bigint
+    FROM {s}.members WHERE seen > now() - interval '3 s' AND {ok} ORDER BY name"""
+_DESCRIBE = """SELECT current_setting('synchronous_standby_names') AS synchronous_standbys,
+    pg_total_relation_size('{s}.records') + pg_total_relation_size('{s}.blobs') AS size_bytes
+    WHERE {ok}"""

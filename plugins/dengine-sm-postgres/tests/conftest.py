@@ -1,0 +1,34 @@
+"""Fixtures with real PostgreSQL servers."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parent))  # pytest's importlib mode does not
+from postgres_machinery import Database, databases
+
+_SCHEMAS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def one_database():
+    with databases(standbys=0) as database:
+        yield database
+
+
+@pytest.fixture
+def database(one_database: Database) -> Database:
+    """One server, with a schema of its own for each test."""
+    one_database.schema = f"log_{next(_SCHEMAS)}"
+    return one_database
+
+
+@pytest.fixture
+def pair():
+    """A primary with a synchronous standby."""
+    with databases(standbys=1) as database:
+        yield database

@@ -1,0 +1,103 @@
+"""A primary with a standby: promotions, a deposed primary, and commits that are lost."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import signal
+
+import pytest
+from postgres_machinery import free_port, until
+
+from dengine_sm import CommitLogError, DataLossError, ProposalOutcomeUnknown
+from dengine_sm.kv import Put, encode_command
+
+
+def put(key):
+    return encode_command(Put(key, b"v"))
+
+
+def promote(pair):
+    pair.primary = pair.servers[1]
+    pair.primary.promote()
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+async def test_writes_go_on_at_the_promoted_standby(pair, tmp_path, number):
+    async with pair.node(tmp_path, "a") as first, pair.node(tmp_path, "b") as second:
+        await first.propose(put(b"before"))
+        pair.primary.send(number)
+        during = asyncio.ensure_future(first.propose(put(b"during")))
+        await asyncio.to_thread(promote, pair)
+        await during
+
+        assert await second.read_many([b"before", b"during"]) == [b"v", b"v"]
+        assert (await second.describe_log())["leader"].endswith(str(pair.primary.port))
+
+
+async def test_a_standby_and_a_deposed_primary_answer_no_read(pair, tmp_path):
+    old, standby = pair.servers
+    with pytest.raises(CommitLogError, match="it is a standby"):
+        await pair.node(tmp_path, dsn=standby.dsn(), timeout_s=1).start()
+
+    async with pair.node(tmp_path, "stale", dsn=old.dsn(), timeout_s=1) as stale:
+        promote(pair)
+        async with pair.node(tmp_path, "current") as current:
+            await current.propose(put(b"new"))
+
+        with pytest.raises(CommitLogError, match="no answer"):
+            await stale.read(b"new")
+
+
+async def test_a_commit_that_the_standby_lacks_is_not_acknowledged(pair, tmp_path):
+    primary, standby = pair.servers
+    cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    async with pair.node(tmp_path, timeout_s=3) as node:
+        standby.send(signal.SIGSTOP)
+        writing = asyncio.ensure_future(node.propose(put(b"k")))
+        while not writing.done():
+            await asyncio.to_thread(primary.sql, cancel)
+        visible = primary.sql("SELECT count(*) FROM dengine.records WHERE data LIKE '%k%v%'")
+        standby.send(signal.SIGCONT)
+
+        assert isinstance(writing.exception(), ProposalOutcomeUnknown)
+        assert visible != "0"
+
+
+async def test_a_commit_that_does_not_wait_for_the_standby_is_refused(pair, tmp_path):
+    pair.set("synchronous_commit", "local")
+
+    with pytest.raises(CommitLogError, match="synchronous_commit is local"):
+        await pair.node(tmp_path).start()
+
+
+async def test_nodes_stop_when_commits_were_lost_though_the_log_has_grown(pair, tmp_path):
+    old, standby = pair.servers
+    pair.set("synchronous_standby_names", "")
+    async with pair.node(tmp_path, "running") as running:
+        async with pair.node(tmp_path, "stopped", "sqlite") as stopped:
+            end = old.sql("SELECT pg_current_wal_lsn()")
+            until(lambda: standby.sql(f"SELECT pg_last_wal_replay_lsn() >= '{end}'") == "t")
+            standby.stop()
+            await stopped.propose(put(b"lost"))
+            await running.read(b"lost")
+            shutil.copytree(tmp_path / "stopped", tmp_path / "killed")
+        old.send(signal.SIGKILL)
+        port, standby.port = (
+            standby.port,
+            free_port(),
+        )  # so that the running node does not find it yet
+        standby.start()
+        promote(pair)
+        async with pair.node(tmp_path, "new") as new:
+            for number in range(20):
+                await new.propose(put(b"%d" % number))
+        standby.stop()
+        standby.port = port
+        standby.start()
+
+        with pytest.raises(DataLossError, match="lost what was acknowledged"):
+            await running.wait_stopped()
+    for name in ("stopped", "killed"):
+        with pytest.raises(DataLossError, match="is another one"):
+            await pair.node(tmp_path, name, "sqlite").start()
