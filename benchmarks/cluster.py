@@ -1,121 +1,122 @@
-"""A node on three servers that sync, while two other nodes follow; against a node of its own.
+"""Three nodes on each shared log against three members of etcd, by etcd's own `benchmark`.
 
-Servers and nodes share the cores of this machine, so the ratios are lower than those of a real
-cluster.
+    python -m benchmarks.cluster [--logs postgres nats] [--scratch DIR]
+
+`etcd` and `benchmark` must be on PATH. All programs share the cores of this machine, and clients
+are spread over the three nodes or members.
 """
 
 from __future__ import annotations
 
-import asyncio
-import statistics
+import argparse
+import json
+import shutil
+import subprocess
 import sys
-import time
-from collections.abc import Awaitable, Callable
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from dengine_sm_nats.cluster import configure_server, local_options, spawn, start_server
+from dengine_sm_postgres._local import LocalServer
 
 from benchmarks.measure import compare
-from benchmarks.node import COMMANDS, COUNT, PROPOSERS, propose_from_many, with_node
-from dengine_sm import Node, NodeBuilder, NodeConfig
+from benchmarks.peers import ETCD_LOADS, put_key, rate
+from dengine_sm import NodeConfig
+from dengine_sm.cli.app import run_async
 from dengine_sm.config import LogSection, NodeSection, ServerSection, config_to_toml
-from dengine_sm.kv import Put, encode_command
 
 _PORT = 19_081
-_READERS = 256
+_CLIENTS = {1: 1500, 100: 15_000}
+"""How many calls they make."""
 
 
-def _config(directory: Path, name: str) -> NodeConfig:
-    return NodeConfig(
-        node=NodeSection(name=name, data_dir=directory / name),
-        log=LogSection("nats", dict(local_options(_PORT))),
-        server=ServerSection(enabled=False),
-    )
+def _own(stack: ExitStack, process: subprocess.Popen[bytes]) -> subprocess.Popen[bytes]:
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    return process
 
 
-async def _read_from_many(node: Node) -> int:
-    async def read() -> None:
-        for _ in range(100):
-            await node.read(b"key-000001")
-
-    await asyncio.gather(*(read() for _ in range(_READERS)))
-    return _READERS * 100
+def _nats(stack: ExitStack, directory: Path) -> dict[str, Any]:
+    for number in range(3):
+        _own(stack, start_server(configure_server(directory, number, 3, _PORT)))
+    return dict(local_options(_PORT))
 
 
-async def _propose_from_many(node: Node) -> int:
-    await propose_from_many(node.propose)
-    return COUNT
+def _postgres(stack: ExitStack, directory: Path) -> dict[str, Any]:
+    directory.chmod(0o711)  # for root, the servers run as another user
+    primary, standby = (LocalServer(directory / f"postgres-{n}", _PORT + 40 + n) for n in (0, 1))
+    for server in (primary, standby):
+        server.create(None if server is primary else primary)
+        stack.callback(server.stop)
+        server.start()
+    primary.require_standby()
+    return {"dsn": primary.dsn(standby)}
 
 
-async def _propose_in_bulk(node: Node) -> int:
-    await node.propose_many(COMMANDS)
-    return COUNT
+_LOGS: dict[str, tuple[str, Callable[[ExitStack, Path], dict[str, Any]]]] = {
+    "postgres": ("2 synced copies", _postgres),
+    "nats": ("2 of 3 synced", _nats),
+}
 
 
-async def _propose_one_by_one(node: Node) -> int:
-    for command in COMMANDS[:500]:
-        await node.propose(command)
-    return 500
+def _nodes(stack: ExitStack, directory: Path, log: LogSection) -> str:
+    """Start three nodes, and return their addresses."""
+    addresses = []
+    for name in (f"{log.engine}-node-{number}" for number in range(3)):
+        node, server = NodeSection(name, directory / name), ServerSection(listen="127.0.0.1:0")
+        file = directory / f"{name}.toml"
+        file.write_text(config_to_toml(NodeConfig(node, log=log, server=server)))
+        command = [sys.executable, "-m", "dengine_sm.cli", "run", "--json", "--config", str(file)]
+        process = subprocess.Popen([*command, "--log-level", "warning"], stdout=subprocess.PIPE)
+        _own(stack, process)
+        assert process.stdout is not None
+        addresses.append(json.loads(process.stdout.readline())["listen"])
+    return ",".join(addresses)
 
 
-def _shared(directory: Path, work: Callable[[Node], Awaitable[int]]) -> float:
-    async def run() -> float:
-        async with NodeBuilder(_config(directory, "measured")).build() as node:
-            start = time.perf_counter()
-            return await work(node) / (time.perf_counter() - start)
-
-    return asyncio.run(run())
-
-
-async def _failover(directory: Path, kill_leader: Callable[[str], None]) -> float:
-    """Return how many seconds a write takes that begins when the leading server is killed."""
-    async with NodeBuilder(_config(directory, "measured")).build() as node:
-        while not (leader := (await node.describe_log() or {}).get("leader")):
-            await asyncio.sleep(0.1)
-        kill_leader(leader)
-        start = time.perf_counter()
-        await node.propose(encode_command(Put(b"k", b"v")))
-        return time.perf_counter() - start
-
-
-def run(directory: Path) -> None:
-    """Print every figure."""
-    configs = [configure_server(directory, number, 3, _PORT) for number in range(3)]
-    processes = {config.stem: start_server(config) for config in configs}
-    for name in ("other-1", "other-2"):
-        (directory / f"{name}.toml").write_text(config_to_toml(_config(directory, name)))
-        command = [sys.executable, "-m", "dengine_sm.cli", "run", "--config"]
-        processes[name] = spawn([*command, directory / f"{name}.toml"], directory / f"{name}.log")
-
-    def kill_leader(name: str) -> None:
-        processes[name].kill()
-        processes[name].wait()
-
-    try:
-        for title, work in (
-            ("propose, one at a time", _propose_one_by_one),
-            (f"propose, {PROPOSERS} at a time", _propose_from_many),
-            ("propose_many, in bulk", _propose_in_bulk),
-            (f"linearizable read, {_READERS} at a time", _read_from_many),
-        ):
-            compare(
-                f"cluster: {title}",
-                partial(_shared, directory, work),
-                partial(with_node, directory, work),
-                "the same on one machine",
-            )
-        waits = []
-        for _ in range(5):
-            waits.append(asyncio.run(_failover(directory, kill_leader)))
-            for config in configs:
-                if processes[config.stem].poll() is not None:
-                    processes[config.stem] = start_server(config)
-        print(
-            f"a write when the leading server is killed waits {statistics.median(waits):.1f} s "
-            f"({min(waits):.1f} to {max(waits):.1f})"
+def _etcd(stack: ExitStack, directory: Path) -> str:
+    """Start three members, and return their addresses."""
+    clients, peers = ([f"127.0.0.1:{_PORT + at + n}" for n in range(3)] for at in (50, 60))
+    members = ",".join(f"m{number}=http://{peer}" for number, peer in enumerate(peers))
+    for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
+        options = (
+            f"--name m{number} --initial-cluster {members} "
+            f"--listen-client-urls http://{client} --advertise-client-urls http://{client} "
+            f"--listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer}"
         )
-    finally:
-        for process in processes.values():
-            process.kill()
-            process.wait()
+        data = directory / f"etcd-{number}"
+        _own(stack, spawn(["etcd", "--data-dir", data, *options.split()], data.with_suffix(".log")))
+    return ",".join(clients)
+
+
+def run(directory: Path, logs: Sequence[str] = tuple(_LOGS)) -> None:
+    """Print every figure."""
+    if not (shutil.which("etcd") and shutil.which("benchmark")):
+        print("the programs 'etcd' and 'benchmark' are not installed; skipped")
+        return
+    with ExitStack() as outer:
+        peer = _etcd(outer, directory)
+        for log in logs:
+            with ExitStack() as stack:
+                copies, start = _LOGS[log]
+                ours = _nodes(stack, directory, LogSection(log, start(stack, directory)))
+                for addresses in (ours, peer):
+                    run_async(put_key(addresses.split(",")[0]))
+                for title, arguments in ETCD_LOADS.items():
+                    for clients, total in _CLIENTS.items():
+                        of = partial(rate, "benchmark", arguments, clients, total=total)
+                        what = f"{log} ({copies}): {title}, {clients}"
+                        compare(what, partial(of, ours), partial(of, peer), "etcd (2 of 3 synced)")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.cluster", description=__doc__)
+    parser.add_argument("--logs", nargs="+", choices=_LOGS, default=tuple(_LOGS))
+    parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory(dir=arguments.scratch) as scratch:
+        run(Path(scratch), arguments.logs)

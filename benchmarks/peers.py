@@ -15,14 +15,15 @@ from dengine_sm.cli.app import run_async
 from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel
 
+ETCD_LOADS = {
+    "puts": "put --val-size 256 --sequential-keys --key-space-size 10000",
+    "linearizable reads": "range key --consistency l",
+}
 _PEERS = {
     "BENCH_ETCD": (
         "benchmark",
         (1, 100, 1000),
-        {
-            "puts": "put --val-size 256 --sequential-keys --key-space-size 10000",
-            "linearizable reads": "range key --consistency l",
-        },
+        ETCD_LOADS,
     ),
     "BENCH_D_ENGINE": (
         "standalone-bench",
@@ -36,10 +37,11 @@ _PEERS = {
 """By the variable with its address: a peer's program, numbers of clients, and what they do."""
 
 
-def _rate(program: str, arguments: str, clients: int, address: str) -> float:
+def rate(program: str, arguments: str, clients: int, addresses: str, total: int = 0) -> float:
     """Run a benchmark program, and return the calls per second that it reports."""
-    options = f"--endpoints http://{address} --clients {clients} --conns {min(clients, 100)}"
-    total = 4_000 if clients == 1 else 30_000
+    endpoints = ",".join(f"http://{one}" for one in addresses.split(","))
+    options = f"--endpoints {endpoints} --clients {clients} --conns {min(clients, 100)}"
+    total = total or (4_000 if clients == 1 else 30_000)
     command = f"{program} {options} --total {total} {arguments}".split()
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     found = re.search(r"(?:Requests/sec|Throughput):\s+([\d.]+)", output)
@@ -48,7 +50,7 @@ def _rate(program: str, arguments: str, clients: int, address: str) -> float:
     return float(found[1])
 
 
-async def _put_key(address: str) -> None:
+async def put_key(address: str) -> None:
     """Write the key that etcd's benchmark reads."""
     request = pb.PutRequest(key=b"key", value=bytes(256))
     async with Channel(address) as channel:
@@ -65,9 +67,9 @@ def run(directory: Path) -> None:
         with server(directory / program) as (ours, _):
             if variable == "BENCH_ETCD":
                 for address in (ours, peer):
-                    run_async(_put_key(address))
+                    run_async(put_key(address))
             for title, arguments in loads.items():
                 for clients in numbers:
-                    rate = partial(_rate, program, arguments, clients)
+                    of = partial(rate, program, arguments, clients)
                     what = f"{title}, {clients} at a time"
-                    compare(what, partial(rate, ours), partial(rate, peer), variable)
+                    compare(what, partial(of, ours), partial(of, peer), variable)
