@@ -127,7 +127,17 @@ class Etcd(Recipes, Auth):
             if found is not None:
                 revision, entry = found
                 return self._store.encoded_header(revision) + encode_entry(entry)
+            if not is_eventual:
+                return self._entry_after_barrier(request)
         return self._range(request, consistency)
+
+    async def _entry_after_barrier(self, request: Any) -> Any:
+        """Read one key in a cluster; a thread would take longer than the barrier."""
+        await self._node._reads.barrier()
+        found = self._node.entry_at_once(request.key, ReadConsistency.EVENTUAL)
+        if found is None:
+            return await self._range(request, ReadConsistency.EVENTUAL)
+        return self._store.encoded_header(found[0]) + encode_entry(found[1])
 
     async def _range(self, request: Any, consistency: ReadConsistency) -> Any:
         wanted = range_of(request)
