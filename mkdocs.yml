@@ -61,6 +61,7 @@ nav:
   - Get started:
       - howto/install.md
       - tutorial.md
+      - howto/web-service.md
       - howto/choose-a-backend.md
       - howto/test-an-application.md
       - howto/inspect-an-application.md
@@ -69,6 +70,7 @@ nav:
       - howto/engine-on-a-server.md
       - howto/custom-state-machine.md
       - howto/prove-a-backend.md
+      - howto/write-a-log.md
   - Use the key-value store:
       - howto/use-the-client.md
       - howto/use-etcd-clients.md
@@ -81,6 +83,7 @@ nav:
   - Operate:
       - howto/operate-a-node.md
       - howto/serve-other-machines.md
+      - howto/choose-a-log.md
       - howto/run-a-cluster.md
       - howto/cluster-failures.md
       - howto/upgrade.md
