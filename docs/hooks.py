@@ -19,7 +19,12 @@ DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?!\w+:)(?P<path>[^)#\s]+)", re.S | re.M)
 CLAUSE = re.compile(r"^    ([A-Z]+-\d+):", re.M)
-MODULES_FOR_USERS = {"dengine_sm.contract", "dengine_sm.kv", "dengine_sm.log.contract"}
+MODULES_FOR_USERS = {
+    "dengine_sm.contract",
+    "dengine_sm.kv",
+    "dengine_sm.log.contract",
+    "dengine_sm.log.store",
+}
 """The docstrings of other modules are for contributors."""
 INTERNAL_MEMBERS = {
     "Access": r".*",
@@ -29,7 +34,7 @@ INTERNAL_MEMBERS = {
     "Machine": r"converters|defined_at|dengine_sm_backends",
     "MemoryEngine": r".*",
     "Node": r"announce|entry_at_once|immediate_get",
-    "Operation": r"answer|belong_to|bind|copy_of|read_types|to_bytes",
+    "Operation": r"answer|belong_to|bind|copy_of|encoded_defaults|read_types|to_bytes",
     "Rejected": r"decoded|encoded|kinds",
 }
 """Members of public classes that have no underscore only because other modules use them."""

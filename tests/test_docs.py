@@ -24,6 +24,8 @@ PUBLIC_MODULES = [
     "dengine_sm.errors",
     "dengine_sm.kv",
     "dengine_sm.log.contract",
+    "dengine_sm.log.shared",
+    "dengine_sm.log.store",
     "dengine_sm.node",
     "dengine_sm.server",
 ]
