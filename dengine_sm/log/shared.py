@@ -66,6 +66,8 @@ class SharedLog:
     """
 
     is_shared = True
+    _limit_advice = ""
+    _loss_error = DataLossError
 
     def __init__(self, directory: Path, store: LogStore, *, timeout_s: float = 30.0) -> None:
         self.store = store
@@ -152,7 +154,7 @@ class SharedLog:
             raise self._lost(exc) from exc
 
     def _lost(self, cause: object) -> DataLossError:
-        self._loss = self._loss or DataLossError(
+        self._loss = self._loss or self._loss_error(
             f"{self.store.name} lacks records that this node has read ({cause}): its servers have "
             "lost what was acknowledged, as after a failover to a replica that lagged. Keep a copy "
             "of this node's data directory; with an empty one, it accepts the log as it is now"
@@ -256,7 +258,7 @@ class SharedLog:
             if batch.size_bytes > self.max_append_bytes:
                 raise CommitLogError(
                     f"a command has {batch.size_bytes} bytes: {self.store.name} takes "
-                    f"{self.max_append_bytes}"
+                    f"{self.max_append_bytes}{self._limit_advice}"
                 )
             async with self._turn:
                 self._sent[key], is_sent = batch, True
@@ -368,7 +370,8 @@ class SharedLog:
                 async with asyncio.timeout(self._timeout_s):
                     await self._progress.wait()
             except TimeoutError:
-                raise CommitLogError("no server delivers the log") from None
+                cause = f" ({self.outage})" if self.outage else ""
+                raise CommitLogError(f"no server delivers the log{cause}") from None
 
     async def check_state(self, last_applied: LogId) -> None:
         """Refuse a state of another log."""

@@ -203,10 +203,10 @@ async def test_the_parts_of_a_node_that_died_change_nothing(start_with_small_pay
     await start("third")  # or the snapshot waits for the checksum of the dead node
     store, parts = NatsLog._store, itertools.count()
 
-    async def die_after_two(log, message):
+    async def die_after_two(log, *record):
         if log is dying._log and next(parts) == 2:
             raise SystemError("killed")
-        await store(log, message)
+        return await store(log, *record)
 
     monkeypatch.setattr(NatsLog, "_store", die_after_two)
     with pytest.raises((CommitLogError, ProposalOutcomeUnknown, NotRunningError)):
@@ -228,15 +228,16 @@ async def test_an_unknown_outcome_is_not_evaluated_again(start, monkeypatch, lan
     node, other = await start("node"), await start("other")
     store, held = NatsLog._store, []
 
-    async def lose_the_answer(log, message):
-        if b"doubt" in message:
-            held.append(message)
+    async def lose_the_answer(log, *record):
+        if b"doubt" in record[-1]:
+            held.append(record)
             raise InDoubtError("no answer")
         if held and lands == "before":  # the next command has been evaluated without it
-            await store(log, held.pop())
-        await store(log, message)
+            await store(log, *held.pop())
+        position = await store(log, *record)
         if held:
-            await store(log, held.pop())
+            await store(log, *held.pop())
+        return position
 
     monkeypatch.setattr(NatsLog, "_store", lose_the_answer)
     with pytest.raises(ProposalOutcomeUnknown):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import shutil
 import subprocess
 import sys
@@ -17,10 +16,8 @@ import nats
 import pytest
 import trustme
 from dengine_sm_nats.cluster import spawn
-from dengine_sm_nats.counting import Counting, Position, pack_commands
 from dengine_sm_nats.log import NatsLog
 from dengine_sm_nats.options import NatsLogOptions
-from dengine_sm_nats.reader import Message
 from dengine_sm_nats.servers import Servers as Connection
 from nats.js import JetStreamContext
 from nats_machinery import Servers, free_port
@@ -43,7 +40,7 @@ from dengine_sm.kv import (
     Put,
     encode_command,
 )
-from dengine_sm.log.contract import Committed
+from dengine_sm.log._counting import pack_commands
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.rpc import Channel
 from dengine_sm.server import NodeServer
@@ -87,38 +84,6 @@ async def test_every_proposer_gets_its_own_result(server: Servers, tmp_path: Pat
 
         assert [await node.read(b"n") for node in nodes] == [b"180"] * 3
         assert rejected > 0
-
-
-def test_entries_are_the_same_from_every_position() -> None:
-    rng = random.Random(7)
-    messages = []
-    for sequence in range(1, 200):
-        # Clocks of different nodes: they differ, and jump.
-        times = rng.randrange(1000) + sequence, rng.randrange(100) + sequence
-        commands = [b"%d/%d" % (sequence, at) for at in range(rng.randrange(4))]
-        data, stored_ms = pack_commands(0, times, commands), rng.randrange(300) + sequence
-        messages.append(Message(sequence, "x.log.1", data, stored_ms))
-
-    def count_from(start: Position, first_index: int) -> tuple[list[object], list[Position]]:
-        clock = LogClock(ManualClock(0))
-        counting = Counting(start, first_index, 5, "node", clock, {})
-        entries: list[object] = []
-        positions = []
-        for message in messages[start.sequence :]:
-            for item in counting.read([message]):
-                assert isinstance(item, Committed)
-                entries += item.entries
-            positions.append(counting.position)
-        return entries, positions
-
-    whole, positions = count_from(Position(), 1)
-
-    assert [entry.index for entry in whole] == list(range(1, len(whole) + 1))
-    times = [(entry.time_ms, entry.elapsed_ms) for entry in whole]
-    assert times == sorted(times) and len(set(times)) > 10
-    for position in positions:
-        first_index = rng.randint(position.index + 1, len(whole) + 1)
-        assert count_from(position, first_index)[0] == whole[first_index - 1 :]
 
 
 async def test_all_nodes_take_the_same_snapshot_and_the_log_is_purged(

@@ -16,11 +16,9 @@ from click.testing import CliRunner
 from dengine_sm_nats._first_format import commands_of, frame
 from dengine_sm_nats._migration import Migration
 from dengine_sm_nats.cluster import cluster
-from dengine_sm_nats.counting import pack_commands
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.reader import Message
 from dengine_sm_nats.servers import Servers as Connection
-from dengine_sm_nats.snapshots import SnapshotBoard
 from nats.js import JetStreamContext
 from nats.js.errors import NoStreamResponseError
 from nats_machinery import Servers
@@ -30,6 +28,8 @@ from dengine_sm.codec import decode, encode
 from dengine_sm.config import config_to_toml
 from dengine_sm.errors import CommitLogError, DEngineError, SnapshotError
 from dengine_sm.kv import CompareAndSwap, InSession, Put, encode_command
+from dengine_sm.log._board import SnapshotBoard
+from dengine_sm.log._counting import pack_commands
 from dengine_sm.node import NodeBuilder
 
 FIRST, SECOND = "d706cf8", "6286cdb"

@@ -25,9 +25,10 @@ from dengine_sm._compat.stored.log import read_checked
 from dengine_sm.codec import decode, decode_prefix, encode
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError, SnapshotError
+from dengine_sm.log._counting import Position
+from dengine_sm.log._known import unknown_format
 from dengine_sm.snapshots import read_blocks
-from dengine_sm_nats._formats import FIRST_ID_KEY, unknown_format
-from dengine_sm_nats.counting import Position
+from dengine_sm_nats._formats import FIRST_ID_KEY
 from dengine_sm_nats.reader import Message, Reader
 from dengine_sm_nats.servers import FAILURES, Servers
 
@@ -84,8 +85,7 @@ def two_histories(what: str) -> CommitLogError:
 
 def _stored_ms(message: Message) -> int:
     """Truncate the nanoseconds, as the first release did; `stored_ms` is rounded first."""
-    tokens = message.reply.split(".")
-    return int(tokens[7 if len(tokens) < 11 else 9]) // 1_000_000
+    return message.stored_ns // 1_000_000
 
 
 def known_stream(directory: Path) -> tuple[str | None, int]:

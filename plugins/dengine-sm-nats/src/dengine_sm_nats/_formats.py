@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import attrs
-from nats.js.api import StreamConfig
-
-from dengine_sm.errors import CommitLogError
+from nats.js.api import StreamConfig, StreamInfo
 
 FORMAT_KEY = "dengine-sm-format"
+CREATED_KEY = "dengine-sm-created"
 FIRST_ID_KEY = "dengine-sm-id"
 """Only in a stream that was created with the format `nats-log/1`."""
 
@@ -39,9 +38,6 @@ def is_from_first_release(config: StreamConfig) -> bool:
     return FIRST_ID_KEY in (config.metadata or {})
 
 
-def unknown_format(what: str, observed: object, expected: str) -> CommitLogError:
-    """Return the error for a format that this release cannot read."""
-    return CommitLogError(
-        f"{what} has the format {observed!r:.80}, expected {expected!r}: a newer release or "
-        "another program wrote it; it was left unchanged"
-    )
+def identity_of(info: StreamInfo) -> str:
+    """Return when a stream was made; a restore changes `created`, as may an update on 2.12.3."""
+    return (info.config.metadata or {}).get(CREATED_KEY) or str(info.created)

@@ -30,15 +30,16 @@ from dengine_sm.errors import (
     SnapshotError,
 )
 from dengine_sm.files import make_directory, remove_directory, storage_errors
+from dengine_sm.log._board import SnapshotBoard
+from dengine_sm.log._counting import Position
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node.host import MachineSource
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm_nats._first_format import Base, FirstStream, frame, known_stream, two_histories
-from dengine_sm_nats._formats import FIRST_ID_KEY, FORMAT_KEY, LOG, declared_format
-from dengine_sm_nats.counting import Position
+from dengine_sm_nats._formats import FIRST_ID_KEY, FORMAT_KEY, LOG, declared_format, identity_of
+from dengine_sm_nats._store import NatsStore
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers
-from dengine_sm_nats.snapshots import SnapshotBoard
 
 logger = logging.getLogger("dengine_sm.nats")
 
@@ -47,13 +48,18 @@ logger = logging.getLogger("dengine_sm.nats")
 class Migration:
     """What one node does for the migration of a stream."""
 
-    servers: Servers
+    store: NatsStore
     board: SnapshotBoard
     options: NatsLogOptions
     directory: Path
     """Of the node's log."""
     clock: LogClock
     source: MachineSource | None
+
+    @property
+    def servers(self) -> Servers:
+        """The store's connection."""
+        return self.store.servers
 
     @property
     def _name(self) -> str:
@@ -96,7 +102,7 @@ class Migration:
                 f"{self._name!r}; nothing was changed. Check log.options, or start with an empty "
                 "data directory to join this stream"
             )
-        await self.servers.open_stream(self._name, -1, created=str(info.created), read=read)
+        await self.servers.open_stream(self._name, -1, created=identity_of(info), read=read)
 
     async def _migrate(self, info: StreamInfo) -> None:
         if self.source is None:
@@ -107,7 +113,7 @@ class Migration:
         logger.warning("migrating the stream %r from 'nats-log/1' to %r", self._name, LOG.name)
         old, end = FirstStream(self.servers, info), info.state.last_seq
         converted = None if declared_format(info.config) else await self._convert(old, end)
-        await self.board.open()
+        await self.store.open_blobs()
         fence = await self._fence()
         if converted is None or fence != end + 1:
             converted = await self._convert(old, fence - 1)
@@ -145,14 +151,12 @@ class Migration:
 
     async def _fence(self) -> int:
         """Shut the old nodes out; return the sequence of the message that ends their log."""
-        config = (await self.servers.info(self._name)).config
-        if not declared_format(config):
+        info = await self.servers.info(self._name)
+        if not declared_format(config := info.config):
             # Not `<stream>.>`: for the default name, that includes the old subject of every stream.
             config.subjects = LOG.subjects_of(self._name)
             config.metadata = {**(config.metadata or {}), FORMAT_KEY: LOG.name}
-            await self.servers.ask(
-                f"update the stream {self._name!r}", lambda: self.servers.js.update_stream(config)
-            )
+            await self.servers.pin(info, identity_of(info))
         return await self.servers.store(f"{self._name}.fence", frame(encode([2])), after=0)
 
     async def _publish(self, snapshot: PublishedSnapshot, position: Position) -> None:

@@ -29,6 +29,16 @@ def _addresses(given: list[str] | str) -> list[str]:
     return [one.strip().rstrip("/") for one in listed if one.strip()]
 
 
+def _shown(address: str) -> str:
+    """Return scheme, host and port: user information, path and query may hold secrets."""
+    found = re.fullmatch(r"(\w+://)?(?:[^?]*@)?([\w.-]+|\[[\w:.%]+\])(:\d+)?([/?].*)?", address)
+    return "".join(filter(None, found.groups()[:3])) if found else "(malformed address)"
+
+
+def _all_shown(addresses: list[str]) -> str:
+    return repr([_shown(one) for one in addresses])
+
+
 _LIST = {"parse": _addresses}
 
 
@@ -42,8 +52,8 @@ def _is_verified(sync: object) -> bool:
     sync=Retired("verified", to="require_sync", convert=_is_verified),
     outcome_timeout_s=Retired(30.0, to="timeout_s"),
     connect_timeout_s=Retired(10.0, "timeout_s also limits connecting"),
-    publish_timeout_s=Retired(2.0, "a message is retried every 2 s"),
-    silence_s=Retired(3.0, "a silent consumer is replaced after 3 s"),
+    publish_timeout_s=Retired(2.0, "a message is retried within 2 s"),
+    silence_s=Retired(3.0, "a silent consumer is replaced within 3 s"),
     appends_in_flight=Retired(16, "a node sends one batch at a time"),
     forget_node_s=Retired(300.0, "a lagging node does not delay a purge; it installs a snapshot"),
     node=Retired("", "a node is named after its host and data directory"),
@@ -57,9 +67,12 @@ class NatsLogOptions:
         validator=attrs.validators.min_len(1),
         converter=_addresses,
         metadata=_LIST,
+        repr=_all_shown,
     )
     """Addresses of all servers: `nats://HOST:PORT`, or `tls://HOST:PORT`."""
-    monitoring: list[str] = attrs.field(factory=list, converter=_addresses, metadata=_LIST)
+    monitoring: list[str] = attrs.field(
+        factory=list, converter=_addresses, metadata=_LIST, repr=_all_shown
+    )
     """Monitoring addresses of all servers, `http://HOST:PORT`, to see that they sync."""
     require_sync: bool = True
     """Refuse servers that acknowledge before they sync, or whose `monitoring` does not tell."""

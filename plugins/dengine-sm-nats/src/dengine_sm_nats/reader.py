@@ -9,20 +9,27 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncGenerator
+import secrets
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 
 import attrs
 from nats.aio.msg import Msg
-from nats.js.api import AckPolicy, ConsumerConfig, ConsumerInfo, DeliverPolicy, StreamInfo
+from nats.aio.subscription import Subscription
+from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy, Header, StreamInfo
+from nats.js.errors import APIError
 
 from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError
 from dengine_sm.log.contract import PurgedError
-from dengine_sm_nats.servers import FAILURES, Servers
+from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm_nats._formats import identity_of
+from dengine_sm_nats.servers import FAILURES, Servers, translated
 
-_SILENCE_S = 3.0
-_PAUSE_S = 0.1
-_MOST_BYTES_REQUESTED = 64 << 20
+_HEARTBEAT_S = 0.2
+_SILENCE_S = 0.5, 3.0
+"""Least and most until a consumer is replaced; it doubles while replacing does not help."""
+_KEY = Header.MSG_ID.value
+_MOST_BYTES_REQUESTED = 4 << 20
 _MOST_HOLES = 12
 """Consumers that may lack a message before it counts as lost. With one bad copy of three, all of
 them reading that one has a chance of one in half a million."""
@@ -41,10 +48,24 @@ class Message:
     """When, by the wall clock of the server that led then; the same on every server."""
     reply: str = ""
     """The reply subject of its delivery, which has that time in nanoseconds."""
+    has_key: bool = False
 
+    @property
+    def position(self) -> int:
+        """The sequence, by the name that a `Record` has for it."""
+        return self.sequence
 
-class _RestartError(Exception):
-    """This consumer is of no more use."""
+    @property
+    def kind(self) -> str:
+        """That of its `Record`; the empty message that begins a lane is a barrier."""
+        kind = self.subject.split(".")[1]
+        return "barrier" if kind == "log" and not (self.data or self.has_key) else kind
+
+    @property
+    def stored_ns(self) -> int:
+        """When it was stored, without the rounding of `stored_ms`."""
+        tokens = self.reply.split(".")
+        return int(tokens[7 if len(tokens) < 11 else 9])
 
 
 class Reader:
@@ -66,141 +87,196 @@ class Reader:
         name: str,
         address: str = "",
     ) -> None:
-        self._address = address
-        self._servers = servers
-        self._stream = stream
-        self._next = next_sequence
-        self._name = name
-        self._arrived: asyncio.Queue[Msg | None] = asyncio.Queue()
+        self.next_sequence = next_sequence
+        self._servers, self._stream = servers, str(stream.config.name)
+        self._identity = identity_of(stream)
+        self._name, self._address = name, address
+        self._arrived: list[Msg] = []
+        self._woken: asyncio.Future[None] | None = None
+        self._subscription: Subscription | None = None
+        self._consumer = ""
+        """The name of the last one that was asked for."""
+        self._server: str | None = None
+        self._made_for: tuple[str, str, int] | None = None
+        """Name, address and connection of the consumer; None if it is of no more use."""
+        self._is_checked = False
         self._wanted = 0
         """Messages that the consumer still may send."""
         self._ahead = 0
         """Sequence of a message that arrived instead of the next one."""
         self._holes = 0
-        self._is_stuck = False
-        """Whether a consumer has failed since the last message."""
+        self._silence_s = _SILENCE_S[0]
         self._end: Exception | None = None
         self._is_closed = False
 
     def close(self, error: Exception | None = None) -> None:
         """End the reading, with an error if there is one."""
         self._is_closed, self._end = True, error
-        self._arrived.put_nowait(None)
+        self._wake()
 
-    def announce(self, address: str) -> None:
-        """Switch to a consumer that has another address."""
-        self._address = address
-        self._arrived.put_nowait(None)
+    def announce(self, address: str, name: str | None = None) -> None:
+        """Switch to a consumer that has another address or name."""
+        self._address, self._name = address, name or self._name
 
     async def batches(self) -> AsyncGenerator[list[Message]]:
-        """Yield what arrives, in order and without a gap, until the reader is closed.
+        """Yield what `read` returns until the reader is closed, and repeat it when it fails."""
+        try:
+            while not self._is_closed:
+                what = f"read the stream {self._stream!r}"
+                if messages := await self._servers.patience.ask(what, self.read, may_be_long=True):
+                    yield messages
+        finally:
+            await self.release()
+        if self._end is not None:
+            raise self._end
+
+    async def read(self, check: Callable[[], Awaitable[None]] | None = None) -> list[Message]:
+        """Return the next messages, in order and without a gap; none after a heartbeat.
+
+        Args:
+            check: called before anything is taken from a new consumer.
 
         Raises:
+            StoreUnavailableError: the next call makes another consumer.
             PurgedError: the next message was purged.
             CorruptionError: no server has the next message.
             DataLossError: the stream was deleted and recreated.
             CommitLogError: the connection is closed for good, as after other credentials.
         """
         client = self._servers.client
-        while not self._is_closed:
-            self._arrived = asyncio.Queue()
-            self._wanted = self._ahead = 0
-            inbox = client.new_inbox()
-            try:
-                subscription = await client.subscribe(
-                    inbox, cb=self._arrived.put, pending_msgs_limit=-1, pending_bytes_limit=-1
-                )
-                try:
-                    address = self._address
-                    consumer = await self._make_consumer()
-                    while not self._is_closed and address == self._address:
-                        if messages := await self._receive(consumer, inbox):
-                            yield messages
-                    if not self._is_closed:
-                        name = str(self._stream.config.name)
-                        await self._servers.js.delete_consumer(name, consumer.name)
-                finally:
-                    with suppress(*FAILURES):
-                        await subscription.unsubscribe()
-            except (_RestartError, *FAILURES) as exc:
-                if client.is_closed and not self._is_closed:
-                    raise CommitLogError(f"the servers have refused this node: {exc!r}") from exc
-                level = logging.DEBUG if self._is_stuck else logging.INFO
-                logger.log(level, "reading on from another consumer: %r", exc)
-                self._is_stuck = True
-                await asyncio.sleep(_PAUSE_S)
-        if self._end is not None:
-            raise self._end
+        try:
+            with translated():
+                await self.attach()
+                if not self._is_checked:
+                    await self._check_stream()
+                    if check is not None:
+                        await check()
+                    self._is_checked = True
+                return await self._receive()
+        except StoreUnavailableError as exc:
+            if client.is_closed and not self._is_closed:
+                text = f"the servers have refused this node: {client.last_error or exc}"
+                raise CommitLogError(text) from exc
+            level = logging.INFO if self._made_for and self._is_checked else logging.DEBUG
+            logger.log(level, "reading on from another consumer: %s", exc)
+            self._made_for = None
+            raise
 
-    async def _make_consumer(self) -> ConsumerInfo:
-        name = str(self._stream.config.name)
-        info = await self._servers.js.stream_info(name)
-        if info.created != self._stream.created:
-            raise DataLossError(f"the stream {name!r} was deleted and recreated")
-        if info.state.first_seq > self._next:
-            raise PurgedError(
-                f"messages {self._next} to {info.state.first_seq - 1} of the stream were purged"
-            )
+    async def attach(self) -> None:
+        """Make a consumer, unless there is a usable one; other nodes see this one by it."""
+        client = self._servers.client
+        wanted = self._name, self._address, client.losses
+        if self._made_for == wanted:
+            return
+        await self.release()
+        self._wanted = self._ahead = 0
+        self._arrived = arrived = []
+        self._is_checked, self._consumer = False, secrets.token_hex(8)
+
+        async def take(message: Msg) -> None:
+            arrived.append(message)
+            self._wake()
+
+        self._subscription = await client.subscribe(
+            client.new_inbox(), cb=take, pending_msgs_limit=-1, pending_bytes_limit=-1
+        )
         config = ConsumerConfig(
+            name=self._consumer,
             description=self._name,
             metadata={"address": self._address},
             deliver_policy=DeliverPolicy.BY_START_SEQUENCE,
-            opt_start_seq=self._next,
+            opt_start_seq=self.next_sequence,
             ack_policy=AckPolicy.NONE,
             mem_storage=True,
             num_replicas=1,
             inactive_threshold=10.0,  # seconds after which the servers delete it
         )
-        return await self._servers.js.add_consumer(name, config)
+        try:
+            made = await self._servers.js.add_consumer(self._stream, config)
+        except APIError as exc:  # also at a limit: consumers of nodes that are gone expire
+            text = f"cannot make a consumer: {exc.description or 'no server answered'}"
+            raise StoreUnavailableError(text, is_in_doubt=False) from exc
+        self._server, self._made_for = made.cluster.leader if made.cluster else None, wanted
 
-    async def _receive(self, consumer: ConsumerInfo, inbox: str) -> list[Message]:
-        """Return the next messages, none when something else has arrived."""
+    async def release(self) -> None:
+        """Delete the consumer, without waiting: its server may be gone."""
+        consumer, subscription, client = self._consumer, self._subscription, self._servers.client
+        self._consumer, self._subscription, self._made_for = "", None, None
+        with suppress(*FAILURES):
+            if subscription is not None:
+                await subscription.unsubscribe()
+                subject = f"$JS.API.CONSUMER.DELETE.{self._stream}.{consumer}"
+                await client.publish(subject, reply=subscription.subject)
+
+    async def _check_stream(self) -> None:
+        info = await self._servers.js.stream_info(self._stream)
+        if identity_of(info) != self._identity:
+            raise DataLossError(f"the stream {self._stream!r} was deleted and recreated")
+        if info.state.first_seq > self.next_sequence:
+            missing = f"messages {self.next_sequence} to {info.state.first_seq - 1}"
+            raise PurgedError(f"{missing} of the stream were purged")
+
+    def _wake(self) -> None:
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+    async def _receive(self) -> list[Message]:
         if self._ahead:
-            self._on_hole(consumer)
+            self._on_hole()
         if not self._wanted:
-            await self._request(consumer.name, inbox)
-        async with asyncio.timeout(_SILENCE_S):  # there is a heartbeat every second
-            arrived = [await self._arrived.get()]
-        while not self._arrived.empty():
-            arrived.append(self._arrived.get_nowait())
+            await self._request()
+        if not (self._arrived or self._is_closed):
+            self._woken = asyncio.get_running_loop().create_future()
+            if not await self._servers.client.wait(self._woken, self._silence_s):
+                self._silence_s = min(2 * self._silence_s, _SILENCE_S[1])
+                raise StoreUnavailableError("the consumer has fallen silent", is_in_doubt=False)
+        arrived, self._arrived[:] = self._arrived[:], []
         messages = []
         for msg in arrived:
-            if msg is None:
-                break
-            if status := (msg.headers or {}).get("Status"):
-                if "Nats-Pending-Messages" in (msg.headers or {}):  # the request has ended
-                    self._wanted = 0
-                elif status != "100":
-                    raise _RestartError(f"the consumer has ended, with status {status}")
+            headers = msg.headers or {}
+            if status := headers.get("Status"):
+                if status != "100" and not self._note_end(status, headers):
+                    break
                 continue
             metadata = msg.metadata
             sequence = metadata.sequence.stream
-            if sequence != self._next:
+            if sequence != self.next_sequence:
                 self._ahead = sequence
                 break
-            stored_ms = int(metadata.timestamp.timestamp() * 1000)
-            messages.append(Message(sequence, msg.subject, msg.data, stored_ms, msg.reply))
-            self._next += 1
+            stored_ms, has_key = int(metadata.timestamp.timestamp() * 1000), _KEY in headers
+            messages.append(Message(sequence, msg.subject, msg.data, stored_ms, msg.reply, has_key))
+            self.next_sequence += 1
             self._wanted -= 1
-            self._holes, self._is_stuck = 0, False
+            self._holes, self._silence_s = 0, _SILENCE_S[0]
+        if self._made_for is None and not messages:
+            raise StoreUnavailableError("the consumer has ended", is_in_doubt=False)
         return messages
 
-    async def _request(self, consumer: str, inbox: str) -> None:
+    def _note_end(self, status: str, headers: dict[str, str]) -> bool:
+        """Note that the request has ended, and tell whether the consumer takes another."""
+        self._wanted = 0
+        is_over = headers.get("Description") in ("Server Shutdown", "Leadership Change")
+        if is_over or "Nats-Pending-Messages" not in headers:
+            logger.debug("the consumer has ended, with status %s", status)
+            self._made_for = None
+        return self._made_for is not None
+
+    async def _request(self) -> None:
         """Ask for the next messages."""
-        self._wanted = 1000
-        second = 1_000_000_000
+        assert self._subscription is not None
+        self._wanted, client = 1000, self._servers.client
         request = {
             "batch": self._wanted,
-            "max_bytes": _MOST_BYTES_REQUESTED,
-            "expires": 30 * second,
-            "idle_heartbeat": second,
+            "max_bytes": max(_MOST_BYTES_REQUESTED, client.max_payload + (64 << 10)),
+            "expires": 30 * 10**9,
+            "idle_heartbeat": int(_HEARTBEAT_S * 1e9),
         }
-        subject = f"$JS.API.CONSUMER.MSG.NEXT.{self._stream.config.name}.{consumer}"
-        await self._servers.client.publish(subject, json.dumps(request).encode(), inbox)
+        subject = f"$JS.API.CONSUMER.MSG.NEXT.{self._stream}.{self._consumer}"
+        await client.publish(subject, json.dumps(request).encode(), self._subscription.subject)
 
-    def _on_hole(self, consumer: ConsumerInfo) -> None:
+    def _on_hole(self) -> None:
         """Read on elsewhere: this copy lacks messages, or their delivery was lost."""
-        missing = f"messages {self._next} to {self._ahead - 1} of the stream"
+        missing = f"messages {self.next_sequence} to {self._ahead - 1} of the stream"
         self._holes += 1
         if self._holes > _MOST_HOLES:
             raise CorruptionError(
@@ -208,7 +284,7 @@ class Reader:
                 "down; if none has them, a node with an empty data directory starts from the "
                 "newest snapshot"
             )
-        server = consumer.cluster.leader if consumer.cluster else None
+        server = self._server
         if self._holes > 1:
             logger.warning(
                 "server %s lacks %s; if it says so again, stop it, delete its store and start it: "
@@ -216,4 +292,4 @@ class Reader:
                 server,
                 missing,
             )
-        raise _RestartError(f"server {server} did not deliver {missing}")
+        raise StoreUnavailableError(f"server {server} did not deliver {missing}", is_in_doubt=False)

@@ -1,34 +1,41 @@
-"""The connection to the NATS servers, patient while they elect a leader."""
+"""The connection to the NATS servers, and what the log requires of them and of its streams."""
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import http.client
 import json
 import ssl
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any, TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
-from nats.aio.client import Client
 from nats.errors import Error as NatsError
+from nats.errors import MaxPayloadError
 from nats.js import JetStreamContext
 from nats.js.api import DiscardPolicy, Header, StreamConfig, StreamInfo
 from nats.js.errors import APIError, BadRequestError, NoStreamResponseError, NotFoundError
 
 from dengine_sm.errors import CommitLogError
+from dengine_sm.log._known import unknown_format
+from dengine_sm.log._patience import InDoubtError as InDoubtError
+from dengine_sm.log._patience import Patience
+from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm_nats._formats import (
+    CREATED_KEY,
     FORMAT_KEY,
     LOG,
     StreamFormat,
     declared_format,
+    identity_of,
     is_from_first_release,
-    unknown_format,
 )
-from dengine_sm_nats.options import NatsLogOptions
+from dengine_sm_nats._link import PING_S, Link
+from dengine_sm_nats.options import NatsLogOptions, _shown
 
 FAILURES = (NatsError, TimeoutError, OSError)
 """What the client library raises when servers refuse, or do not answer."""
@@ -43,15 +50,42 @@ _TOO_FEW_SERVERS = 10005
 _NAME_IN_USE = 10058
 """A node of another release may just have created the stream."""
 _TRANSIENT = (_TOO_FEW_SERVERS, _NAME_IN_USE)
+_MAX_BYTES_REQUIRED = 10113
+_LEAST_PAYLOAD_BYTES = 64 << 10
 _WRONG_LAST_SEQUENCE = 10071
-_FULL_OR_TOO_LARGE = (10047, 10054, 10077)
+_FULL_OR_TOO_LARGE = (10002, 10047, 10054, 10077)
 _LOST = "the servers have lost what was acknowledged, or are others"
+
+_SAFE: dict[str, tuple[object, ...]] = {
+    "storage": ("file",),
+    "persist_mode": ("default", None),
+    "retention": ("limits",),
+    "max_age": (0, None),
+    "max_msgs": (-1, None),
+    "max_msgs_per_subject": (-1, 0, None),
+    "first_seq": (0, 1, None),
+    "mirror": (None,),
+    "sources": (None,),
+    "subject_transform": (None,),
+    "allow_msg_counter": (False, None),
+}
+"""Settings with which a stream keeps every message, and only ours; the usual value first."""
 
 T = TypeVar("T")
 
 
-class InDoubtError(CommitLogError):
-    """A message may or may not be stored."""
+@contextmanager
+def translated(*, is_in_doubt: bool = False) -> Iterator[None]:
+    """Raise the failures of the client library as those of a `LogStore`."""
+    try:
+        yield
+    except FAILURES as exc:
+        cause = str(exc.description if isinstance(exc, APIError) else exc)
+        if isinstance(exc, BadRequestError) and exc.err_code not in _TRANSIENT:
+            raise CommitLogError(f"the servers refused: {cause}") from exc
+        if cause in ("", "None"):
+            cause = "no server with JetStream answered"
+        raise StoreUnavailableError(cause, is_in_doubt=is_in_doubt) from exc
 
 
 class Servers:
@@ -62,8 +96,9 @@ class Servers:
     """
 
     def __init__(self, options: NatsLogOptions) -> None:
-        self.client = Client()
+        self.client = Link()
         self.js: JetStreamContext = self.client.jetstream(timeout=_ATTEMPT_S)
+        self.patience = Patience(options.timeout_s)
         self._options = options
 
     async def open(self) -> None:
@@ -83,7 +118,8 @@ class Servers:
                 servers=options.servers,
                 error_cb=note,
                 # Frozen servers are left after two unanswered pings.
-                ping_interval=1,
+                disconnected_cb=self.client.note_loss,
+                ping_interval=int(PING_S),
                 max_outstanding_pings=2,
                 connect_timeout=2,
                 reconnect_time_wait=0.05,  # type: ignore[arg-type]  # any number of seconds
@@ -101,14 +137,22 @@ class Servers:
                 connecting.cancel()
                 await asyncio.wait([connecting], timeout=_PAUSE_S)
         if connecting.cancelled() or connecting.exception():
+            if not connecting.cancelled():
+                reasons.add(type(connecting.exception()).__name__)  # its text may quote an address
+            servers = ", ".join(map(_shown, options.servers))
             raise CommitLogError(
-                f"none of the servers {', '.join(options.servers)} accepted a connection within "
+                f"none of the servers {servers} accepted a connection within "
                 f"{options.timeout_s:g} s: {', '.join(sorted(reasons)) or 'no answer'}"
             )
         version = self.client.connected_server_version
         if (version.major, version.minor, version.patch) < _OLDEST_VERSION:
             expected = ".".join(map(str, _OLDEST_VERSION))
             raise CommitLogError(f"nats-server {version}: expected {expected} or newer")
+        if self.client.max_payload < _LEAST_PAYLOAD_BYTES:
+            raise CommitLogError(
+                f"the servers' max_payload is {self.client.max_payload} bytes; expected at least "
+                f"{_LEAST_PAYLOAD_BYTES}"
+            )
         if options.require_sync:
             await self._refuse_lazy()
 
@@ -119,8 +163,9 @@ class Servers:
         while True:
             answers = await asyncio.gather(*(asyncio.to_thread(_syncs, one) for one in addresses))
             if False in answers:
+                lazy = _shown(addresses[answers.index(False)])
                 raise CommitLogError(
-                    f"the server at {addresses[answers.index(False)]} acknowledges before it "
+                    f"the server at {lazy} acknowledges before it "
                     "syncs; expected 'sync_interval: always' in its block 'jetstream'"
                 )
             if answers.count(True) > self._options.replicas // 2:
@@ -135,10 +180,13 @@ class Servers:
 
     async def close(self) -> None:
         """Disconnect; a client that hangs is left alone."""
-        closing = asyncio.ensure_future(self.client.close())
-        await asyncio.wait([closing], timeout=_CLOSE_S)
-        if not closing.cancel():
-            await closing
+        self.patience.is_closed = True
+        await self.client.note_loss()
+        ending = asyncio.ensure_future(self.client.close())
+        await asyncio.wait([ending], timeout=_CLOSE_S)
+        if not ending.cancel():
+            with suppress(*FAILURES):  # it flushes to a connection that may be gone
+                await ending
 
     async def ask(self, what: str, work: Callable[[], Awaitable[T]]) -> T:
         """Do something that may be done twice, until a leader answers.
@@ -147,17 +195,18 @@ class Servers:
             CommitLogError: the servers refused, or did not answer in time.
             NotFoundError: there is no such thing.
         """
-        deadline_s = time.monotonic() + self._options.timeout_s
-        while True:
-            try:
-                return await work()
-            except NotFoundError:
-                raise
-            except FAILURES as exc:
-                is_final = isinstance(exc, BadRequestError) and exc.err_code not in _TRANSIENT
-                if is_final or time.monotonic() > deadline_s:
-                    raise CommitLogError(f"cannot {what}: {exc}") from exc
-            await asyncio.sleep(_PAUSE_S)
+
+        async def attempt() -> T | NotFoundError:
+            with translated():
+                try:
+                    return await work()
+                except NotFoundError as exc:
+                    return exc
+
+        answer = await self.patience.ask(what, attempt, may_be_long=True)
+        if isinstance(answer, NotFoundError):
+            raise answer
+        return answer
 
     async def info(self, name: str, subjects: str | None = None) -> StreamInfo:
         """Return a stream's configuration and state, with the matching subjects in use."""
@@ -198,7 +247,7 @@ class Servers:
 
         Args:
             name: of the stream.
-            max_bytes: of a new one; -1 for no limit.
+            max_bytes: of a new one; -1 for no limit, or that of the log if the account needs one.
             created: when the stream was made that this node has data of, if there is one.
             read: sequence of the last message that this node has read there.
             format: of its messages.
@@ -222,12 +271,12 @@ class Servers:
                 info = await self.js.stream_info(name)
             except NotFoundError:
                 if not created:
-                    return await self.js.add_stream(config)
+                    return await self._make(config, format)
                 raise NatsError(
                     f"it does not exist, but this node has data of it: {_LOST}"
                 ) from None
             end = info.state.last_seq
-            if end < read and created == str(info.created):
+            if end < read and created == identity_of(info):
                 raise NatsError(f"it ends at message {end}, but this node has read {read}: {_LOST}")
             return info
 
@@ -239,14 +288,33 @@ class Servers:
             is_fenced = declared_format(info.config) is not None
             config.subjects = format.subjects_of(name) if is_fenced else info.config.subjects
         observed = info.config.as_dict()
+        allowed = {field: (value,) for field, value in config.as_dict().items()} | _SAFE
         wrong = [
-            f"{field} is {observed.get(field)!r}, expected {value!r}"
-            for field, value in config.as_dict().items()
-            if field not in free and observed.get(field) != value
+            f"{field} is {_plain(observed.get(field))!r}, expected {_plain(values[0])!r}"
+            for field, values in allowed.items()
+            if field not in free and observed.get(field) not in values
         ]
         if wrong:
             raise CommitLogError(f"the stream {name!r} cannot hold the log: {'; '.join(wrong)}")
         return info
+
+    async def _make(self, config: StreamConfig, format: StreamFormat) -> StreamInfo:
+        try:
+            info = await self.js.add_stream(config)
+        except APIError as exc:
+            if exc.err_code != _MAX_BYTES_REQUIRED:
+                raise
+            info = await self.js.add_stream(config, max_bytes=self._options.max_bytes)
+        return await self.pin(info, str(info.created)) if format is LOG else info
+
+    async def pin(self, info: StreamInfo, identity: str) -> StreamInfo:
+        """Write a stream's identity into its metadata."""
+        config = info.config.evolve(
+            metadata={**(info.config.metadata or {}), CREATED_KEY: identity}
+        )
+        return await self.ask(
+            f"update the stream {config.name!r}", lambda: self.js.update_stream(config)
+        )
 
     async def store(self, subject: str, data: bytes, *, after: int | None = None) -> int:
         """Store a message; it is sent again until the servers answer.
@@ -265,36 +333,48 @@ class Servers:
             CommitLogError: the message was refused.
             InDoubtError: it may or may not be stored.
         """
+        sequence, _ = await self.patience.ask(
+            "store a message", lambda: self.publish(subject, data, after=after), may_be_long=True
+        )
+        return sequence
+
+    async def publish(
+        self, subject: str, data: bytes, *, after: int | None = None, key: int | None = None
+    ) -> tuple[int, bool]:
+        """Send a message once, as `store` does; also tell whether a message had its key before.
+
+        The servers remember a key for the stream's `duplicate_window`.
+        """
         headers: dict[str, str] = {}
         if after is not None:
             headers[Header.EXPECTED_LAST_SUBJECT_SEQUENCE.value] = str(after)
-        deadline_s = time.monotonic() + self._options.timeout_s
-        is_in_doubt = False
-        while True:
-            try:
-                ack = await self.js.publish(subject, data, timeout=_ATTEMPT_S, headers=headers)
-                return ack.seq
-            except NoStreamResponseError as exc:
-                error: Exception = exc  # there is no leader: nobody has taken it
-            except APIError as exc:
-                error = exc
+        if key is not None:
+            headers[Header.MSG_ID.value] = f"{key:x}"
+        if not self.client.is_connected:
+            raise StoreUnavailableError("no server is connected", is_in_doubt=False)
+        try:
+            ack = await self.js.publish(subject, data, timeout=_ATTEMPT_S, headers=headers)
+        except NoStreamResponseError as exc:
+            raise StoreUnavailableError(f"no server leads {subject!r}", is_in_doubt=False) from exc
+        except MaxPayloadError as exc:
+            limit = self.client.max_payload
+            raise CommitLogError(f"a message exceeds the max_payload of {limit} bytes") from exc
+        except FAILURES as exc:
+            if isinstance(exc, APIError):
                 if exc.err_code == _WRONG_LAST_SEQUENCE and after is not None:
-                    last = int(str(exc.description).rpartition(" ")[2])
-                    if last > after or not is_in_doubt:
-                        return last
-                    break  # it may have been stored and purged
-                if exc.err_code in _FULL_OR_TOO_LARGE and not is_in_doubt:
-                    raise CommitLogError(f"the servers refused a message: {exc}") from exc
-                is_in_doubt = True
-            except FAILURES as exc:
-                error, is_in_doubt = exc, True
-            if self.client.is_closed or time.monotonic() > deadline_s:
-                break
-            await asyncio.sleep(_PAUSE_S)
-        if is_in_doubt:
-            text = f"the servers did not report the outcome of a message ({error})"
-            raise InDoubtError(f"{text}; it may be committed") from error
-        raise CommitLogError(f"nothing was committed: no server leads {subject!r}") from error
+                    return int(str(exc.description).rpartition(" ")[2]), False
+                if exc.err_code in _FULL_OR_TOO_LARGE:
+                    text = f"the servers refused a message on {subject!r}: {exc.description}"
+                    raise CommitLogError(text) from exc
+            text = f"the servers did not report the outcome of a message ({exc})"
+            raise StoreUnavailableError(text) from exc
+        if not ack.seq:
+            raise StoreUnavailableError("an earlier copy of a message is not committed yet")
+        return ack.seq, bool(ack.duplicate)
+
+
+def _plain(value: object) -> object:
+    return getattr(value, "value", value)
 
 
 def _tls(options: NatsLogOptions) -> ssl.SSLContext | None:
@@ -318,11 +398,14 @@ def _syncs(address: str) -> bool | None:
 
 def monitor(address: str, path: str) -> dict[str, Any]:
     """Return the answer of a monitoring endpoint; empty if there is none."""
-    connection = http.client.HTTPConnection(urlsplit(address).netloc, timeout=_ATTEMPT_S)
     try:
-        connection.request("GET", path)
-        return dict(json.load(connection.getresponse()))
+        url, headers = urlsplit(address), {}
+        user, _, host = url.netloc.rpartition("@")
+        if user:
+            headers["Authorization"] = f"Basic {base64.b64encode(unquote(user).encode()).decode()}"
+        kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
+        with closing(kind(host, timeout=_ATTEMPT_S)) as connection:
+            connection.request("GET", path, headers=headers)
+            return dict(json.load(connection.getresponse()))
     except (OSError, http.client.HTTPException, ValueError, TypeError):
         return {}
-    finally:
-        connection.close()

@@ -1,0 +1,116 @@
+"""A NATS client that tells a slow link from a dead one, and a lost request from a queued one.
+
+The library counts seconds, so a message that takes longer than its pings allow never arrives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import Any
+
+from nats.aio.client import Client
+from nats.aio.msg import Msg
+from nats.errors import Error as NatsError
+
+PING_S = 1.0
+_QUEUED_S = 0.1
+"""A ping that takes longer has waited in a queue, and so may an answer."""
+_LONGEST_S = 3600
+_SHORTEST_WAIT_S = 0.2
+_LARGE_BYTES = 32 << 10
+_RATES = 16e3, 2e6
+"""Least and most bytes a second that sending is assumed to reach."""
+
+
+class Link(Client):
+    """A client whose timeouts do not run while bytes are on their way."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.losses = 0
+        """How often the connection was lost."""
+        self._lost: asyncio.Future[None] | None = None
+        self._active_until_s = 0.0
+        self._rate = _RATES[1]
+        self._wait_s = _SHORTEST_WAIT_S
+        parse = self._ps.parse
+
+        async def note_and_parse(data: bytes = b"") -> None:
+            self._active_until_s = max(self._active_until_s, time.monotonic())
+            await parse(data)
+
+        self._ps.parse = note_and_parse  # type: ignore[method-assign]  # there is no hook
+
+    async def _send_ping(self, future: asyncio.Future[Any] | None = None) -> None:
+        if time.monotonic() < self._active_until_s + PING_S:
+            self._pings_outstanding = min(self._pings_outstanding, 1)
+        await super()._send_ping(future)
+
+    async def note_loss(self) -> None:
+        """End all waits: their answers went to the connection that is gone."""
+        self.losses += 1
+        lost, self._lost = self._lost, None
+        if lost is not None:
+            lost.set_result(None)
+
+    async def request(
+        self,
+        subject: str,
+        payload: bytes = b"",
+        timeout: float = 0.5,  # noqa: ASYNC109 - the library's signature
+        old_style: bool = False,
+        headers: dict[str, Any] | None = None,
+    ) -> Msg:
+        """Wait a few times as long as the last request took, at most `timeout` plus transfers.
+
+        A server that hands over its leadership drops requests without an answer.
+        """
+        began_s, is_large = time.monotonic(), len(payload) > _LARGE_BYTES
+        sending_s = len(payload) / self._rate
+        if is_large:  # nothing shows how far it has come
+            self._active_until_s = max(self._active_until_s, began_s + sending_s)
+        asking = asyncio.ensure_future(
+            super().request(subject, payload, _LONGEST_S, old_style, headers)
+        )
+        wait_s = min(self._wait_s, timeout)
+        try:
+            if not await self.wait(asking, wait_s + sending_s):
+                self._wait_s = min(1.5 * wait_s, timeout)
+                if is_large:
+                    self._rate = max(self._rate / 4, _RATES[0])
+                raise TimeoutError("no server answered")
+            answer = asking.result()
+        finally:
+            if not asking.cancel() and not asking.cancelled():
+                asking.exception()  # or asyncio logs it
+        took_s = time.monotonic() - began_s
+        self._wait_s = max(4 * took_s, 0.9 * wait_s, _SHORTEST_WAIT_S)
+        if is_large:
+            self._rate = min(max(len(payload) / (2 * took_s + 1e-3), _RATES[0]), _RATES[1])
+            self._active_until_s = time.monotonic()
+        return answer
+
+    async def request_slowly(self, subject: str) -> Msg:
+        """Ask another client, which may be busy, and wait a second."""
+        return await super().request(subject, timeout=1)
+
+    async def wait(self, answer: asyncio.Future[Any], seconds: float) -> bool:
+        """Tell whether an answer comes within some seconds, not counting time in a queue."""
+        lost = self._lost = self._lost or asyncio.get_running_loop().create_future()
+        ends, first = [answer, lost], asyncio.FIRST_COMPLETED
+        done, _ = await asyncio.wait(ends, timeout=seconds, return_when=first)
+        if not done and self.is_connected:
+            began_s, ping = time.monotonic(), asyncio.ensure_future(self._ping())
+            try:
+                await asyncio.wait([*ends, ping], return_when=first)
+            finally:
+                ping.cancel()
+            if time.monotonic() - began_s > _QUEUED_S:
+                await asyncio.wait(ends, timeout=seconds, return_when=first)
+        return answer.done()
+
+    async def _ping(self) -> None:
+        with suppress(NatsError, OSError):
+            await self.flush(_LONGEST_S)

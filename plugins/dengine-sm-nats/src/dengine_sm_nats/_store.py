@@ -1,0 +1,377 @@
+"""`NatsStore`: records in a JetStream stream, and blobs in a second one.
+
+    <stream>.log.<lane>                 commands; an empty message begins a lane
+    <stream>.mark, .state, .barrier     the other kinds
+    <stream>-snapshots.chunk.<upload>   pieces of a blob
+    <stream>-snapshots.newest           the manifest
+
+A lane is a subject that one node writes. Each message names the one before it there, so the servers
+refuse a copy however late it comes. The other kinds share subjects; their copies are refused only
+within the stream's `duplicate_window`, and do no harm later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import re
+import secrets
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from datetime import datetime
+from typing import Any
+
+from nats.aio.msg import Msg
+from nats.js.api import ConsumerInfo, StreamInfo
+from nats.js.errors import APIError, NotFoundError
+
+from dengine_sm.errors import CommitLogError, DataLossError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import (
+    Identity,
+    Member,
+    Place,
+    Record,
+    StoreFullError,
+    StoreUnavailableError,
+)
+from dengine_sm_nats._formats import CREATED_KEY, SNAPSHOTS, identity_of
+from dengine_sm_nats.options import NatsLogOptions
+from dengine_sm_nats.reader import Reader
+from dengine_sm_nats.servers import FAILURES, Servers, translated
+
+HEADER_BYTES = 256
+"""More than the headers of a message, which count towards `max_payload`."""
+_STORED_BYTES = 200
+"""More than what the servers store with a message beside its data."""
+
+
+class NatsStore:
+    """A `LogStore` on NATS JetStream; a record's tag is its timestamp in nanoseconds."""
+
+    def __init__(self, options: NatsLogOptions) -> None:
+        self._options, self._name = options, options.stream
+        self._blobs = f"{options.stream}-snapshots"
+        self.name = f"the stream {self._name!r}"
+        self.max_bytes = math.inf
+        self.elapsed_ms: Callable[[], int] | None = None
+        """This node's clock, if it is known better than from its announcements."""
+        self._is_connected = False
+        self._reader: Reader | None = None
+
+    @property
+    def max_record_bytes(self) -> int:
+        """What the servers' `max_payload` leaves for data."""
+        return self.servers.client.max_payload - HEADER_BYTES
+
+    # Life
+
+    async def connect(self) -> None:
+        """Connect and change nothing; `open` includes this."""
+        if self._is_connected:
+            return
+        self.servers, self._is_connected = Servers(self._options), True
+        self._reader, self._is_reading = None, False
+        self._member: tuple[Member, float] | None = None
+        """The last announcement, and its time."""
+        self._lane: tuple[str, int] | None = None
+        """Its subject, and the sequence of the last message there."""
+        self._attempt: tuple[int, str, int] | None = None
+        """The key that was sent last, and the lane as it was before."""
+        self._vouched = self._last_read = (Place(), 0)
+        """Places that the stream had, each with the connection that showed it."""
+        self._room_bytes = 0.0
+        await self.servers.open()
+        await self.servers.refuse_unknown(self._blobs, SNAPSHOTS)
+
+    async def open(self, identity: str, place: Place | None = None) -> Identity:
+        """Find the streams, or make them.
+
+        Args:
+            identity: of the log that the node has data of, or empty.
+            place: in that log. It identifies a stream that lacks an identity in its metadata.
+        """
+        await self.connect()
+        size_bytes = self._options.max_bytes
+        info = await self.servers.open_stream(self._name, size_bytes, created=identity)
+        is_pinned = CREATED_KEY in (info.config.metadata or {})
+        if place and place.tag and not is_pinned and identity != identity_of(info):
+            tag = await self.servers.ask("identify the stream", lambda: self._tag(place.position))
+            if tag == place.tag:
+                info = await self.servers.pin(info, identity)
+        self._stream, text = self._note(info), identity_of(info)
+        if identity in ("", text):
+            await self.open_blobs()
+        return Identity(text, int(datetime.fromisoformat(text).timestamp()))
+
+    async def open_blobs(self) -> None:
+        """Find the stream of snapshots, or make it."""
+        self._blob_stream = await self.servers.open_stream(self._blobs, -1, format=SNAPSHOTS)
+
+    async def close(self) -> None:
+        """Delete this node's consumer, and disconnect."""
+        if self._is_connected:
+            self._is_connected = False
+            if self._reader is not None:
+                self._reader.close()
+                await self._reader.release()
+            await self.servers.close()
+
+    async def _info(self) -> StreamInfo:
+        with translated():
+            return self._note(await self.servers.js.stream_info(self._name))
+
+    def _note(self, info: StreamInfo) -> StreamInfo:
+        size_bytes = info.config.max_bytes or -1  # operators may raise it
+        self.max_bytes = size_bytes if size_bytes > 0 else math.inf
+        self._room_bytes = self.max_bytes * 7 / 8 - info.state.bytes
+        return info
+
+    # Records
+
+    async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
+        """Store a record once."""
+        if kind != "log":
+            return (await self.servers.publish(f"{self._name}.{kind}", data, key=key))[0]
+        while True:
+            is_repeated = self._attempt is not None and self._attempt[0] == key
+            if self._attempt is None or not is_repeated:
+                await self._take_room(len(data))
+                # Without an answer the lane is given up: the message may still arrive there.
+                self._attempt, self._lane = (key, *(self._lane or await self._new_lane())), None
+            _, subject, last = self._attempt
+            sequence, is_copy = await self.servers.publish(subject, data, after=last, key=key)
+            if is_copy:
+                return sequence
+            if sequence > last:
+                self._lane = subject, sequence
+                return sequence
+            # The lane's last message was purged.
+            if is_repeated and (await self._info()).state.first_seq > after.position + 1:
+                raise PurgedError("the message may have been stored and purged")
+            self._attempt = self._lane = None
+
+    async def _new_lane(self) -> tuple[str, int]:
+        subject = f"{self._name}.log.{secrets.token_hex(8)}"
+        try:
+            # Empty: when this message is purged, a late copy of it could be stored once more.
+            return subject, (await self.servers.publish(subject, b"", after=0))[0]
+        except StoreUnavailableError as exc:
+            exc.is_in_doubt = False
+            raise
+
+    async def _take_room(self, size_bytes: int, reserve_bytes: float = 0) -> None:
+        """Refuse what does not fit.
+
+        The last eighth of the stream is not for commands, and half of that not for reads either:
+        a snapshot that makes room needs a mark.
+        """
+        if self._room_bytes + reserve_bytes <= 0:
+            await self._info()
+            if self._room_bytes + reserve_bytes <= 0:
+                raise StoreFullError(
+                    f"{self.name} is full, with {self.max_bytes} bytes; the snapshot that is due "
+                    "now makes room"
+                )
+        self._room_bytes -= size_bytes + _STORED_BYTES
+
+    async def read(self, after: Place) -> Sequence[Record]:
+        """Return what this node's consumer delivers."""
+        self._is_reading, losses = True, self.servers.client.losses
+        is_next = self._last_read[0] == after or not after.tag
+        reader = await self._reader_after(after.position, is_new=not is_next)
+        messages = await reader.read(lambda: self._check(after))
+        records = [
+            Record(one.sequence, one.stored_ns, one.kind, one.data, one.stored_ms)
+            for one in messages
+        ]
+        self._last_read = Place(*records[-1][:2]) if records else after, losses
+        self._room_bytes -= sum(len(one.data) + _STORED_BYTES for one in records)
+        return records
+
+    async def _reader_after(self, position: int, *, is_new: bool = False) -> Reader:
+        reader = self._reader
+        if reader is None or is_new or reader.next_sequence != position + 1:
+            if reader is not None:
+                await reader.release()
+            name, address = self._member[0][:2] if self._member else ("", "")
+            reader = self._reader = Reader(self.servers, self._stream, position + 1, name, address)
+        return reader
+
+    async def tail(self, after: Place) -> int:
+        """Store a barrier: only a leader with a quorum can, while a deposed one still answers."""
+        if (after, self.servers.client.losses) not in (self._last_read, self._vouched):
+            await self._check(after)
+        return await self._barrier(after)
+
+    async def _barrier(self, after: Place) -> int:
+        await self._take_room(0, self.max_bytes / 16)
+        sequence, _ = await self.servers.publish(f"{self._name}.barrier", b"")
+        if sequence <= after.position:
+            raise DataLossError(f"a new message is number {sequence}, it has read {after.position}")
+        return sequence
+
+    async def _check(self, place: Place) -> None:
+        """Raise `DataLossError` if the stream lacks a place that was not purged."""
+        losses = self.servers.client.losses
+        if place.position and (end := (await self._info()).state.last_seq) < place.position:
+            text = f"it ends at message {end}, the node has read {place.position}"
+            if self._options.replicas == 1:
+                raise DataLossError(text)
+            if place.tag:  # without one, enough barriers would hide the loss
+                await self._barrier(place)
+            text += ": the server lags, or the servers have lost what was acknowledged"
+            raise StoreUnavailableError(text, is_in_doubt=False)
+        with translated():
+            if place.tag and await self._tag(place.position) not in (None, place.tag):
+                raise DataLossError(f"message {place.position} is another one")
+        self._vouched = place, losses
+
+    async def _tag(self, sequence: int) -> int | None:
+        """Return that of a stored message; the library would round it to microseconds."""
+        try:
+            answer = await self._api("STREAM.MSG.GET", {"seq": sequence})
+        except NotFoundError:
+            return None
+        stored = answer["message"]["time"]
+        fraction = found[1] if (found := re.search(r"\.(\d+)", stored)) else ""
+        whole = datetime.fromisoformat(stored).replace(microsecond=0)
+        return int(whole.timestamp()) * 10**9 + int(fraction.ljust(9, "0"))
+
+    async def _api(self, verb: str, request: object) -> Any:
+        subject = f"$JS.API.{verb}.{self._name}"
+        reply = await self.servers.client.request(subject, json.dumps(request).encode(), 2)
+        if "error" in (answer := json.loads(reply.data)):
+            APIError.from_error(answer["error"])
+        return answer
+
+    async def trim(self, position: int) -> None:
+        """Purge the messages up to a sequence."""
+        if position:  # the servers take 1 to mean nothing, but 0 to mean everything
+            with translated():
+                await self.servers.js.purge_stream(self._name, seq=position + 1)
+
+    # Blobs
+
+    async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
+        """Return subject, first and last sequence; other uploads may have chunks between them."""
+        upload = f"{self._blobs}.chunk.{secrets.token_hex(8)}"
+        first = last = 0
+
+        async def add(chunk: bytes) -> int:
+            if (sequence := await self.servers.store(upload, chunk, after=last)) <= last:
+                raise PurgedError("a newer snapshot has replaced this one during its upload")
+            return sequence
+
+        async for chunk in chunks:
+            last = await add(chunk)
+            first = first or last
+        last = await add(b"")  # there may be no chunks
+        return [upload, first or last, last]
+
+    async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
+        """Yield the chunks of an upload."""
+        upload, first, last = reference
+        reader = Reader(self.servers, self._blob_stream, first, "a snapshot")
+        async with aclosing(reader.batches()) as batches:
+            async for messages in batches:
+                for message in messages:
+                    if message.subject == upload and message.data:
+                        yield message.data
+                if messages[-1].sequence >= last:
+                    return
+        raise CommitLogError("the download of a snapshot was interrupted")
+
+    async def trim_blobs(self, reference: Any) -> None:
+        """Purge what precedes an upload."""
+        with translated():
+            await self.servers.js.purge_stream(self._blobs, seq=reference[1])
+
+    async def read_manifest(self) -> tuple[bytes, int]:
+        """Return the last message on `newest`, and its sequence."""
+        with translated():
+            try:
+                message = await self.servers.js.get_last_msg(self._blobs, f"{self._blobs}.newest")
+            except NotFoundError:
+                return b"", 0
+        return message.data or b"", message.seq or 0
+
+    async def swap_manifest(self, data: bytes, version: int) -> None:
+        """Store a message on `newest`, if the last one there has this sequence."""
+        await self.servers.publish(f"{self._blobs}.newest", data, after=version)
+
+    # Nodes
+
+    async def announce(self, member: Member) -> None:
+        """Show this node by its consumer, and tell its time to nodes that start."""
+        before, self._member = self._member, (member, time.monotonic())
+        with translated():
+            if before is None:
+                await self.servers.client.subscribe(f"_time.{self._name}", cb=self._tell_time)
+            if not self._is_reading:
+                await self._reader_after(member.position)
+            assert self._reader is not None
+            self._reader.announce(member.address, member.name)
+            if before is None or (not self._is_reading and before[0][:3] != member[:3]):
+                try:
+                    await self._reader.attach()
+                except BaseException:
+                    self._member = Member("", "", -1, member.elapsed_ms), time.monotonic()
+                    raise
+        cluster = (await self._info()).cluster
+        if self._options.replicas > 1 and not (cluster and cluster.leader):
+            raise StoreUnavailableError("no server leads the stream", is_in_doubt=False)
+
+    async def _tell_time(self, request: Msg) -> None:
+        assert self._member is not None
+        member, at_s = self._member
+        since_ms = int((time.monotonic() - at_s) * 1000)
+        now_ms = self.elapsed_ms() if self.elapsed_ms else member.elapsed_ms + since_ms
+        with suppress(*FAILURES):
+            await request.respond(b"%d" % now_ms)
+
+    async def members(self) -> Sequence[Member]:
+        """Return the nodes with a consumer; before the first announcement, with the time of one."""
+        with translated():
+            names = (await self._api("CONSUMER.NAMES", {})).get("consumers") or []
+        # One by one: a list of all waits for servers that are gone.
+        consumers = [one for one in await asyncio.gather(*map(self._consumer, names)) if one]
+        elapsed_ms = await self._ask_time() if consumers and self._member is None else 0
+        members = {}
+        for one in sorted(consumers, key=lambda one: str(one.created)):
+            address = (one.config.metadata or {}).get("address")
+            if (name := one.config.description) and address is not None and name != "a migration":
+                position = one.delivered.stream_seq if one.delivered else 0
+                members[name] = Member(name, address, position, elapsed_ms)
+        if self._member is not None and (own := self._member[0]).name:
+            members[own.name] = own._replace(elapsed_ms=0)
+        return list(members.values())
+
+    async def _consumer(self, name: str) -> ConsumerInfo | None:
+        try:
+            return await self.servers.js.consumer_info(self._name, name)
+        except FAILURES:
+            return None
+
+    async def _ask_time(self) -> int:
+        try:
+            answer = await self.servers.client.request_slowly(f"_time.{self._name}")
+            return int(answer.data)
+        except (*FAILURES, ValueError):  # no other node runs
+            return 0
+
+    async def describe(self) -> Mapping[str, Any]:
+        """Return the stream's size, leader and copies."""
+        info = await self._info()
+        cluster = info.cluster
+        return {
+            "stream": self._name,
+            "size_bytes": info.state.bytes,
+            "leader": cluster.leader if cluster else None,
+            "replicas": [
+                {"server": one.name, "current": bool(one.current), "lag": one.lag or 0}
+                for one in ((cluster.replicas or []) if cluster else [])
+            ],
+        }
