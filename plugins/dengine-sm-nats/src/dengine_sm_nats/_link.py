@@ -34,7 +34,8 @@ class Link(Client):
         self._lost: asyncio.Future[None] | None = None
         self._active_until_s = 0.0
         self._rate = _RATES[1]
-        self._wait_s = _SHORTEST_WAIT_S
+        self._waits_s: dict[str, float] = {}
+        """For an answer, by the kind of request."""
         parse = self._ps.parse
 
         async def note_and_parse(data: bytes = b"") -> None:
@@ -63,30 +64,43 @@ class Link(Client):
         old_style: bool = False,
         headers: dict[str, Any] | None = None,
     ) -> Msg:
-        """Wait a few times as long as the last request took, at most `timeout` plus transfers.
+        """Ask; give up early, since a server that hands over its leadership drops requests.
 
-        A server that hands over its leadership drops requests without an answer.
+        Idempotent calls of the API are repeated until the timeout. The caller repeats the others:
+        a message may have been stored, and a consumer may have been placed on a dead server.
         """
+        is_api = subject.startswith("$JS.API.")
+        kind = ".".join(subject.split(".")[: 5 if is_api else 2])
+        deadline_s = time.monotonic() + timeout
+        while (answer := await self._ask(kind, subject, payload, timeout, headers)) is None:
+            if not is_api or ".CONSUMER.CREATE." in kind or time.monotonic() > deadline_s:
+                raise TimeoutError("no server answered")
+        return answer
+
+    async def _ask(
+        self, kind: str, subject: str, payload: bytes, most_s: float, headers: dict[str, Any] | None
+    ) -> Msg | None:
+        """Wait a few times as long as the last request of this kind took, plus transfers."""
         began_s, is_large = time.monotonic(), len(payload) > _LARGE_BYTES
         sending_s = len(payload) / self._rate
         if is_large:  # nothing shows how far it has come
             self._active_until_s = max(self._active_until_s, began_s + sending_s)
         asking = asyncio.ensure_future(
-            super().request(subject, payload, _LONGEST_S, old_style, headers)
+            super().request(subject, payload, _LONGEST_S, headers=headers)
         )
-        wait_s = min(self._wait_s, timeout)
+        wait_s = min(self._waits_s.get(kind, _SHORTEST_WAIT_S), most_s)
         try:
             if not await self.wait(asking, wait_s + sending_s):
-                self._wait_s = min(1.5 * wait_s, timeout)
+                self._waits_s[kind] = 1.5 * wait_s
                 if is_large:
                     self._rate = max(self._rate / 4, _RATES[0])
-                raise TimeoutError("no server answered")
+                return None
             answer = asking.result()
         finally:
             if not asking.cancel() and not asking.cancelled():
                 asking.exception()  # or asyncio logs it
         took_s = time.monotonic() - began_s
-        self._wait_s = max(4 * took_s, 0.9 * wait_s, _SHORTEST_WAIT_S)
+        self._waits_s[kind] = max(4 * took_s, 0.9 * wait_s, _SHORTEST_WAIT_S)
         if is_large:
             self._rate = min(max(len(payload) / (2 * took_s + 1e-3), _RATES[0]), _RATES[1])
             self._active_until_s = time.monotonic()

@@ -351,7 +351,7 @@ class NatsStore:
 
     async def _consumer(self, name: str) -> ConsumerInfo | None:
         try:
-            return await self.servers.js.consumer_info(self._name, name)
+            return await self.servers.js.consumer_info(self._name, name, timeout=1)
         except FAILURES:
             return None
 

@@ -184,7 +184,7 @@ class Servers:
         await self.client.note_loss()
         ending = asyncio.ensure_future(self.client.close())
         await asyncio.wait([ending], timeout=_CLOSE_S)
-        if not ending.cancel():
+        if not (ending.cancel() or ending.cancelled()):  # it cancels itself while it reconnects
             with suppress(*FAILURES):  # it flushes to a connection that may be gone
                 await ending
 
