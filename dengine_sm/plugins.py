@@ -17,11 +17,12 @@ from __future__ import annotations
 
 import difflib
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
-from typing import Any, TypeVar
+from subprocess import Popen
+from typing import Any, Protocol, TypeVar
 
 import attrs
 import pluggy
@@ -77,6 +78,31 @@ class Backend:
         return self.factory(directory, *(() if self.options is NoOptions else (options,)))
 
 
+class LocalServers(Protocol):
+    """The servers of a shared log that `dengine-sm cluster up` runs on this host."""
+
+    def start(self) -> Iterator[tuple[Popen[bytes], Mapping[str, str]]]:
+        """Start the servers, with the data of the last run if there is any.
+
+        Yields:
+            Each server's process, and what users are shown: `name`, `url`, and optionally more.
+            None of that may be a secret.
+        """
+        ...
+
+    def options(self) -> Mapping[str, Any]:
+        """Return `[log.options]` for the nodes; called after `start`, and kept in private files."""
+        ...
+
+    def is_ready(self) -> bool:
+        """Tell whether the log takes writes."""
+        ...
+
+    def stop(self) -> None:
+        """End the servers, and wait for them; also called if `start` failed or was interrupted."""
+        ...
+
+
 @attrs.frozen
 class LogBackend:
     """A commit log, as a plugin registers it."""
@@ -86,6 +112,11 @@ class LogBackend:
     """Called with a directory and the options; touches nothing."""
     options: type = NoOptions
     summary: str = ""
+    local_servers: Callable[[Path, int], LocalServers] | None = None
+    """For `cluster up`: called with the cluster's directory and a port; starts nothing.
+
+    The servers may listen on 127.0.0.1, in `[port + 10, port + 40)`.
+    """
 
 
 @attrs.frozen

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from dengine_sm._compat.cli import copy
+from dengine_sm.cli._cluster import cluster
 from dengine_sm.cli.app import CommandGroup, example
 from dengine_sm.cli.backup import backup, restore, verify
 from dengine_sm.cli.client import call, cas, defrag, delete, get, put, query, scan, snapshot, status
@@ -18,7 +19,7 @@ from dengine_sm.cli.plugins import backends, check
 from dengine_sm.cli.run import record, recover, run
 from dengine_sm.cli.user import user
 
-__all__ = ["main"]
+__all__ = ["cluster", "main"]
 
 
 @click.group(
@@ -40,7 +41,7 @@ for _command in (
     *(run, recover, record, put, get, delete, cas, scan, call, query, load, dump, status, snapshot),
     defrag,
     *(watch, lock, elect, lease),
-    *(backup, verify, restore, copy),
+    *(backup, verify, restore, copy, cluster),
     *(backends, check, conformance, new, config, user),
 ):
     main.add_command(_command)

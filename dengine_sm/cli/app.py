@@ -15,7 +15,7 @@ import click
 from dengine_sm import _input
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli._types import as_typed
-from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.errors import ConfigError, DEngineError, PluginError
 from dengine_sm.installation import install_command
 
 T = TypeVar("T")
@@ -45,10 +45,13 @@ class CommandGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a built-in command, or else a plugin's."""
         command = super().get_command(ctx, cmd_name)
-        if command is None and entry_points(group="dengine_sm", name=cmd_name):
+        # In earlier releases a plugin brought `cluster`; its log has no `local_servers`.
+        may_be_added = command is None or cmd_name == "cluster"
+        if may_be_added and entry_points(group="dengine_sm", name=cmd_name):
             from dengine_sm.plugins import CliCommand, find
 
-            command = find(CliCommand, cmd_name).factory()
+            with contextlib.suppress(*([PluginError] if command else [])):
+                command = find(CliCommand, cmd_name).factory()
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

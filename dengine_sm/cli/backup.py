@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import aclosing, contextmanager
@@ -18,10 +19,11 @@ from dengine_sm.cli.app import example, run_async
 from dengine_sm.cli.output import _progress, open_with_progress, print_json
 from dengine_sm.cli.run import load_node_config, machine_of_stopped
 from dengine_sm.cli.target import Ask, config_options, json_option, node_options
-from dengine_sm.errors import SnapshotError, StorageError
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import storage_errors, sync_path
 
 if TYPE_CHECKING:
+    from dengine_sm.config import NodeConfig
     from dengine_sm.contract import SnapshotMetadata
     from dengine_sm.snapshots import ByteStream
 
@@ -52,7 +54,8 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
     aside = Path(name)
     try:
         if options["config_file"] or options["data_dir"]:
-            run_async(_write_stopped(machine, options, aside))
+            config = load_node_config(**options, require_data=True)
+            run_async(_write_stopped(*machine_of_stopped(config, machine), aside))
         else:
             ask(lambda client: write_backup(client.backup(), aside))
         last = verify_backup(aside).last_included
@@ -68,10 +71,9 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
         click.echo(f"{as_typed(file)}: has everything up to entry {last.index}")
 
 
-async def _write_stopped(machine: str | None, options: dict[str, Any], path: Path) -> None:
+async def _write_stopped(config: NodeConfig, ran: Any, path: Path) -> None:
     from dengine_sm.node.backup import _backup_of_stopped
 
-    config, ran = machine_of_stopped(load_node_config(**options, require_data=True), machine)
     async with aclosing(_backup_of_stopped(config, ran)) as pieces:
         await write_backup(pieces, path)
 
@@ -144,39 +146,85 @@ def verify(path: Path, as_json: bool) -> None:
         raise click.exceptions.Exit(exit_codes.STORAGE)
 
 
-@click.command(epilog=example("dengine-sm restore monday.tar --data-dir /var/lib/dengine"))
-@click.argument("file", type=InputFile(exists=True, dir_okay=False))
-@click.option(
-    "--data-dir",
-    type=UserPath(file_okay=False),
-    required=True,
-    help="A new or empty directory; a node that starts there has the state of the backup.",
-)
-@click.option(
+_bump_option = click.option(
     "--bump-revision",
     type=click.IntRange(min=0),
     metavar="N",
     help="Add N to the revision and compact the history, so that fencing tokens keep rising and "
     "old watches end. Choose more than the writes since the backup, such as 1000000000.",
 )
+
+
+def _warn_of_old_revisions(metadata: SnapshotMetadata, remedy: str) -> None:
+    if metadata.format.startswith("kv/"):
+        click.echo(
+            "warning: if the store was changed after this backup, its revisions are used again: "
+            f"fencing tokens repeat, and watchers miss changes. To prevent that, {remedy} with "
+            "--bump-revision 1000000000",
+            err=True,
+        )
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm restore monday.tar --data-dir /var/lib/dengine",
+        "dengine-sm restore monday.tar --config node.toml",
+    )
+)
+@click.argument("file", type=InputFile(exists=True, dir_okay=False))
+@click.option(
+    "--data-dir",
+    type=UserPath(file_okay=False),
+    help="A new or empty directory; a node that starts there has the state of the backup.",
+)
+@click.option(
+    "--config",
+    "config_file",
+    type=InputFile(dir_okay=False),
+    help="Of the node; gives the data directory, unless --data-dir does.",
+)
+@_bump_option
 @json_option
-def restore(file: Path, data_dir: Path, bump_revision: int | None, as_json: bool) -> None:
+def restore(
+    file: Path,
+    data_dir: Path | None,
+    config_file: Path | None,
+    bump_revision: int | None,
+    as_json: bool,
+) -> None:
     """Make a data directory of a backup, a snapshot of etcd, or a .dsnap snapshot file.
 
-    FILE may be a pipe, or - for standard input.
+    FILE may be a pipe, or - for standard input. The directory is for a single node; `dengine-sm
+    cluster seed` restores a cluster.
     """
+    from dengine_sm.node.backup import _unopened_log
     from dengine_sm.node.backup import restore as restore_from
 
+    seed = ["dengine-sm", "cluster", "seed", "--archive", as_typed(file)]
+    seed += [] if bump_revision is None else ["--bump-revision", str(bump_revision)]
+    command = shlex.join([*seed, "--config", as_typed(config_file or "FILE")])
+    if config_file is not None:
+        config = load_node_config(config_file, data_dir, None)
+        data_dir = config.node.data_dir
+        if _unopened_log(config, data_dir / "log")[0].is_shared:
+            raise ConfigError(
+                f"{config_file}: the log {config.log.engine!r} is shared, so its servers hold the "
+                "data, not a directory. Name a new log in [log.options], run this, and start the "
+                f"nodes with empty data directories:\n  {command}"
+            )
+    elif data_dir is None:
+        raise click.UsageError("Missing option '--data-dir' or '--config'.")
+    elif (engine := os.environ.get("DENGINE_SM__LOG__ENGINE", "")) not in ("", "embedded"):
+        click.echo(
+            f"warning: the directory is for the log 'embedded', but DENGINE_SM__LOG__ENGINE is "
+            f"{engine!r}; to restore a cluster, run: {command}",
+            err=True,
+        )
     with open_backup(file) as stream:
         metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
     last = metadata.last_included
-    if bump_revision is None and metadata.format.startswith("kv/"):
-        click.echo(
-            "warning: if the store was changed after this backup, its revisions are used again: "
-            "fencing tokens repeat, and watchers miss changes. To prevent that, restore into an "
-            "empty directory with --bump-revision 1000000000",
-            err=True,
-        )
+    if bump_revision is None:
+        _warn_of_old_revisions(metadata, "restore into an empty directory")
     if as_json:
         print_json({"data_dir": str(data_dir), "last_applied": last.index})
     else:

@@ -13,16 +13,19 @@ from typing import Any
 
 import attrs
 
+from dengine_sm.clock import LogClock, SystemClock
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata
-from dengine_sm.errors import DEngineError, SnapshotError, StorageError
+from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, _is_clutter, remove_directory, storage_errors
+from dengine_sm.log.contract import CommitLog
 from dengine_sm.log.files import _segment_paths, check_log, create_log
 from dengine_sm.log.worker import in_thread
 from dengine_sm.node import _bolt, _converting, _formats
 from dengine_sm.node.builder import NodeBuilder
 from dengine_sm.node.directory import DataDirectory, hand_to_owner, reached_in
 from dengine_sm.node.recover import copy_files, scratch_for
+from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import (
     ByteStream,
     PublishedSnapshot,
@@ -94,9 +97,7 @@ def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> Sn
         store = SnapshotStore(directory.snapshots)
         store.open()
         try:
-            snapshot, losses = _receive(_Backup(backup), store)
-            for loss in losses:
-                logger.warning("%s", loss)
+            snapshot = _receive(_Backup(backup), store)
             metadata = snapshot.metadata
             if bump_revision:
                 written = store.new_directory("converted")
@@ -120,15 +121,15 @@ def _unpack(backup: ByteStream, directory: Path) -> PublishedSnapshot:
     """Turn whatever `restore` reads into a verified snapshot under a new directory."""
     store = SnapshotStore(directory)
     store.open()
-    return _receive(_Backup(backup), store)[0]
+    return _receive(_Backup(backup), store)
 
 
-def _receive(backup: _Backup, store: SnapshotStore) -> tuple[PublishedSnapshot, list[str]]:
-    """Publish a backup in a store; also return what could not be taken over."""
+def _receive(backup: _Backup, store: SnapshotStore) -> PublishedSnapshot:
+    """Publish a backup in a store, and warn of what could not be taken over."""
     if backup.is_dsnap:
         from dengine_sm._compat.stored.convert import convert_backup
 
-        return convert_backup(backup, store, time.time_ns() // 10**6), []
+        return convert_backup(backup, store, time.time_ns() // 10**6)
     written = store.new_directory("restored")
     if backup.is_etcd:
         metadata, losses = _convert_etcd(backup, written)
@@ -136,7 +137,42 @@ def _receive(backup: _Backup, store: SnapshotStore) -> tuple[PublishedSnapshot, 
         receive_files(backup, written)
         metadata, losses = describe(written).metadata, []
         _formats.check_known(metadata.format)
-    return store.publish(written, metadata), losses
+    for loss in losses:
+        logger.warning("%s", loss)
+    return store.publish(written, metadata)
+
+
+def _bumped(snapshot: PublishedSnapshot, amount: int, directory: Path) -> PublishedSnapshot:
+    """Return a copy with a higher revision, under a new directory."""
+    store = SnapshotStore(directory)
+    store.open()
+    written = store.new_directory("converted")
+    metadata = _converting.bump(snapshot.directory, snapshot.metadata.format, amount, written)
+    return store.publish(written, metadata)
+
+
+def _unopened_log(config: NodeConfig, directory: Path) -> tuple[CommitLog, Any]:
+    """Return the configured log and its options."""
+    backend = find(LogBackend, config.log.engine)
+    options = structure_options(backend, config.log.options)
+    return backend.factory(directory, options), options
+
+
+async def _seed(log: Any, snapshot: PublishedSnapshot) -> int:
+    """Begin a new shared log after a snapshot, and return the log's term."""
+    await log.open(LogClock(SystemClock()), is_new=True)
+    try:
+        term: int = log.term
+        if term < (last := snapshot.metadata.last_included).term:  # log ids must not go back
+            raise CommitLogError(
+                f"the log has the term {term}, expected at least that of the data, {last.term}. A "
+                "term is the second in which a log was made: name a new log in [log.options], and "
+                "check the clocks of its servers"
+            )
+        await log.seed(snapshot.metadata, snapshot.directory)
+        return term
+    finally:
+        await log.close()
 
 
 def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:
@@ -163,6 +199,12 @@ async def _backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator
         directory.open_to_read()
         if not _formats.is_first_release(directory.path):
             _formats.refuse_foreign(directory.path)
+        is_member = (directory.log / "NODE").exists() and not _segment_paths(directory.log)
+        if is_member and not _unopened_log(config, directory.log)[0].is_shared:
+            raise ConfigError(
+                f"{directory.path}: belongs to a node of a cluster, whose entries are in a shared "
+                "log; add --config with the node's configuration, or back up a running node"
+            )
         await in_thread(_copy_directory, directory, scratch)
         on_copy = attrs.evolve(
             config, node=attrs.evolve(config.node, data_dir=scratch, run_tasks=False)

@@ -1,4 +1,4 @@
-"""The commit log `nats` of dengine_sm, replicated by NATS JetStream, and the command `cluster`."""
+"""The commit log `nats` of dengine_sm, replicated by NATS JetStream."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from dengine_sm._compat.names import old_names
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.plugins import CliCommand, LogBackend, hookimpl
+from dengine_sm.plugins import LocalServers, LogBackend, hookimpl
 from dengine_sm_nats.options import NatsLogOptions
 
 
@@ -15,6 +15,12 @@ def _create_log(directory: Path, options: NatsLogOptions | None = None) -> Commi
     from dengine_sm_nats.log import NatsLog
 
     return NatsLog(directory, options)
+
+
+def _create_servers(directory: Path, port: int) -> LocalServers:
+    from dengine_sm_nats._local import ThreeServers
+
+    return ThreeServers(directory, port)
 
 
 def _create_command() -> Any:
@@ -27,14 +33,7 @@ def _create_command() -> Any:
 def dengine_sm_commit_logs() -> list[LogBackend]:
     """Return the log."""
     summary = "replicated by NATS JetStream on three or five servers"
-    return [LogBackend("nats", _create_log, options=NatsLogOptions, summary=summary)]
-
-
-@hookimpl
-def dengine_sm_commands() -> list[CliCommand]:
-    """Return the command."""
-    summary = "try a cluster on this host, or seed one with the state of a node"
-    return [CliCommand("cluster", _create_command, summary=summary)]
+    return [LogBackend("nats", _create_log, NatsLogOptions, summary, _create_servers)]
 
 
 old_names(

@@ -8,7 +8,7 @@ import attrs
 from attrs.validators import gt, matches_re
 
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.plugins import LogBackend, hookimpl
+from dengine_sm.plugins import LocalServers, LogBackend, hookimpl
 
 __all__ = ["PostgresLogOptions"]
 
@@ -34,8 +34,14 @@ def _create_log(directory: Path, options: PostgresLogOptions) -> CommitLog:
     return SharedLog(directory, PostgresStore(options), timeout_s=options.timeout_s)
 
 
+def _create_servers(directory: Path, port: int) -> LocalServers:
+    from dengine_sm_postgres._local import LocalPair
+
+    return LocalPair(directory, port)
+
+
 @hookimpl
 def dengine_sm_commit_logs() -> list[LogBackend]:
     """Return the log."""
     summary = "in a PostgreSQL database, replicated by its synchronous standby"
-    return [LogBackend("postgres", _create_log, options=PostgresLogOptions, summary=summary)]
+    return [LogBackend("postgres", _create_log, PostgresLogOptions, summary, _create_servers)]

@@ -9,7 +9,9 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +34,11 @@ def programs() -> Path:
     return Path(found).resolve().parent
 
 
+def _environment() -> dict[str, str]:
+    """Leave out the variables that describe the user's other servers."""
+    return {name: value for name, value in os.environ.items() if not name.startswith("PG")}
+
+
 class LocalServer:
     """One server, which ends with this process.
 
@@ -49,7 +56,26 @@ class LocalServer:
         if os.getuid() == 0:  # PostgreSQL refuses to run as root
             user = pwd.getpwnam("nobody")
             self._account = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+            self._check_reachable()
             os.chown(directory, user.pw_uid, user.pw_gid)
+
+    def _check_reachable(self) -> None:
+        for parent in reversed(self.directory.resolve().parents):
+            if subprocess.call(["/bin/test", "-x", parent], **self._account):  # noqa: S603 - fixed
+                with suppress(OSError):
+                    self.directory.rmdir()
+                raise ConfigError(
+                    f"PostgreSQL refuses to run as root, so it runs as 'nobody', who cannot enter "
+                    f"{parent}; choose a directory elsewhere, such as --dir "
+                    "/var/tmp/dengine-cluster, or run as another user"
+                )
+
+    def _write_secret(self, name: str, text: str) -> None:
+        path = self.directory / name
+        path.unlink(missing_ok=True)
+        with open(path, "x", opener=partial(os.open, mode=0o600)) as file:
+            file.write(text)
+            os.fchown(file.fileno(), self._account.get("user", -1), self._account.get("group", -1))
 
     @property
     def password(self) -> str:
@@ -62,7 +88,7 @@ class LocalServer:
         return f"postgresql://dengine:{self.password}@{hosts}/postgres"
 
     def _run(self, program: str, *arguments: str) -> str:
-        environment = os.environ | {"PGHOST": "127.0.0.1", "PGPORT": str(self.port)}
+        environment = _environment() | {"PGHOST": "127.0.0.1", "PGPORT": str(self.port)}
         environment |= {"PGUSER": "dengine", "PGPASSWORD": self.password, "PGDATABASE": "postgres"}
         done = subprocess.run(  # noqa: S603 - our own command
             [self._programs / program, *arguments],
@@ -85,15 +111,20 @@ class LocalServer:
         """Make a new database, or a standby of a running one; do nothing if there is one."""
         if (self.directory / "data" / "PG_VERSION").exists():
             return
-        (self.directory / "password").write_text(
-            primary.password if primary else secrets.token_hex()
-        )
+        self._write_secret("password", primary.password if primary else secrets.token_hex())
+        shutil.rmtree(self.directory / "new", ignore_errors=True)  # of an interrupted run
         if primary is None:
             login = "-U", "dengine", "-A", "password", "--pwfile=password"
-            self._run("initdb", "-D", "data", *login, "--no-sync", "--no-locale", "-E", "UTF8")
+            self._run("initdb", "-D", "new", *login, "--no-sync", "--no-locale", "-E", "UTF8")
         else:
-            copy = "-D", "data", "-R", "--no-sync", "--checkpoint=fast", "--no-manifest"
+            copy = "-D", "new", "-R", "--no-sync", "--checkpoint=fast", "--no-manifest"
             self._run("pg_basebackup", *copy, f"--port={primary.port}")
+        (self.directory / "new").rename(self.directory / "data")
+
+    def following(self, primary: LocalServer) -> str:
+        """Return the `primary_conninfo` for the present port of a primary; it has no password."""
+        self._write_secret("passfile", f"*:*:*:*:{self.password}")
+        return f"host=127.0.0.1 port={primary.port} user=dengine passfile=../passfile"
 
     def start(self, **settings: str) -> None:
         """Start the server, and wait until it takes connections."""
@@ -103,6 +134,7 @@ class LocalServer:
             self.process = subprocess.Popen(  # noqa: S603 - our own command
                 [self._programs / "postgres", "-D", "data", *options],
                 cwd=self.directory,
+                env=_environment(),
                 stdout=log,
                 stderr=log,
                 preexec_fn=signal_at_parent_death(signal.SIGQUIT),
@@ -111,9 +143,10 @@ class LocalServer:
             )
         deadline_s = time.monotonic() + _START_S
         while self.process.poll() is None and time.monotonic() < deadline_s:
-            with suppress(DEngineError):
-                self._run("pg_isready")
-                return
+            with suppress(OSError):  # not by its port, which another server may have
+                pid, *lines = (self.directory / "data/postmaster.pid").read_text().split("\n")
+                if pid == str(self.process.pid) and "ready" in map(str.strip, lines):
+                    return
             time.sleep(0.02)
         self.stop()
         reason = (self.directory / "log").read_text(errors="replace")[-500:].strip()
@@ -152,3 +185,44 @@ class LocalServer:
                 self.process.wait(_START_S)
             except subprocess.TimeoutExpired:
                 self.send(signal.SIGKILL)
+
+
+class LocalPair:
+    """The `LocalServers` of this log: a primary and its synchronous standby."""
+
+    def __init__(self, directory: Path, port: int) -> None:
+        programs()
+        self._directory, self._port = directory, port
+        self._servers: list[LocalServer] = []
+
+    def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
+        """Start the primary, then the standby."""
+        if os.getuid() == 0 and {one.name for one in self._directory.iterdir()} <= {"LOCK"}:
+            self._directory.chmod(0o711)  # for `nobody`; all that it will hold is private
+        for port, name in enumerate(("primary", "standby"), self._port + 10):
+            primary = next(iter(self._servers), None)
+            self._servers.append(server := LocalServer(self._directory / name, port))
+            server.create(primary)
+            if primary is None:
+                server.start(synchronous_standby_names="*", wal_keep_size="64MB")
+            else:
+                server.start(primary_conninfo=server.following(primary))
+            assert server.process is not None
+            url = f"postgresql://dengine@127.0.0.1:{port}/postgres"
+            yield server.process, {"name": name, "url": url}
+
+    def options(self) -> Mapping[str, Any]:
+        """Return the connection string, with the password."""
+        primary, standby = self._servers
+        return {"dsn": f"{primary.dsn(standby)}?sslmode=disable"}
+
+    def is_ready(self) -> bool:
+        """Tell whether the standby confirms commits."""
+        with suppress(DEngineError):
+            return self._servers[0].sql("SELECT sync_state FROM pg_stat_replication") == "sync"
+        return False
+
+    def stop(self) -> None:
+        """Stop the primary first, which sends the standby all that it has."""
+        for server in self._servers:
+            server.stop()

@@ -1,0 +1,261 @@
+"""`dengine-sm cluster`: a whole cluster on this host, and the beginning of a real one."""
+
+from __future__ import annotations
+
+import signal
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dengine_sm.cli._types import InputFile, UserPath, as_typed
+from dengine_sm.cli.app import example, run_async
+from dengine_sm.cli.backup import (
+    _bump_option,
+    _warn_of_old_revisions,
+    _write_stopped,
+    open_backup,
+)
+from dengine_sm.cli.output import print_json
+from dengine_sm.cli.run import load_node_config, machine_of_stopped
+from dengine_sm.cli.target import json_option
+from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.files import DirectoryLock, make_directory, storage_errors
+
+if TYPE_CHECKING:
+    from dengine_sm.config import NodeConfig
+    from dengine_sm.snapshots import PublishedSnapshot
+
+_STOP_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
+_TEXTS = {
+    "server": "server {name} on {url}",
+    "ready": "ready: cluster in {directory}",
+    "ended": "{name} has ended with code {code}",
+}
+
+
+@click.group()
+def cluster() -> None:
+    """Try a cluster on this host, or seed one with the state of a node."""
+
+
+@cluster.command(
+    epilog=example(
+        "dengine-sm cluster up --log postgres",
+        "dengine-sm cluster up --nodes 2 --backend file --backend sqlite --json",
+    )
+)
+@click.option(
+    "--log",
+    metavar="NAME",
+    help="The shared log.  [default: that of --dir; else nats, or the only one installed]",
+)
+@click.option("--nodes", type=click.IntRange(0, 500), default=3, show_default=True)
+@click.option(
+    "--dir",
+    "directory",
+    type=UserPath(file_okay=False),
+    default=Path("dengine-cluster"),
+    show_default=True,
+    help="Holds the data of all servers and nodes; the next `up` reuses it.",
+)
+@click.option(
+    "--backend",
+    "backends",
+    metavar="NAME",
+    multiple=True,
+    help="Of all nodes, or repeated once for each node.  [default: file]",
+)
+@click.option(
+    "--machine", metavar="MODULE:CLASS", help="Run this Machine class, in place of a backend."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1024, 65000),
+    default=9081,
+    show_default=True,
+    help="Of the first node. The others follow, and are the same at every start.",
+)
+@json_option
+def up(
+    log: str | None,
+    nodes: int,
+    directory: Path,
+    backends: tuple[str, ...],
+    machine: str | None,
+    port: int,
+    as_json: bool,
+) -> None:
+    """Run the servers of a log and some nodes on this host, until SIGTERM or Ctrl-C."""
+    from dengine_sm.cli._local_cluster import LocalCluster
+
+    if len(backends) not in (0, 1, nodes):
+        raise click.UsageError(
+            f"--backend is given {len(backends)} times for {nodes} nodes; expected once for all, "
+            "or once for each"
+        )
+    directory = directory.resolve()
+    local, show = LocalCluster(directory, port, log), print_json if as_json else _print_event
+    with storage_errors(directory, "create"):
+        directory.parent.mkdir(parents=True, exist_ok=True)  # servers may run as another user
+        make_directory(directory)
+    lock = DirectoryLock(directory)  # a running cluster keeps its configuration
+    lock.acquire()
+    for stop in _STOP_SIGNALS:
+        if stop == signal.SIGTERM or signal.getsignal(stop) != signal.SIG_IGN:  # as by nohup
+            signal.signal(stop, signal.default_int_handler)
+    try:
+        for event in local.start_servers():
+            show(event)
+        for number in range(nodes):
+            backend = backends[number % len(backends)] if backends else None
+            local.start_node(backend, machine, as_json=as_json)
+        if not as_json:
+            count = len(local.servers)
+            click.echo(f"{count} servers, with logs in {directory}, and {nodes} nodes are starting")
+            click.echo("Ctrl-C stops them")
+        for event in local.events():
+            show(event)
+    except KeyboardInterrupt:
+        pass
+    finally:
+        for stop in _STOP_SIGNALS:
+            signal.signal(stop, signal.SIG_IGN)
+        local.stop()
+        lock.release()
+
+
+def _print_event(event: dict[str, Any]) -> None:
+    text = _TEXTS[event["event"]].format_map(event)
+    if event["event"] == "server":
+        more = [key for key in event if key not in ("event", "name", "url")]
+        text += "".join(f", {key} {event[key]}" for key in more)
+    click.echo(text, err=event["event"] == "ended")
+
+
+@cluster.command(
+    hidden=True,
+    add_help_option=False,
+    context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
+)
+def check() -> None:
+    """Fail with the replacement of this command."""
+    raise click.UsageError(
+        "'cluster check' was removed; use 'dengine-sm status', which shows the stream's leader, "
+        "replicas and nodes. Each node checks the servers and the stream when it starts"
+    )
+
+
+@cluster.command(
+    epilog=example(
+        "dengine-sm cluster seed --config node.toml --from /var/lib/single-node",
+        "dengine-sm cluster seed --config node.toml --archive backup.tar",
+    )
+)
+@click.option(
+    "--config",
+    "file",
+    required=True,
+    type=InputFile(exists=True, dir_okay=False),
+    help="Of any node of the new cluster.",
+)
+@click.option(
+    "--from",
+    "source",
+    type=UserPath(exists=True, file_okay=False),
+    help="Data directory of a node that is stopped.",
+)
+@click.option(
+    "--archive",
+    type=InputFile(exists=True, dir_okay=False),
+    help="In place of --from: a backup, a snapshot of etcd or a .dsnap file; - for standard input.",
+)
+@click.option("--machine", metavar="MODULE:CLASS", help="The Machine class of the --from node.")
+@_bump_option
+@json_option
+def seed(
+    file: Path,
+    source: Path | None,
+    archive: Path | None,
+    machine: str | None,
+    bump_revision: int | None,
+    as_json: bool,
+) -> None:
+    """Seed a new shared log with a backup, or with the data of a stopped node."""
+    from dengine_sm.node.backup import _bumped, _seed, _unopened_log
+
+    origin = source or archive
+    if origin is None or (source and archive):
+        raise click.UsageError("expected either --from DIRECTORY or --archive FILE")
+    config = load_node_config(file, None, None)
+    with tempfile.TemporaryDirectory(prefix="dengine-sm-") as name:
+        work, engine = Path(name), config.log.engine
+        log, options = _unopened_log(config, work / "log")
+        if not log.is_shared:
+            raise ConfigError(
+                f"{file}: the log {engine!r} is not shared; for a single node, run: dengine-sm "
+                "restore BACKUP --data-dir DIRECTORY"
+            )
+        if not hasattr(log, "seed"):
+            raise ConfigError(f"the log {engine!r} cannot be seeded: it has no method 'seed'")
+        snapshot = _of_directory(source, config, machine, work) if source else _unpack(origin, work)
+        if bump_revision:
+            snapshot = _bumped(snapshot, bump_revision, work / "bumped")
+        term = run_async(_seed(log, snapshot))
+    last = snapshot.metadata.last_included
+    if archive and bump_revision is None:
+        _warn_of_old_revisions(snapshot.metadata, "seed a new log")
+    stream = getattr(options, "stream", None)  # scripts of earlier releases read it
+    kind, name = ("stream", stream) if stream else ("log", engine)
+    if as_json:
+        print_json({"event": "seeded", kind: name, "term": term, "index": last.index})
+    else:
+        click.echo(f"the {kind} {name!r} starts after {last}; start the nodes")
+
+
+def _unpack(archive: Path, work: Path) -> PublishedSnapshot:
+    from dengine_sm.node.backup import _unpack
+
+    with open_backup(archive) as stream:
+        return _unpack(stream, work / "unpacked")
+
+
+def _of_directory(
+    source: Path, config: NodeConfig, machine: str | None, work: Path
+) -> PublishedSnapshot:
+    """Return all that a stopped node has, if its log can be replayed; else its newest snapshot."""
+    import attrs
+
+    from dengine_sm.config import LogSection
+    from dengine_sm.log.files import _segment_paths, check_log
+    from dengine_sm.node.builder import ON
+    from dengine_sm.node.directory import reached_in, stored_by
+    from dengine_sm.snapshots import SnapshotStore
+
+    newest = next(iter(SnapshotStore(source / "snapshots").list()), None)
+    if newest is None and (archives := sorted(source.glob("snapshots/*.dsnap"))):
+        return _unpack(archives[-1], work)
+    first = newest.metadata.last_included.index + 1 if newest else 1
+    last, advice = reached_in(source).index, "to keep them, seed a new log with a backup"
+    if stored_by(source) and _segment_paths(source / "log") and not (source / "log/NODE").exists():
+        last, advice = check_log(source / "log")[0][-1].last_id.index, "add --machine MODULE:CLASS"
+        node = attrs.evolve(config.node, data_dir=source)
+        stopped = attrs.evolve(config, node=node, log=LogSection())
+        stopped, ran = machine_of_stopped(stopped, machine)
+        if last >= first and (machine or ran == stored_by(source).partition(ON)[0]):
+            run_async(_write_stopped(stopped, ran, work / "backup"))
+            return _unpack(work / "backup", work)
+        if newest is None and last:
+            raise SnapshotError(f"{source}: has no snapshot; to replay its log, {advice}")
+        advice = f"to keep them, seed a new log and {advice}"
+    if newest is None:
+        raise SnapshotError(f"{source}: has no snapshot; 'dengine-sm snapshot' takes one")
+    newest.verify()
+    if last >= first:
+        click.echo(
+            f"warning: {as_typed(source)}: entries {first} to {last} are newer than its newest "
+            f"snapshot, and are left out; {advice}",
+            err=True,
+        )
+    return newest
