@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-import shlex
+import re
 from urllib.parse import parse_qsl, unquote, urlencode
 
 from dengine_sm.errors import ConfigError
 
 _FORM = "expected postgresql://USER@HOST:PORT,HOST:PORT/DATABASE, or key=value pairs"
+_PAIR = re.compile(r"\s*(\w+)\s*=\s*(?:'((?:\\.|[^\\'])*)'|((?:\\.|[^\\\s'])+))\s*")
+_NOT_FOR_THE_DRIVER = {
+    "connect_timeout": "set timeout_s instead",
+    "pgbouncer": "set pgbouncer = true in [log.options] instead",
+    "ssl": "use sslmode",
+    "hostaddr": "use host",
+    "channel_binding": "remove it; sslmode=verify-full authenticates the server",
+    "keepalives": "remove it; nodes notice a dead connection by themselves",
+}
 
 
 def servers_of(dsn: str) -> dict[str, str]:
@@ -20,8 +29,12 @@ def servers_of(dsn: str) -> dict[str, str]:
         raise ConfigError(f"log.options.dsn is not set: {_FORM}")
     if pairs.pop("target_session_attrs", "any") not in ("any", "primary", "read-write"):
         raise ConfigError("log.options.dsn: target_session_attrs: a node needs the primary")
-    if "connect_timeout" in pairs:
-        raise ConfigError("log.options.dsn: connect_timeout has no effect; set timeout_s instead")
+    for key, advice in _NOT_FOR_THE_DRIVER.items():
+        if key in pairs:
+            raise ConfigError(f"log.options.dsn: {key} has no effect; {advice}")
+    # With other separators, such as semicolons, a password would be shown as part of a name.
+    if any("=" in pairs.get(key, "") for key in ("host", "user", "dbname")):
+        raise ConfigError(f"log.options.dsn: {_FORM}, separated by spaces")
     hosts, ports = pairs.pop("host", "").split(","), pairs.pop("port", "").split(",")
     if len(ports) not in (1, len(hosts)) or not all(one.isdecimal() for one in ports if one):
         raise ConfigError(f"log.options.dsn: {_FORM}, with one port or one for each host")
@@ -36,7 +49,9 @@ def servers_of(dsn: str) -> dict[str, str]:
 
 
 def _of_pairs(dsn: str) -> dict[str, str]:
-    return dict(word.split("=", 1) for word in shlex.split(dsn))
+    if _PAIR.sub("", dsn).strip():
+        raise ValueError
+    return {key: re.sub(r"\\(.)", r"\1", one or two) for key, one, two in _PAIR.findall(dsn)}
 
 
 def _of_uri(uri: str) -> dict[str, str]:
