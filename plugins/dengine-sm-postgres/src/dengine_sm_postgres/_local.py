@@ -66,8 +66,8 @@ class LocalServer:
                     self.directory.rmdir()
                 raise ConfigError(
                     f"PostgreSQL refuses to run as root, so it runs as 'nobody', who cannot enter "
-                    f"{parent}; choose a directory elsewhere, such as --dir "
-                    "/var/tmp/dengine-cluster, or run as another user"
+                    f"{parent}; choose a directory elsewhere, such as "
+                    "--dir /var/tmp/dengine-cluster, or run as another user"
                 )
 
     def _write_secret(self, name: str, text: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable
 from typing import Any
@@ -18,9 +19,12 @@ _TRANSIENT = ("08", "25006", "40", "53300", "55P03", "57", "23505")
 """SQLSTATEs: connection, standby, conflict, too many clients, lock, shutdown, a lost race."""
 _OWN = {"DS002": DataLossError, "DS003": PurgedError}
 _TIMELINE = """SELECT CASE WHEN pg_is_in_recovery() THEN 0
-    ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int END"""
+    ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int END,
+    pg_backend_pid()"""
 _PROBE_S, _STALLED_S, _IDLE_PROBE_S = 0.1, 0.25, 5.0
 _FIRST_LIMIT_S = 5.0
+
+logger = logging.getLogger("dengine_sm.log")
 
 
 class Primary:
@@ -38,6 +42,8 @@ class Primary:
         self._idle: list[Any] = []
         self._busy: dict[asyncio.Timeout, float] = {}
         self._listening: Any = None
+        self._pooled: set[str] = set()
+        """Through a pooler, a statement's name may mean another process's statement."""
         self._limits_s: dict[str, float] = {}
         """Doubled whenever a statement took too long: its link may be slow, not dead."""
         self._watching = [asyncio.create_task(self._watch(name)) for name in servers]
@@ -60,8 +66,7 @@ class Primary:
         self.name, self._idle = name, []
         (self._found.set if name else self._found.clear)()
 
-    async def _connect(self, name: str) -> Any:
-        cached = 100 if self._listen else 0
+    async def _connect(self, name: str, cached: int = 0) -> Any:
         return await asyncpg.connect(self._servers[name], timeout=3, statement_cache_size=cached)
 
     async def _watch(self, name: str) -> None:
@@ -82,7 +87,9 @@ class Primary:
     async def _probe(self, name: str) -> None:
         connection = await self._connect(name)
         try:
-            timeline = await connection.fetchval(_TIMELINE, timeout=3)
+            timeline, pid = await connection.fetchrow(_TIMELINE, timeout=3)
+            if self._listen and pid != connection.get_server_pid() and name not in self._pooled:
+                await self._examine_pooler(name, pid)
             await connection.close(timeout=1)
         finally:
             connection.terminate()
@@ -91,6 +98,17 @@ class Primary:
         if timeline > self._timeline or not self.name:
             self._timeline = timeline
             self._use(name)
+
+    async def _examine_pooler(self, name: str, pid: int) -> None:
+        """Stop listening if a second client gets the session of one that is still connected."""
+        other = await self._connect(name)
+        try:
+            if await other.fetchval("SELECT pg_backend_pid()", timeout=3) == pid:
+                logger.warning("%s pools transactions; set pgbouncer = true in [log.options]", name)
+                self._listen = None
+        finally:
+            other.terminate()
+        self._pooled.add(name)
 
     async def _wait(self) -> None:
         """Wait a moment for a primary."""
@@ -141,7 +159,8 @@ class Primary:
     async def _open(self, name: str) -> Any:
         if not name:
             raise ConnectionError("the connection was closed")
-        connection = await self._connect(name)
+        is_direct = self._listen and name not in self._pooled
+        connection = await self._connect(name, 100 if is_direct else 0)
         try:
             # A commit whose wait for the standby is cancelled succeeds, with only a warning.
             connection.add_log_listener(_end_at_warning)

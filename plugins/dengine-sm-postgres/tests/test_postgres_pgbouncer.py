@@ -1,0 +1,76 @@
+"""Nodes that reach the database through a real PgBouncer."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import socket
+import subprocess
+from contextlib import suppress
+from itertools import cycle
+
+import pytest
+from postgres_machinery import free_port, until
+
+from dengine_sm.kv import Put, encode_command
+from dengine_sm.platform import signal_at_parent_death
+
+PROGRAM = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
+pytestmark = pytest.mark.skipif(not PROGRAM, reason="on Debian: apt-get install pgbouncer")
+
+
+def is_listening(port):
+    with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
+        return True
+    return False
+
+
+@pytest.fixture(scope="module")
+def pooler(one_database):
+    """Yield a connection string that lacks the database: one for each pool mode."""
+    server, port = one_database.primary, free_port()
+    target = f"host=127.0.0.1 port={server.port} dbname=postgres"
+    (server.directory / "users").write_text(f'"dengine" "{server.password}"\n')
+    (server.directory / "pgbouncer.ini").write_text(
+        f"[databases]\nsession = {target} pool_mode=session\n"
+        f"transaction = {target} pool_mode=transaction pool_size=2\n"
+        f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
+        "auth_type = plain\nauth_file = users\n"
+    )
+    with subprocess.Popen(
+        [PROGRAM, "--quiet", "pgbouncer.ini"],
+        cwd=server.directory,
+        user=server.directory.stat().st_uid,
+        preexec_fn=signal_at_parent_death(signal.SIGKILL),
+    ) as process:
+        try:
+            until(lambda: is_listening(port))
+            yield f"postgresql://dengine:{server.password}@127.0.0.1:{port}/"
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_set"), [("session", False), ("transaction", False), ("transaction", True)]
+)
+async def test_nodes_work_through_a_pooler(database, pooler, tmp_path, caplog, mode, is_set):
+    options = {"dsn": pooler + mode, "pgbouncer": is_set}
+
+    async with (
+        database.node(tmp_path, "one", **options) as one,
+        database.node(tmp_path, "two", **options) as two,
+    ):
+        keys = [b"%03d" % number for number in range(100)]
+        await asyncio.gather(
+            *(
+                node.propose(encode_command(Put(key, b"")))
+                for key, node in zip(keys, cycle([one, two]), strict=False)
+            )
+        )
+        await one.take_snapshot()
+        async with database.node(tmp_path, "three", **options) as three:
+            for node in (one, two, three):
+                assert keys == [key for key, _ in (await node.scan()).entries]
+    assert ("set pgbouncer = true" in caplog.text) == (mode == "transaction" and not is_set)
