@@ -18,6 +18,7 @@ from __future__ import annotations
 import difflib
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
@@ -187,9 +188,11 @@ def find(kind: type[Plug], name: str) -> Plug:
     """Return what a plugin registers under a name; imports no other plugin.
 
     Raises:
-        PluginError: no plugin has this name, two have it, or it does not load.
+        PluginError: no plugin has this name, two have it for this kind, or it does not load.
     """
     points: list[EntryPoint] = list(entry_points(group=GROUP, name=name))
+    if len(points) > 1:  # a backend and a log may have one name
+        points = [one for one in points if not _has_only_others(one, kind)] or points[:1]
     _refuse_conflict(name, [*map(_distribution, points)])
     if points:
         plugs = [plug for plug in _load(points[0], kind) if plug.name == name]
@@ -202,6 +205,12 @@ def find(kind: type[Plug], name: str) -> Plug:
     if not plugs:
         raise _not_found(kind, name, points)
     return plugs[0]
+
+
+def _has_only_others(point: EntryPoint, kind: type[Plug]) -> bool:
+    with suppress(PluginError):
+        return not _load(point, kind) and any(_load(point, other) for other in _HOOKS)
+    return False
 
 
 def _spelling(kind: type[Plug], name: str) -> str:
