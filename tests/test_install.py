@@ -116,6 +116,7 @@ def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
     with user.node():
         user.run("dengine-sm put greeting hello")
         assert user.run("dengine-sm get greeting") == "hello"
+    assert user.hint("dengine-sm cluster up").endswith("plugins/dengine-sm-postgres'")
     hint = user.hint("dengine-sm conformance file")
     assert hint == f"pip install '{tmp_path}/a clone[conformance]'"
     user.link(EXTRAS["conformance"])
@@ -132,14 +133,18 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
     def files(folder):
         return {path.relative_to(folder) for path in folder.glob("dengine_sm/**/*.*")}
 
-    user.link(EXTRAS["conformance"] + EXTRAS["uvloop"])
+    user.link(EXTRAS["conformance"] + EXTRAS["uvloop"] + ["asyncpg"])
 
     output = user.in_clone(
-        "pip install '.[server,conformance,uvloop,rocksdb,lmdb,sqlite,nats,all]'"
+        "pip install '.[server,conformance,uvloop,rocksdb,lmdb,sqlite,nats,all]' "
+        "./plugins/dengine-sm-postgres"
     )
 
     assert "does not provide" not in output
     assert files(tmp_path / "a clone") - files(user.packages) == set()
+    assert (user.packages / "dengine_sm_postgres/schema.sql").is_file()
+    log = "DENGINE_SM__LOG__ENGINE=postgres DENGINE_SM__LOG__OPTIONS__DSN=host=127.0.0.1"
+    user.run(f"{log} dengine-sm config check")
 
 
 def test_no_install_line_takes_our_names_from_an_index():
