@@ -41,6 +41,14 @@ class Response:
 
 
 _STATUSES = {b"%d" % status: status for status in Status}
+_OF_HTTP = {
+    "400": Status.INTERNAL,
+    "401": Status.UNAUTHENTICATED,
+    "403": Status.PERMISSION_DENIED,
+    "404": Status.UNIMPLEMENTED,
+    **dict.fromkeys(("429", "502", "503", "504"), Status.UNAVAILABLE),
+}
+"""For a proxy's own responses; others are UNKNOWN. Source: gRPC's http-grpc-status-mapping.md."""
 
 
 def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
@@ -96,9 +104,11 @@ class ClientCall(Stream):
         if headers.status is not None:
             if headers.status:
                 self.error = RpcError(headers.status, headers.message)
-        elif headers.http_status != "200" or ended:
+        elif ended or not headers.http_status.startswith(("200", "1")):  # 1xx precede a response
             text = f"HTTP status {headers.http_status} and no gRPC status"
-            self.error = RpcError(Status.UNKNOWN, text)
+            # A rate limit refuses before forwarding; a 5xx may come after the server has acted.
+            kind = NotSentError if headers.http_status == "429" else RpcError
+            self.error = kind(_OF_HTTP.get(headers.http_status, Status.UNKNOWN), text)
         else:
             return
         self.is_received = True
