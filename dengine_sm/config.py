@@ -9,7 +9,7 @@ import ipaddress
 import json
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +20,20 @@ from dengine_sm import _input
 from dengine_sm._compat import sections
 from dengine_sm._compat.names import old_members
 from dengine_sm.errors import ConfigError
-from dengine_sm.structuring import retired, structure
+from dengine_sm.structuring import _HIDDEN, _masked, _observed, retired, structure
 
 ENV_PREFIX = "DENGINE_SM__"
 _SHORTEST_TOKEN = 20
 """Nobody can guess a longer one."""
+
+
+def _names_only(options: Any) -> str:
+    """Show options without values: only their plugin knows which are secrets."""
+    is_instance = attrs.has(type(options))
+    names = attrs.fields_dict(type(options)) if is_instance else options
+    if not isinstance(names, Mapping):
+        return "..."
+    return "{" + ", ".join(f"{name!r}: ..." for name in names) + "}"
 
 
 @retired(**sections.NODE)
@@ -49,7 +58,7 @@ class StateMachineSection:
 
     backend: str = "file"
     """Name of an installed backend; `dengine-sm backends` lists them."""
-    options: dict[str, Any] = attrs.field(factory=dict)
+    options: dict[str, Any] = attrs.field(factory=dict, repr=_names_only)
     """The backend's own options; with `storage`, those of that one."""
     storage: str = ""
     """If `backend` names a `Machine`: the backend that stores its state."""
@@ -61,7 +70,7 @@ class LogSection:
 
     engine: str = "embedded"
     """Name of an installed commit log; `dengine-sm backends` lists them."""
-    options: dict[str, Any] = attrs.field(factory=dict)
+    options: dict[str, Any] = attrs.field(factory=dict, repr=_names_only)
     """The log's own options."""
 
 
@@ -87,7 +96,7 @@ def host_and_port(_section: Any, attribute: Any, value: str) -> None:
     is_host = bool(re.fullmatch(r"[^:]+|\[.+\]", host))
     if not is_host or not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65535:
         raise ValueError(
-            f"{attribute.name}: expected HOST:PORT such as 127.0.0.1:9081, observed {value!r}"
+            f"{attribute.name}: expected HOST:PORT such as 127.0.0.1:9081, {_observed(value)}"
         )
 
 
@@ -100,7 +109,7 @@ def optional_host_and_port(section: Any, attribute: Any, value: str) -> None:
 def _address(text: str) -> str:
     """Return `HOST:PORT` of a URL; the validator refuses what is neither."""
     if len(_input.items(text)) > 1:
-        raise ValueError(f"expected one address, observed {text!r}")
+        raise ValueError(f"expected one address, observed {_masked(text)!r}")
     try:
         return _input.address(text)
     except ValueError:
@@ -112,8 +121,8 @@ def _listen_address(text: str) -> str:
     if len(several := _input.items(text)) > 1:
         port = _address(several[0]).rpartition(":")[2]
         raise ValueError(
-            f"expected one address, observed {text!r}; a node listens on one only: choose one, or "
-            f"0.0.0.0:{port if port.isdigit() else 'PORT'} for all IPv4 interfaces"
+            f"expected one address, observed {_masked(text)!r}; a node listens on one only: "
+            f"choose one, or 0.0.0.0:{port if port.isdigit() else 'PORT'} for all IPv4 interfaces"
         )
     return _address(text)
 
@@ -227,6 +236,7 @@ def load_config(
         fields = table.items() if isinstance(table, dict) else ()
         document = {section: {name: value for name, value in fields if name.startswith(beginning)}}
     try:
+        _refuse_hidden(document)
         config = structure(NodeConfig, document, where="")
         _check_scheme(document.get("server", {}).get("listen", ""), config.server)
     except ConfigError as exc:
@@ -234,6 +244,26 @@ def load_config(
         text = "\n  - ".join([f"the configuration{where} is wrong:", *exc.problems])
         raise ConfigError(text, problems=exc.problems) from None
     return config
+
+
+def _hidden_in(table: Mapping[str, Any], *above: str) -> Iterator[tuple[str, str]]:
+    """Yield the dotted name and the variable of each value that `config show` has hidden."""
+    for name, value in table.items():
+        place = (*above, name)
+        if isinstance(value, Mapping):
+            yield from _hidden_in(value, *place)
+        elif _HIDDEN in str(value):
+            yield ".".join(place), ENV_PREFIX + "__".join(place).upper()
+
+
+def _refuse_hidden(document: Mapping[str, Any]) -> None:
+    problems = [
+        f"{name}: 'config show' has written {_HIDDEN} in place of a secret; put the secret there, "
+        f"or set {variable}"
+        for name, variable in _hidden_in(document)
+    ]
+    if problems:
+        raise ConfigError("\n".join(problems), problems=problems)
 
 
 def _check_scheme(listen: str, server: ServerSection) -> None:
@@ -273,7 +303,8 @@ def _put(table: dict[str, Any], place: list[str], value: Any) -> None:
     if below:
         inner = table.get(name, {})
         if not isinstance(inner, dict):
-            raise ConfigError(f"{name}: expected a table for {'.'.join(below)}, observed {inner!r}")
+            shown = _masked({name: inner})[name]
+            raise ConfigError(f"{name}: expected a table for {'.'.join(below)}, observed {shown!r}")
         table[name] = inner = dict(inner)
         _put(inner, below, value)
     elif isinstance(value, dict) and isinstance(table.get(name), dict):
@@ -304,15 +335,19 @@ def parse_options(options: Iterable[str]) -> dict[str, Any]:
     for option in options:
         key, equals, text = option.partition("=")
         if not equals or not key:
-            raise ConfigError(f"option {option!r}: expected K=V")
+            raise ConfigError(f"option {_masked(option)!r}: expected K=V")
         parsed[key.strip()] = _parse(text)
     return parsed
 
 
 def config_to_toml(config: NodeConfig) -> str:
-    """Return a TOML file that `load_config` reads back as an equal config."""
+    """Return a TOML file that `load_config` reads back as an equal config, with its secrets."""
+    return _sections_to_toml(attrs.asdict(config))
+
+
+def _sections_to_toml(document: Mapping[str, Any]) -> str:
     lines = []
-    for section, fields in attrs.asdict(config).items():
+    for section, fields in document.items():
         lines.append(f"\n[{section}]")
         lines += [f"{name} = {_toml(value)}" for name, value in fields.items()]
     return "\n".join(lines).lstrip() + "\n"

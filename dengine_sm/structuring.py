@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import difflib
 import functools
+import re
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path
@@ -32,6 +33,15 @@ _WITH_UNIT: dict[str, Callable[[str], Any]] = {
     "_s": _input.duration,
     "_ms": functools.partial(_input.duration, unit="ms"),
 }
+_HIDDEN = "<hidden>"
+_SECRET_NAME = re.compile(r"(password|passwd|passphrase|secret|token|dsn)$", re.IGNORECASE)
+_CREDENTIALS = (
+    r"(?<=://).+(?=@)",
+    r"^[^\s:/@]+:(?!//).+(?=@)",
+    r"(?i)(?:(?<=password=)|(?<=passwd=)|(?<=secret=)|(?<=token=)|(?<=key=)).+",
+    r"(?i)(?<=password =).+",
+)
+"""In URLs with and without a scheme, and in their parameters. Greedy, as users forget to escape."""
 
 
 def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
@@ -57,11 +67,81 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
     except (BaseValidationError, ValueError) as exc:
         described = transform_error(exc, where, _describe)
     problems = []
+    secrets = sorted(_secrets_in(table, cls), key=lambda pair: -len(pair[0]))
     for text in described:
         lines, _, place = text.rpartition(" @ ")
+        for secret, shown in secrets:  # validators and converters of plugins quote values
+            lines = lines.replace(secret, shown)
         problems += [f"{place.lstrip('.')}: {one}".removeprefix(": ") for one in lines.split("\n")]
     heading = [f"{len(problems)} problems:"] if len(problems) > 1 else []
     raise ConfigError("\n  - ".join(heading + problems), problems=problems)
+
+
+def _masked(value: Any, cls: Any = None) -> Any:
+    """Return a value without its secrets; `cls` is the attrs class that a table stands for."""
+    if isinstance(value, Mapping):
+        return {
+            name: _HIDDEN if _is_secret(cls, name, one) else _masked(one, _type_of(cls, name))
+            for name, one in value.items()
+        }
+    if isinstance(value, list | tuple):
+        items = [_masked(one, cls) for one in value]
+        return items if isinstance(value, list) else tuple(items)
+    if isinstance(value, str):
+        for pattern in _CREDENTIALS:
+            value = re.sub(pattern, _HIDDEN, value)
+    return value
+
+
+def _field_of(cls: Any, name: str) -> Any:
+    return attrs.fields_dict(cls).get(name) if cls and attrs.has(cls) else None
+
+
+def _type_of(cls: Any, name: str) -> Any:
+    """Return the attrs class in a field's type, such as that of a list's items."""
+    field = _field_of(cls, name)
+    types = [field.type] if field else []
+    if types and isinstance(types[0], str):
+        with suppress(NameError, TypeError):
+            types = [typing.get_type_hints(cls)[name]]
+    for one in types:  # which grows meanwhile
+        if isinstance(one, type) and attrs.has(one):
+            return one
+        if _collection(one) not in (dict, Mapping):
+            types += typing.get_args(one)
+    return None
+
+
+def _is_secret(cls: Any, name: str, value: Any) -> bool:
+    if value is None or value == "" or isinstance(value, bool):
+        return False
+    field = _field_of(cls, name)
+    return bool((field and field.repr is False) or _SECRET_NAME.search(str(name)))
+
+
+def _secrets_in(value: Any, cls: Any, is_secret: bool = False) -> Iterator[tuple[str, str]]:
+    """Yield the texts that a message must not have, each with its replacement."""
+    if isinstance(value, Mapping | list | tuple) and cls:
+        yield _observed(value), _observed(_masked(value, cls))
+    if isinstance(value, Mapping):
+        for name, one in value.items():
+            hides = is_secret or _is_secret(cls, name, one)
+            yield from _secrets_in(one, _type_of(cls, name), hides)
+    elif isinstance(value, list | tuple):
+        for one in value:
+            yield from _secrets_in(one, cls, is_secret)
+    elif (shown := _HIDDEN if is_secret else _masked(value)) != value:
+        if isinstance(value, str):
+            yield f"{value!r:.80}", repr(shown)
+            yield repr(value), repr(shown)
+            for part in () if is_secret else _input.items(value):
+                yield part, _masked(part)
+        if len(str(value)) > 3:  # a shorter one is a part of many words
+            yield str(value), shown
+
+
+def _observed(value: Any) -> str:
+    return f"observed {_masked(value)!r:.80}"
 
 
 @functools.cache
@@ -85,7 +165,7 @@ def _converter() -> Any:
 def _expect(value: Any, *types: type) -> Any:
     """Return a value of one of the types; True is no integer."""
     if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
-        raise ValueError(f"expected {types[0].__name__}, observed {value!r:.80}")
+        raise ValueError(f"expected {types[0].__name__}, {_observed(value)}")
     return value
 
 
@@ -116,7 +196,7 @@ def _choice_hook(type_: Any) -> Callable[[Any, Any], Any]:
         text = str(getattr(value, "value", value))
         found = exact[text] if text in exact else folded.get(text.strip().lower())
         if found is None:
-            raise ValueError(f"expected {' or '.join(map(repr, exact))}, observed {value!r:.80}")
+            raise ValueError(f"expected {' or '.join(map(repr, exact))}, {_observed(value)}")
         return found
 
     return hook
@@ -143,11 +223,16 @@ def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
         for field in attrs.fields(cls)
         if field.validator or "parse" in field.metadata or field.name.endswith(tuple(_WITH_UNIT))
     }
+    validated |= {
+        field.name: override(struct_hook=functools.partial(_secret, converter, field))
+        for field in attrs.fields(cls)
+        if field.repr is False and field.init
+    }
     structure_fields: Any = make_dict_structure_fn(cls, converter, **validated)
 
     def hook(value: Any, _: Any) -> Any:
         if not isinstance(value, Mapping):
-            raise ValueError(f"expected a table, observed {value!r:.80}")
+            raise ValueError(f"expected a table, {_observed(value)}")
         current, old = translate(cls, value, warn_operator)
         instance = structure_fields(current, cls)
         remember(instance, old)
@@ -163,6 +248,17 @@ def _validated(converter: Converter, field: Any, value: Any, type_: Any) -> Any:
         if field.validator:
             field.validator(None, field, structured)
     return structured
+
+
+def _secret(converter: Converter, field: Any, value: Any, type_: Any) -> Any:
+    """Do the same, and leave the value out of the message."""
+    try:
+        return _validated(converter, field, value, type_)
+    except ValueError as exc:
+        expected, has_value, _ = str(exc.args[0] if exc.args else "").partition("observed ")
+        if not has_value:
+            raise
+        raise ValueError(f"{expected}observed {_HIDDEN} ({type(value).__name__})") from None
 
 
 def _parsed(field: Any, value: Any, type_: Any) -> Any:

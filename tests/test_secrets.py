@@ -1,0 +1,159 @@
+"""Secrets of the configuration appear in no output."""
+
+from __future__ import annotations
+
+import json
+import traceback
+
+import attrs
+import pytest
+from click.testing import CliRunner
+
+from dengine_sm import ConfigError, load_config, plugins
+from dengine_sm.cli import main
+from dengine_sm.config import LogSection, NodeConfig, ServerSection, parse_options
+from dengine_sm.structuring import structure
+
+SECRET = "hunter2-" * 15
+CONFIG = f"""
+[server]
+root_token = "{SECRET}"
+[log]
+engine = "vault"
+[log.options]
+pin = "{SECRET}"
+servers = ["a://me:{SECRET}@host:1"]
+replicas = 3
+"""
+
+
+@attrs.frozen
+class Login:
+    code: str = attrs.field(default="", repr=False)
+
+
+@attrs.frozen
+class Options:
+    pin: str = attrs.field(default="", repr=False, validator=attrs.validators.matches_re("h*"))
+    servers: list[str] = attrs.field(factory=list)
+    url: str = attrs.field(default="", validator=attrs.validators.in_([""]))
+    logins: list[Login] = attrs.field(factory=list)
+    replicas: int = 1
+
+
+@pytest.fixture
+def file(tmp_path):
+    (path := tmp_path / "node.toml").write_text(CONFIG)
+    return path
+
+
+@pytest.fixture
+def installed(monkeypatch):
+    monkeypatch.setattr(plugins, "find", lambda _, name: plugins.LogBackend(name, print, Options))
+
+
+def show(*arguments):
+    result = CliRunner().invoke(main, ["config", "show", *map(str, arguments)])
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+@pytest.mark.usefixtures("installed")
+def test_show_hides_secrets_and_undeclared_options(file):
+    file.write_text(f'{CONFIG}pinn = "{SECRET}"\nlogins = [{{code = "{SECRET}"}}]')
+
+    shown = json.loads(show(file, "--json"))
+
+    assert shown["server"]["root_token"] == "<hidden>"
+    assert shown["log"]["options"] == {
+        "pin": "<hidden>",
+        "pinn": "<hidden>",
+        "servers": ["a://<hidden>@host:1"],
+        "logins": [{"code": "<hidden>"}],
+        "replicas": 3,
+    }
+    assert "hunter2" not in show(file)
+
+
+def test_show_hides_all_options_of_a_missing_plugin(file):
+    assert set(json.loads(show(file, "--json"))["log"]["options"].values()) == {"<hidden>"}
+
+
+@pytest.mark.usefixtures("installed")
+def test_a_shown_file_is_refused_until_its_secrets_are_given(file):
+    original = load_config(file, environ={})
+    variables = {
+        "DENGINE_SM__SERVER__ROOT_TOKEN": SECRET,
+        "DENGINE_SM__LOG__OPTIONS__PIN": SECRET,
+        "DENGINE_SM__LOG__OPTIONS__SERVERS": f'["a://me:{SECRET}@host:1"]',
+    }
+
+    file.write_text(shown := show(file))
+
+    with pytest.raises(ConfigError) as caught:
+        load_config(file, environ={})
+    assert all(name in shown and name in str(caught.value) for name in variables)
+    assert load_config(file, environ=variables) == original
+
+
+def test_the_flag_shows_a_complete_file(file):
+    original = load_config(file, environ={})
+
+    file.write_text(show(file, "--show-secrets"))
+
+    assert load_config(file, environ={}) == original
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f'server.root_token = ["{SECRET}"]',
+        f'server = [{{root_token = "{SECRET}"}}]',
+        f'server.listen = "http://me:{SECRET}@host:1"',
+        f'server.listen = "http://me:{SECRET}@host:1,http://host:2"',
+        f'server.advertise = "me:{SECRET}@host:1"',
+        f'server.enabled = "a://me:{SECRET}@host"',
+        f'log = "postgresql://host/db?password={SECRET}"',
+        f'log.options = "host=a password={SECRET}"',
+        f'server.root_token = "{SECRET}',
+    ],
+)
+def test_check_quotes_no_secret(file, text):
+    file.write_text(text)
+
+    result = CliRunner().invoke(main, ["config", "check", "--json", str(file)])
+
+    assert result.exit_code == 3
+    assert "hunter2" not in result.output
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        {"pin": "x" + SECRET},
+        {"pin": [SECRET]},
+        {"pin": {"a": SECRET}},
+        {"servers": f"a://me:{SECRET}@host"},
+        {"url": f"a://me:a/b@{SECRET}@host"},
+        {"logins": [{"code": [SECRET]}]},
+        {"logins": {"code": SECRET}},
+    ],
+)
+def test_a_wrong_option_quotes_no_secret(table):
+    with pytest.raises(ConfigError) as caught:
+        structure(Options, table, where="log.options")
+
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_an_option_without_a_name_is_not_quoted():
+    with pytest.raises(ConfigError, match="a://<hidden>@host"):
+        parse_options([f"a://me:{SECRET}@host"])
+
+
+@pytest.mark.parametrize("options", [{"pin": SECRET}, Options(servers=[f"a://me:{SECRET}@host"])])
+def test_a_repr_has_no_secret(options):
+    config = NodeConfig(log=LogSection("vault", options), server=ServerSection(root_token=SECRET))
+
+    assert "'pin': ..." in repr(config)
+    assert "hunter2" not in repr(config)
