@@ -266,8 +266,9 @@ class Client:
     ) -> Changes[Event]:
         """Yield every change of a key, or of all keys with a prefix: once, and in order.
 
-        When the connection breaks, it goes on where it was, at any server. Once it has begun, it
-        waits for a server as long as it takes. A timeout around `anext` does not end it.
+        When the connection breaks, or the node is cut off from its log, it resumes at any server.
+        Once it has begun, it waits for a server as long as it takes. A timeout around `anext` does
+        not end it.
 
         Args:
             key: one key.

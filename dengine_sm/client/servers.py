@@ -41,6 +41,13 @@ _NOTHING_DONE = {
 """Statuses that say that no command was committed."""
 _OF_ONE_SERVER = {Status.FAILED_PRECONDITION, Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED}
 """Statuses after which another server may do better."""
+_NO_LEADER = "etcdserver: no leader"
+"""etcd's services say so when the log is out of reach, and no command was committed."""
+
+
+def _is_cut_off(error: ClientError) -> bool:
+    """Tell whether the node is up, and has refused because it cannot reach its log."""
+    return str(error).endswith((_NO_LEADER, "this node is cut off from the log"))
 
 
 async def pause_after(
@@ -52,6 +59,8 @@ async def pause_after(
     """
     if error.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         raise error
+    if _is_cut_off(error):  # refusing costs the node little
+        longest_s = min(longest_s, 2 * _PAUSE_S)
     longest_s = min(longest_s, _PAUSE_S * 2 ** min(failures, 16))
     await asyncio.sleep(random.uniform(0, longest_s))  # noqa: S311
 
@@ -92,6 +101,8 @@ class Servers:
         self._limits = attrs.evolve(_LIMITS, handshake_s=timeout_s / len(targets))
         self._ssl_context = ssl_context
         self._metadata = metadata
+        self._with_leader = {**metadata, "hasleader": "true"}
+        """A node that is cut off from its log refuses such a call, or ends such a stream."""
         self._channels: list[Channel] = []
         self._streaming: Counter[tuple[int, str, Channel]] = Counter()
         """Open streams by server, method and connection."""
@@ -166,6 +177,8 @@ class Servers:
 
         Each server has an equal share of the time to connect, and to answer what can be repeated.
         Any other write waits for the server that it was sent to as long as there is time.
+        Nodes that are cut off are skipped. If no other server answers, the call waits at the first
+        of them, as the log may come back in time.
 
         Args:
             path: of the method.
@@ -184,22 +197,28 @@ class Servers:
         deadline_s = loop.time() + (self.timeout_s if timeout_s is None else timeout_s)
         first, count = self._current, len(self._channels)
         error = self._closed()
-        for asked, index in enumerate((*range(first, count), *range(first))):
+        order = [*range(first, count), *range(first)]
+        for asked, index in enumerate(order):  # which may grow meanwhile
             left_s = deadline_s - loop.time()
             if left_s <= 0 or not self._channels:
                 break
             channel = self._channels[index]
-            limit_s = left_s if writes and not in_session else left_s / (count - asked)
+            limit_s = left_s if writes and not in_session else left_s / (len(order) - asked)
+            metadata = self._with_leader if asked < count and count > 1 else self._metadata
             try:
-                answer = await channel.call(path, data, limit_s, self._metadata)
+                answer = await channel.call(path, data, limit_s, metadata)
                 return response_type.FromString(answer)
             except RpcError as exc:
                 error = self._failed(index, exc, writes)
                 if exc.status not in _OF_ONE_SERVER or not error.outcome_known:
                     break
+                if len(order) == count > 1 and _is_cut_off(error):
+                    order.append(index)
         raise error
 
-    async def stream(self, path: str, stack: AsyncExitStack) -> ClientCall:
+    async def stream(
+        self, path: str, stack: AsyncExitStack, *, needs_leader: bool = False
+    ) -> ClientCall:
         """Start a call of any length; it fails soon after its server has become silent.
 
         Streams of one method share connections, apart from that of the short calls.
@@ -208,6 +227,7 @@ class Servers:
             path: of the method.
             stack: ends the call, and translates its errors. The callers are async generators, and
                 an event loop that ends would close an `asynccontextmanager` beneath them.
+            needs_leader: whether it also fails when its node is cut off from the log.
 
         Raises:
             ClientError: `code` is `UNAVAILABLE` if another try may do better.
@@ -229,7 +249,7 @@ class Servers:
 
         self._streaming[shared] += 1
         stack.push_async_exit(leave)
-        call = await channel.open(path, None, self._metadata)
+        call = await channel.open(path, None, self._with_leader if needs_leader else self._metadata)
         stack.callback(call.cancel)
         return call
 
@@ -252,6 +272,7 @@ class Servers:
         if error.status in _OF_ONE_SERVER and self._current == index:
             self._current = (index + 1) % len(self.targets)
         is_known = not writes or isinstance(error, NotSentError) or error.status in _NOTHING_DONE
+        is_known = is_known or error.message == _NO_LEADER
         doubt = "" if is_known else "; the write may or may not have happened"
         result = ClientError(
             f"server {self.targets[index]!r}: {error}{doubt}",

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from typing import Any, Generic, Self, TypeVar
 
 from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.client.servers import Servers, pause_after
+from dengine_sm.client.servers import Servers, _is_cut_off, pause_after
 from dengine_sm.errors import ClientError, RevisionError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event, KeyValue
@@ -58,6 +58,8 @@ def watch_query(
 
     async def follow() -> AsyncGenerator[T]:
         nonlocal last
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + servers.timeout_s
         failures = 0
         while True:
             try:
@@ -72,7 +74,8 @@ def watch_query(
                             yield decode(result)
             except ClientError as exc:
                 failures += 1
-                if last is None and failures >= len(servers.targets):
+                may_recover = _is_cut_off(exc) and now_s() < deadline_s
+                if last is None and failures >= len(servers.targets) and not may_recover:
                     raise
                 await pause_after(exc, failures, longest_s=1.0)
 
@@ -103,7 +106,9 @@ def watch(
         while True:
             try:
                 async with AsyncExitStack() as stack:
-                    call = await servers.stream("/etcdserverpb.Watch/Watch", stack)
+                    call = await servers.stream(
+                        "/etcdserverpb.Watch/Watch", stack, needs_leader=True
+                    )
                     await call.send(_request(start, end, revision))
                     while True:
                         try:

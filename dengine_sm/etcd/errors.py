@@ -12,6 +12,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.etcd.space import NO_SPACE_TEXT, is_disk_full
 from dengine_sm.kv import results
+from dengine_sm.node.status import CutOffError
 from dengine_sm.rpc import RpcError, Status
 from dengine_sm.users import NOT_LOGGED_IN
 
@@ -90,7 +91,7 @@ def refusal(problem: Exception) -> RpcError | None:
             return error("etcdserver: server stopped")
         case CommitLogError() if is_disk_full(problem):
             return RpcError(Status.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
-        case CommitLogError():
+        case CommitLogError() | CutOffError():
             return error("etcdserver: no leader")
         case ProposalOutcomeUnknown():
             return error("etcdserver: request timed out")

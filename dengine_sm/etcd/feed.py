@@ -155,7 +155,7 @@ class Feed:
 
     async def _skip(self) -> None:
         """Go on from the newest revision; watchers read what is before it from the history."""
-        revision, _ = await self._node.revisions()
+        revision, _ = await self._node._known_revisions()
         for watcher in [*self._of_ranges, *chain(*self._of_keys.values())]:
             if not watcher.is_behind:
                 watcher.is_behind = watcher.was_skipped = True

@@ -153,6 +153,8 @@ class Gateway:
         if method != "POST":
             return 405, {"allow": "POST"}, b"expected POST\n"
         full_path = f"/{called.containing_service.full_name}/{called.name}"
+        if required := headers.get("grpc-metadata-hasleader"):
+            headers = {**headers, "hasleader": required}
         call: Any = _JsonCall(full_path, headers, _requests(called, body))
         try:
             if full_path in self._streaming:

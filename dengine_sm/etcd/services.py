@@ -8,7 +8,7 @@ import asyncio
 import hashlib
 import secrets
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -74,6 +74,8 @@ _PIECE_BYTES = 256 << 10
 """Of a snapshot, in one message."""
 _LONGEST_TTL_S = 9_000_000_000
 _SHORTEST_TTL_S = 2
+_MEMBERS_S = 1.0
+"""For the log to name the nodes, if it has done so before."""
 _EVENTUAL = ReadConsistency.EVENTUAL
 
 
@@ -110,6 +112,8 @@ class Etcd(Recipes, Auth):
         self.space = self._store.space
         """Other services obey its quota, too."""
         self._url = ""
+        self._nodes: Sequence[Mapping[str, Any]] = ()
+        """As the shared log named them last."""
 
     def announce(self, address: str, *, is_encrypted: bool) -> None:
         """Set where clients reach this node."""
@@ -360,8 +364,10 @@ class Etcd(Recipes, Auth):
     async def _members(self) -> list[Any]:
         """Return all nodes, with addresses that clients can use, in the same order on each."""
         scheme, _, address = self._url.partition("://")
-        nodes = (await self._node.describe_log() or {}).get("nodes", ())
-        names = {one["address"]: one.get("node") for one in nodes if one.get("address")}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_MEMBERS_S if self._nodes else None):
+                self._nodes = (await self._node.describe_log() or {}).get("nodes", self._nodes)
+        names = {one["address"]: one.get("node") for one in self._nodes if one.get("address")}
         names.setdefault(address, self._node.config.node.name)
         return [
             pb.Member(ID=number_of(where), name=names[where], peerURLs=[url], clientURLs=[url])
@@ -372,16 +378,21 @@ class Etcd(Recipes, Auth):
     async def MemberList(self, _: Any) -> Any:
         """Name all nodes."""
         members = await self._members()
-        return pb.MemberListResponse(header=await self._store.header_now(), members=members)
+        return pb.MemberListResponse(header=await self._store.local_header(), members=members)
 
     # Maintenance
 
     async def Status(self, _: Any) -> Any:
         """Describe this node. Each node takes writes; all name the same one as the leader."""
+        leader = (await self._members())[0].ID
         status = self._node.status()
         size = max(1, self._node.state_bytes())  # `etcdctl` divides by it
-        leader = (await self._members())[0].ID
-        header = await self._store.header_now()
+        header = await self._store.local_header()
+        errors = ["etcdserver: no leader"] if status.outage else []
+        errors += [
+            MessageToString(pb.AlarmMember(memberID=member, alarm=kind), as_one_line=True)
+            for member, kind in self.space.alarms()
+        ]
         return pb.StatusResponse(
             header=header,
             version=VERSION,
@@ -389,11 +400,8 @@ class Etcd(Recipes, Auth):
             dbSize=size,
             dbSizeInUse=size,
             dbSizeQuota=self.space.quota_bytes,
-            errors=[
-                MessageToString(pb.AlarmMember(memberID=member, alarm=kind), as_one_line=True)
-                for member, kind in self.space.alarms()
-            ],
-            leader=leader,
+            errors=errors,
+            leader=0 if status.outage else leader,
             raftIndex=status.commit_index,
             raftTerm=header.raft_term,
             raftAppliedIndex=status.last_applied.index,
@@ -411,7 +419,7 @@ class Etcd(Recipes, Auth):
             self.space.activate(*one)
             found = [one]
         alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in found]
-        return pb.AlarmResponse(header=await self._store.header_now(), alarms=alarms)
+        return pb.AlarmResponse(header=await self._store.local_header(), alarms=alarms)
 
     async def Defragment(self, _: Any) -> Any:
         """Give unused disk space back. etcd sends no header here either."""

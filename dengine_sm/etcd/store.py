@@ -77,6 +77,10 @@ class Store:
         """Return the header of an answer that has no revision of its own."""
         return self.header((await self.node.revisions())[0])
 
+    async def local_header(self) -> Any:
+        """Return the header of an answer that needs no other node."""
+        return self.header((await self.node._local_revisions())[0])
+
     async def execute(self, command: Change) -> bytes | None:
         """Execute a command, and return the value of its result.
 

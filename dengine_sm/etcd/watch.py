@@ -102,7 +102,9 @@ class WatchStream:
                 continue
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    self._create(request.create_request, *await self._node.revisions())
+                    self._create(
+                        request.create_request, *await self._revisions(request.create_request)
+                    )
                 case "cancel_request":
                     watch_id = request.cancel_request.watch_id
                     if watch_id in self._watches:
@@ -112,9 +114,16 @@ class WatchStream:
                     self._asks_for_progress = True
             self._woken.set()
 
+    async def _revisions(self, create: Any) -> tuple[int, int]:
+        """Return the revisions for a new watch, which a node that is cut off also creates."""
+        if create.start_revision and create.prev_kv and create.progress_notify:
+            # `Client` resumes so, and takes a revision below one that it has seen for a restore.
+            return await self._node.revisions()
+        return await self._node._known_revisions()
+
     async def _refuse(self, problem: RpcError) -> None:
         told = refusal(problem) or problem
-        revision, _ = await self._node.revisions()
+        revision, _ = await self._node._known_revisions()
         self._refuse_new(revision, f"rpc error: code = {told.status.go_name} desc = {told.message}")
 
     def _refuse_new(self, revision: int, reason: str) -> None:

@@ -186,7 +186,12 @@ class CommitLog(Protocol):
 
 
 class SharedCommitLog(CommitLog, Protocol):
-    """A commit log that several nodes follow and append to."""
+    """A commit log that several nodes follow and append to.
+
+    It may have an attribute `outage: str`: why its servers have been out of reach for some seconds,
+    and empty otherwise. The node polls it on the event loop, so it must not block. While it is set,
+    the node reports that it is cut off, and ends watches. Without it, a node is never cut off.
+    """
 
     @property
     def node_name(self) -> str:

@@ -4,6 +4,6 @@ from __future__ import annotations
 
 from dengine_sm.node.builder import NodeBuilder
 from dengine_sm.node.node import Node
-from dengine_sm.node.status import NodeStatistics, NodeStatus
+from dengine_sm.node.status import CutOffError, NodeStatistics, NodeStatus
 
-__all__ = ["Node", "NodeBuilder", "NodeStatistics", "NodeStatus"]
+__all__ = ["CutOffError", "Node", "NodeBuilder", "NodeStatistics", "NodeStatus"]

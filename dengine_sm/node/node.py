@@ -11,7 +11,7 @@ import math
 import os
 import shutil
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 
@@ -46,6 +46,7 @@ from dengine_sm.kv.reads import operations_in
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.worker import in_thread
 from dengine_sm.node import timer
+from dengine_sm.node._outage import OutageGuard
 from dengine_sm.node.committer import Committer, Host
 from dengine_sm.node.directory import DataDirectory
 from dengine_sm.node.follower import Follower
@@ -53,7 +54,7 @@ from dengine_sm.node.host import MachineHost, MachineSource
 from dengine_sm.node.proposer import Proposer
 from dengine_sm.node.reads import Reads
 from dengine_sm.node.snapshotter import Snapshotter
-from dengine_sm.node.status import NodeStatistics, NodeStatus
+from dengine_sm.node.status import CutOffError, NodeStatistics, NodeStatus
 from dengine_sm.preflight import check_log
 from dengine_sm.session import Once, Session, open_session
 from dengine_sm.snapshots import SnapshotStore, send_files
@@ -102,6 +103,7 @@ class Node:
         self._store = SnapshotStore(self._directory.snapshots)
         self._clock_source = clock
         self._cluster_id = 1
+        self._outages = OutageGuard(lambda: self.outage)
         self._life = asyncio.Lock()
         """Held while the node starts or stops."""
         self._renew()
@@ -435,6 +437,24 @@ class Node:
         return self._cluster_id
 
     @property
+    def outage(self) -> str:
+        """Why the node has been cut off from its shared log for some seconds; otherwise empty.
+
+        Its state falls behind meanwhile. It reconnects and catches up by itself.
+        """
+        return "" if self._stopped.is_set() else getattr(self._shared, "outage", "")
+
+    def unless_cut_off(self) -> AbstractAsyncContextManager[None]:
+        """Return a context that cancels its block during an `outage`, like `asyncio.timeout`.
+
+        Without it, `watch` and `events` are silent until the node reaches the log again.
+
+        Raises:
+            CutOffError: the node is cut off on entering, or before the block ends.
+        """
+        return self._outages.guard()
+
+    @property
     def last_applied(self) -> LogId:
         """Id of the last entry applied."""
         return self._follower.applied
@@ -749,6 +769,20 @@ class Node:
         """Return the revision of the key-value store, and the oldest one that can be read."""
         return await self._reads.run(_LINEARIZABLE, lambda can: can.revisions())
 
+    async def _local_revisions(self) -> tuple[int, int]:
+        """Return `revisions` as far as this node has applied the log."""
+        return await self._reads.run(_EVENTUAL, lambda can: can.revisions())
+
+    async def _known_revisions(self) -> tuple[int, int]:
+        """Return `revisions`; the local ones if the node is cut off."""
+        if self._shared is None:
+            return await self.revisions()
+        try:
+            async with self.unless_cut_off():
+                return await self.revisions()
+        except CutOffError:
+            return await self._local_revisions()
+
     async def leases(self) -> list[int]:
         """Return the leases that were granted and have not ended; the next to end is first."""
         return await self._reads.run(_LINEARIZABLE, lambda can: can.leases())
@@ -768,7 +802,10 @@ class Node:
         if self._shared is None or self._stopped.is_set():
             return None
         try:
-            return await self._shared.describe()
+            async with self.unless_cut_off():
+                return await self._shared.describe()
+        except CutOffError as exc:
+            return {"error": str(exc), "cut_off": True}
         except DEngineError as exc:
             return {"error": str(exc)}
 
@@ -837,6 +874,7 @@ class Node:
             failure=None if self._failure is None else str(self._failure),
             last_log_id=self._log.last_log_id,
             in_flight=self._front.pending,
+            outage=self.outage,
         )
         machine = self._host.machine
         object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())

@@ -7,6 +7,19 @@ import attrs
 from dengine_sm._compat.names import old_members
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.durations import Durations
+from dengine_sm.errors import DEngineError
+
+
+class CutOffError(DEngineError):
+    """The node cannot reach its shared log. Commands that were under way may be committed."""
+
+    def __init__(self, outage: str) -> None:
+        super().__init__(outage)
+        self.outage = outage
+        """As `Node.outage`."""
+
+    def __str__(self) -> str:
+        return f"this node is cut off from the log: {self.outage}"
 
 
 class _Counted:
@@ -35,6 +48,8 @@ class NodeStatus(_Counted):
     """Newest entry of the log."""
     in_flight: int = attrs.field(default=0, eq=False)
     """Commands without a result yet."""
+    outage: str = attrs.field(default="", eq=False)
+    """As `Node.outage`."""
 
 
 @attrs.frozen

@@ -130,7 +130,7 @@ class Monitoring:
     async def _problem(self) -> str | None:
         """Return why the node is not ready."""
         try:
-            async with asyncio.timeout(_PATIENCE_S):
+            async with asyncio.timeout(_PATIENCE_S), self._node.unless_cut_off():
                 await self._node.wait_ready()
         except TimeoutError:
             return "commands are not committed now: the log does not answer"
@@ -203,6 +203,7 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
     )
     gauges = {
         "etcd_server_has_leader": ("Whether commands are committed now.", is_ready),
+        "dengine_sm_cut_off": ("Whether the shared log is out of reach.", bool(status.outage)),
         "etcd_server_proposals_committed_total": (
             "Index of the newest committed entry.",
             status.commit_index,

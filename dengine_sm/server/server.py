@@ -6,6 +6,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Self
 
@@ -29,6 +30,7 @@ from dengine_sm.etcd import Etcd, Gateway
 from dengine_sm.etcd import refusal as refusal_of_etcd
 from dengine_sm.etcd.access import check_again
 from dengine_sm.node import Node
+from dengine_sm.node.status import CutOffError
 from dengine_sm.rpc import Call, Later, RpcError, Status
 from dengine_sm.server._machine import MachinePages
 from dengine_sm.server.access import Access, refuse_foreign
@@ -43,6 +45,10 @@ _OWN_SERVICES = (
 )
 _SERVICES = (*_OWN_SERVICES, *ETCD_SERVICES)
 _OWN_PATHS = tuple(f"/{one.full_name}/" for one in _OWN_SERVICES)
+_CUT_OFF = "this node is cut off from the log"
+"""`Client` compares it. It has no cause, because the caller may not be authenticated yet."""
+_NEED_LEADER = {"Watch", "WatchMembership", "WatchQuery", "GetClusterMetadata", "DiscoverLeader"}
+"""Of our own services: a node that is cut off refuses them, so that clients go to another one."""
 
 logger = logging.getLogger("dengine_sm.server")
 
@@ -192,11 +198,15 @@ class NodeServer:
         """Wrap a call: from bytes to bytes, checked, counted, and with errors as statuses."""
         parse = GetMessageClass(method.input_type).FromString
         check, traffic, counted = self._access.check, self._traffic, self._count(method)
+        node, needs_leader = self._node, _needs_leader(method)
 
         def answer(data: bytes, call: Call) -> bytes | Awaitable[bytes]:
             counted.started += 1
             traffic.received_bytes += len(data)
             try:
+                may_refuse = needs_leader or "hasleader" in call.headers
+                if may_refuse and node.outage and (needs_leader or _asks_for_leader(call)):
+                    raise CommitLogError(_CUT_OFF)
                 request = parse(data)
                 checking = check(call, request)
                 response = run(request) if checking is None else run_after(checking, request)
@@ -258,8 +268,10 @@ class NodeServer:
         async def answer(call: Call) -> None:
             counted.started += 1
             code = "CANCELLED"
+            needs_leader = _needs_leader(method) or _asks_for_leader(call)
             try:
-                await run(_Conversation(call, parse, self._access, traffic))
+                async with self._node.unless_cut_off() if needs_leader else nullcontext():
+                    await run(_Conversation(call, parse, self._access, traffic))
                 code = "OK"
             except Exception as exc:
                 refusal = _refusal(path, exc)
@@ -269,6 +281,15 @@ class NodeServer:
                 counted.handled[code] += 1
 
         return answer
+
+
+def _needs_leader(method: Any) -> bool:
+    return method.name in _NEED_LEADER and method.containing_service in _OWN_SERVICES
+
+
+def _asks_for_leader(call: Call) -> bool:
+    """Tell whether a call has etcd's require-leader metadata; the first value counts."""
+    return call.headers.get("hasleader", "").partition(",")[0] == "true"
 
 
 class _Conversation:
@@ -340,6 +361,8 @@ def _refusal(path: str, error: Exception) -> RpcError:
             status = Status.INVALID_ARGUMENT
         case NotRunningError() | CommitLogError():
             status = Status.FAILED_PRECONDITION
+        case CutOffError():
+            return RpcError(Status.UNAVAILABLE, _CUT_OFF)
         case ProposalOutcomeUnknown():
             status = Status.UNAVAILABLE
         case CorruptionError():

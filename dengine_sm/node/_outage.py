@@ -1,0 +1,64 @@
+"""Interrupts tasks when the node is cut off from its shared log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from dengine_sm.node.status import CutOffError
+
+_POLL_S = 0.2
+
+
+class OutageGuard:
+    """Polls with one timer for all guarded tasks, and only while there are any.
+
+    Args:
+        outage: returns why the log is out of reach, or an empty string.
+    """
+
+    def __init__(self, outage: Callable[[], str]) -> None:
+        self._outage = outage
+        self._reason = ""
+        self._guarded: set[asyncio.Timeout] = set()
+        self._timer: asyncio.TimerHandle | None = None
+
+    @asynccontextmanager
+    async def guard(self) -> AsyncIterator[None]:
+        """Raise `CutOffError` in place of the block, or cancel the block and raise it."""
+        if reason := self._outage():
+            self._interrupt(reason)
+            raise CutOffError(reason)
+        try:
+            async with asyncio.timeout(None) as scope:
+                self._guarded.add(scope)
+                if self._timer is None:
+                    self._poll_later()
+                try:
+                    yield
+                finally:
+                    self._forget(scope)
+        except TimeoutError:
+            if not scope.expired():
+                raise
+            raise CutOffError(self._reason) from None
+
+    def _forget(self, scope: asyncio.Timeout) -> None:
+        self._guarded.discard(scope)
+        if not self._guarded and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _poll_later(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
+
+    def _poll(self) -> None:
+        self._poll_later()
+        if reason := self._outage():
+            self._interrupt(reason)
+
+    def _interrupt(self, reason: str) -> None:
+        self._reason = reason
+        while self._guarded:
+            self._guarded.pop().reschedule(0)
