@@ -30,6 +30,8 @@ from dengine_sm.contract import (
 from dengine_sm.errors import ContractViolationError, NotRunningError
 from dengine_sm.identity import create_identity
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import LogStore
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage.engine import Engine
 from dengine_sm.storage.memory import MemoryEngine
@@ -42,6 +44,18 @@ _LOOKED_AT = (*_KEYS, b"absent", b"c", b"empty", b"large")
 _RANGES = ((b"", None), (b"a", b"b"), (b"\0", b"a\0"), (b"\xff", None))
 _KEY_BYTES = 1 << 16
 _VALUE_BYTES = 250_000
+
+_STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
+    "name": ("text that is not empty", lambda one: isinstance(one, str) and one != ""),
+    "max_record_bytes": (
+        "an int of at least 32768",
+        lambda one: isinstance(one, int) and one >= 32 << 10,
+    ),
+    "max_bytes": (
+        "at least 32768, or math.inf",
+        lambda one: isinstance(one, int | float) and one >= 32 << 10,
+    ),
+}
 
 _LAST = LogId(1, 2)
 """Of the entries that a whole machine gets."""
@@ -85,7 +99,7 @@ def check_instance(name: str, machine: object) -> None:
 
 
 def check_log(name: str, log: object, *, is_open: bool = False) -> None:
-    """Check the methods of a commit log, and its attributes once it is open.
+    """Check the methods of a commit log and of its store, and their attributes once it is open.
 
     Raises:
         PluginError: `findings` has everything that was found.
@@ -95,11 +109,35 @@ def check_log(name: str, log: object, *, is_open: bool = False) -> None:
     names = [
         name for of in protocols for name, one in vars(of).items() if isinstance(one, property)
     ]
+    if isinstance(log, SharedLog) and (of_store := _store_findings(log.store, is_open)):
+        findings += [f"store.{finding}" for finding in of_store]
+        names = []  # they are derived from the store's
     for one in names if is_open else ["is_shared"]:
         value = attribute(log, one)
         if value is None or callable(value):
             findings.append(f"{one}: {'missing' if value is None else 'expected a property'}")
     _refuse("commit log", name, findings)
+
+
+def check_store(store: object, *, is_open: bool = False) -> None:
+    """Check the methods of a `LogStore`, and its limits once it is open.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    _refuse("log store", type(store).__name__, _store_findings(store, is_open))
+
+
+def _store_findings(store: object, is_open: bool) -> list[str]:
+    findings = _missing_in(store, LogStore)
+    for name, (expected, fits) in _STORE_ATTRIBUTES.items():
+        value = attribute(store, name)
+        if (is_open or name == "name") and not fits(value):
+            # Other values may show the store's options.
+            shown = repr(value) if isinstance(value, int | float) else type(value).__name__
+            problem = "missing" if value is None else f"expected {expected}, observed {shown}"
+            findings.append(f"{name}: {problem}")
+    return findings
 
 
 def check_structure(machine: Any) -> list[str]:
