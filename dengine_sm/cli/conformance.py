@@ -1,4 +1,4 @@
-"""`conformance`: runs the conformance kit over an installed backend or a class, in pytest."""
+"""`conformance`: runs the conformance kit over an installed backend, log or class, in pytest."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
         "dengine-sm conformance file --profile quick --report page.html",
         "dengine-sm conformance file -- -k 'crash or snap' -n 2",
         "dengine-sm conformance --machine shop.stock:Inventory",
+        "dengine-sm conformance --log mine --option 'table={scratch}'",
     ),
 )
 @click.argument("name", required=False)
@@ -40,11 +41,16 @@ _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
     help="Instead of NAME: a Machine class, or the MachineTests class that tests it.",
 )
 @click.option(
+    "--log",
+    metavar="NAME",
+    help="Instead of a backend: a shared log. One option must have {scratch} for the log's name.",
+)
+@click.option(
     "--option",
     "options",
     multiple=True,
     metavar="K=V",
-    help="An option of the backend; repeatable.",
+    help="An option of the backend or log; repeatable.",
 )
 @click.option(
     "--profile",
@@ -75,6 +81,7 @@ def conformance(
     name: str | None,
     pytest_args: tuple[str, ...],
     machine: str | None,
+    log: str | None,
     options: tuple[str, ...],
     profile: str,
     reports: tuple[Path, ...],
@@ -83,7 +90,8 @@ def conformance(
 ) -> None:
     """Test that the backend NAME keeps the state machine contract.
 
-    For a Machine class, also test its commands, queries and upgrades.
+    For a Machine class, also test its commands, queries and upgrades. With --log, test the store
+    of a shared log, on new scratch logs that stay on its servers.
 
     Begins as `check` does, and ends there if that finds anything. Exit code 0 if no check failed.
     What follows `--` goes to pytest, which runs the checks.
@@ -91,24 +99,19 @@ def conformance(
     if name is not None and name.startswith("-"):  # the first word after `--`
         pytest_args = (name, *pytest_args)
         name = None
-    name = _target(name, machine)
+    if log is not None and (name, machine) != (None, None):
+        raise click.UsageError("expected only one of NAME, --machine and --log")
+    name = _target(name, machine) if log is None else log
     with needs_extra("conformance"):
         import hypothesis  # noqa: F401 - the kit needs it
         import jinja2  # noqa: F401 - the page needs it
         import pytest
-    from dengine_sm.config import parse_options
-    from dengine_sm.conformance.applications import machine_tests_of, names_a_class
-    from dengine_sm.node.builder import backend_source
 
     outputs = _outputs(reports, json_path)
     for earlier in outputs.values():
         if earlier.is_file() and not earlier.is_symlink():
             earlier.unlink()  # a run that ends early must not leave an old certificate
-    if names_a_class(name):
-        machine_tests_of(name)
-    else:
-        backend_source(name, parse_options(options))
-    arguments = ["--pyargs", "dengine_sm.conformance", "-v"]
+    arguments = _backend_arguments(name, options) if log is None else _log_arguments(log, options)
     arguments += [] if seed is None else [f"--hypothesis-seed={seed}"]
     # The present directory may belong to a project with a configuration of its own.
     arguments += ["-c", os.devnull, "-p", "no:cacheprovider", "-p", "no:asyncio"]
@@ -116,15 +119,39 @@ def conformance(
     arguments += ["-W", "ignore:Slow code in plugin"]  # strategies were checked above
     arguments += ["-o", f"faulthandler_timeout={_LIMITS_S[profile]}"]
     arguments += ["-o", "faulthandler_exit_on_timeout=true"]
-    arguments += ["--state-machine", name, "--conformance-profile", profile]
-    for option in options:
-        arguments += ["--state-machine-option", option]
+    arguments += ["-v", "--conformance-profile", profile]
     for flag, path in outputs.items():
         arguments += [flag, str(path.absolute())]
     code = pytest.main([*arguments, *pytest_args])
     if code == pytest.ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
     ctx.exit({0: exit_codes.OK, 1: exit_codes.NEGATIVE}.get(int(code), exit_codes.USAGE))
+
+
+def _backend_arguments(name: str, options: tuple[str, ...]) -> list[str]:
+    """Check a backend or class as a node does; return what makes pytest test it."""
+    from dengine_sm.config import parse_options
+    from dengine_sm.conformance.applications import machine_tests_of, names_a_class
+    from dengine_sm.node.builder import backend_source
+
+    if names_a_class(name):
+        machine_tests_of(name)
+    else:
+        backend_source(name, parse_options(options))
+    arguments = ["--pyargs", "dengine_sm.conformance", "--state-machine", name]
+    return arguments + [f"--state-machine-option={option}" for option in options]
+
+
+def _log_arguments(name: str, options: tuple[str, ...]) -> list[str]:
+    """Check that a log gives scratch logs; return what makes pytest test it."""
+    from dengine_sm.conformance._stores.subject import installed_store
+    from dengine_sm.conformance._stores.trial import probe
+
+    names = probe(installed_store(name, options))
+    arguments = ["--pyargs", "dengine_sm.conformance._stores.installed", "--commit-log", name]
+    arguments += ["--show-capture=no", "--disable-warnings"]  # a driver may print its secrets
+    arguments += [f"--commit-log-made={one}" for one in names]
+    return arguments + [f"--commit-log-option={option}" for option in options]
 
 
 def _target(name: str | None, machine: str | None) -> str:

@@ -45,27 +45,41 @@ def backends(as_json: bool) -> None:
 
 @click.command(
     cls=without({"--certificate": "run 'dengine-sm conformance NAME'"}),
-    epilog=example("dengine-sm check file", "dengine-sm check mine --option size=4"),
+    epilog=example(
+        "dengine-sm check file",
+        "dengine-sm check mine --option size=4",
+        "dengine-sm check --log mine",
+    ),
 )
-@click.argument("name")
-@click.option("--option", "options", multiple=True, metavar="K=V", help="An option of the backend.")
+@click.argument("name", required=False)
+@click.option("--log", metavar="NAME", help="Instead of a backend: a commit log.")
+@click.option(
+    "--option", "options", multiple=True, metavar="K=V", help="An option of the backend or log."
+)
 @json_option
-def check(name: str, options: tuple[str, ...], as_json: bool) -> None:
-    """Try a backend in a temporary directory.
+def check(name: str | None, log: str | None, options: tuple[str, ...], as_json: bool) -> None:
+    """Try a backend in a temporary directory, or check a log without connecting.
 
     Prints everything that is wrong with it; exit code 3 if anything is.
     A node does the same before it starts; `conformance` looks much closer.
     """
     from dengine_sm.config import parse_options
+    from dengine_sm.conformance._stores.subject import installed_log
     from dengine_sm.node.builder import backend_source
 
+    if (name is None) == (log is None):
+        raise click.UsageError("expected either NAME or --log NAME")
+    kind, name = ("backend", name or "") if log is None else ("log", log)
     try:
-        backend_source(name, parse_options(options))
+        if log is None:
+            backend_source(name, parse_options(options))
+        else:
+            installed_log(name, options)
     except PluginError as exc:
         if as_json:
-            print_json({"backend": name, "findings": exc.findings or [str(exc)]})
+            print_json({kind: name, "findings": exc.findings or [str(exc)]})
         raise
     if as_json:
-        print_json({"backend": name, "findings": []})
+        print_json({kind: name, "findings": []})
     else:
-        click.echo(f"backend {name!r}: no problems found")
+        click.echo(f"{kind} {name!r}: no problems found")

@@ -14,6 +14,8 @@ machine's storage engine directly, against the dict of `engine_model.py`.
 
 Tests that need more than calls: `observers.py` reads from threads, `processes.py` runs functions
 elsewhere, `kills.py`, `power.py` and `full_disk.py` break off writes, `tripwire.py` notices clocks.
+
+`_stores/` has LogStoreTests, for the store of a shared log.
 """
 
 from __future__ import annotations
@@ -24,11 +26,12 @@ from typing import TYPE_CHECKING, Any
 from dengine_sm._compat.names import old_names
 
 if TYPE_CHECKING:
+    from dengine_sm.conformance._stores.suite import LogStoreTests
     from dengine_sm.conformance.machine import MachineTests
     from dengine_sm.conformance.suite import StateMachineTests
     from dengine_sm.conformance.workload import Workload
 
-__all__ = ["MachineTests", "StateMachineTests", "Workload"]
+__all__ = ["LogStoreTests", "MachineTests", "StateMachineTests", "Workload"]
 
 old_names(
     __name__,
@@ -54,7 +57,12 @@ _old_name = globals()["__getattr__"]
 
 def __getattr__(name: str) -> Any:
     """Load the kit late: every pytest run imports this package for its plugin."""
-    modules = {"MachineTests": "machine", "StateMachineTests": "suite", "Workload": "workload"}
+    modules = {
+        "LogStoreTests": "_stores.suite",
+        "MachineTests": "machine",
+        "StateMachineTests": "suite",
+        "Workload": "workload",
+    }
     if name not in modules:
         return _old_name(name)
     return getattr(importlib.import_module(f"{__name__}.{modules[name]}"), name)

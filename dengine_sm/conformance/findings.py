@@ -16,15 +16,24 @@ import attrs
 
 from dengine_sm import contract
 from dengine_sm.application import _pydantic, records
+from dengine_sm.log import store
 
 _CLAUSE = re.compile(
-    r"^    ((?:START|APPLY|CRASH|SNAP|READ|DET)-\d+): (.+?)(?=\n    \S|\n\n|\Z)", re.M | re.S
+    r"^    ((?:START|APPLY|CRASH|SNAP|READ|DET|STORE)-\d+): (.+?)(?=\n    \S|\n\n|\Z)", re.M | re.S
 )
 
-CLAUSES: Mapping[str, str] = {
-    clause: " ".join(text.split()) for clause, text in _CLAUSE.findall(contract.__doc__ or "")
-}
+
+def _clauses_in(docstring: str | None) -> dict[str, str]:
+    return {clause: " ".join(text.split()) for clause, text in _CLAUSE.findall(docstring or "")}
+
+
+CLAUSES: Mapping[str, str] = _clauses_in(contract.__doc__)
 """Every promise of a state machine, by its id; read from the docstring of `contract`."""
+
+STORE_CLAUSES: Mapping[str, str] = _clauses_in(store.__doc__) | {
+    "NODES": "nodes on the store read each other's writes, and one with an empty disk catches up."
+}
+"""Every promise of a log's store."""
 
 _MAX_CHARS = 400
 _STDLIB = os.path.realpath(sysconfig.get_path("stdlib")) + os.sep
@@ -96,12 +105,8 @@ def failure_text(clause: str, findings: Iterable[Finding], reproduce: str) -> st
     """Return what a failed check prints."""
     findings = list(findings)
     ways = "" if len(findings) == 1 else f" in {len(findings)} ways"
-    promise = (
-        f"{clause} is broken{ways}: {CLAUSES[clause]}"
-        if clause in CLAUSES
-        else f"broken{ways}: {clause}"
-    )
-    lines = [promise]
+    promise = CLAUSES.get(clause) or STORE_CLAUSES.get(clause)
+    lines = [f"{clause} is broken{ways}: {promise}" if promise else f"broken{ways}: {clause}"]
     for finding in findings:
         lines += ["", f"  {finding.what}"]
         lines += _field("expected", finding.expected) + _field("observed", finding.observed)

@@ -28,6 +28,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=[],
         help="an option of that backend; repeatable",
     )
+    group.addoption("--commit-log", metavar="NAME", help="set by `dengine-sm conformance --log`")
+    group.addoption(
+        "--commit-log-option",
+        metavar="K=V",
+        action="append",
+        default=[],
+        help="an option of that log; repeatable",
+    )
+    group.addoption(
+        "--commit-log-made",
+        metavar="NAME",
+        action="append",
+        default=[],
+        help="a scratch log that was made before the run, for the report",
+    )
     group.addoption(
         "--conformance-profile",
         choices=["quick", "standard", "deep"],
@@ -45,8 +60,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Report on the backend that is named."""
-    if config.getoption("--state-machine") and not hasattr(config, "workerinput"):
+    """Report on the backend or log that is named."""
+    name = config.getoption("--state-machine") or config.getoption("--commit-log")
+    if name and not hasattr(config, "workerinput"):
         from dengine_sm.conformance.report import Reporter
         from dengine_sm.errors import DEngineError
 

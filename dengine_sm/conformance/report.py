@@ -1,4 +1,4 @@
-"""The result of a run over an installed backend: in the terminal, as JSON and as a page."""
+"""The result of a run over an installed backend or log: in the terminal, as JSON and as a page."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from dengine_sm.config import parse_options
+from dengine_sm.conformance._stores.subject import shown_options
 from dengine_sm.conformance.applications import machine_tests_of, names_a_class
-from dengine_sm.conformance.findings import CLAUSES
+from dengine_sm.conformance.findings import CLAUSES, STORE_CLAUSES
 from dengine_sm.conformance.machine import PROMISES
 from dengine_sm.contract import CONTRACT_VERSION, Survives
 from dengine_sm.errors import ConfigError
@@ -28,18 +29,30 @@ class Reporter:
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
-        name = config.getoption("--state-machine")
-        options = parse_options(config.getoption("--state-machine-option"))
-        distribution, survives = _origin(name, options)
-        self._promises = {**(PROMISES if machine_tests_of(name) else {}), **CLAUSES}
+        if name := config.getoption("--commit-log"):
+            self._promises = dict(STORE_CLAUSES)
+            facts: dict[str, Any] = {
+                "log": name,
+                "distribution": _distribution(name),
+                "options": shown_options(config.getoption("--commit-log-option")),
+                "scratch_logs": [*config.getoption("--commit-log-made")],
+            }
+        else:
+            name = config.getoption("--state-machine")
+            options = parse_options(config.getoption("--state-machine-option"))
+            distribution, survives = _origin(name, options)
+            self._promises = {**(PROMISES if machine_tests_of(name) else {}), **CLAUSES}
+            facts = {
+                "backend": name,
+                "distribution": distribution,
+                "options": options,
+                "survives": survives.value,
+                "contract_version": CONTRACT_VERSION,
+            }
+        self._name = name
         self._never_succeeded: list[dict[str, Any]] = []
         self._clauses: dict[str, dict[str, Any]] = {}
-        self._facts = {
-            "backend": name,
-            "distribution": distribution,
-            "options": options,
-            "survives": survives.value,
-            "contract_version": CONTRACT_VERSION,
+        self._facts = facts | {
             "profile": config.getoption("--conformance-profile"),
             "date": datetime.now(UTC).isoformat(timespec="seconds"),
             "platform": f"Python {platform.python_version()}, {platform.platform()}",
@@ -47,6 +60,8 @@ class Reporter:
 
     def pytest_report_header(self) -> str:
         """Say what is checked."""
+        if "log" in self._facts:
+            return "log: {log} ({distribution}); profile {profile}".format_map(self._facts)
         origin = " ({distribution})" if self._facts["distribution"] else ""
         rest = ", survives {survives}; contract {contract_version}, profile {profile}"
         return ("state machine: {backend}" + origin + rest).format_map(self._facts)
@@ -59,7 +74,9 @@ class Reporter:
         if clause not in self._promises or (report.when != "call" and report.outcome == "passed"):
             return
         self._never_succeeded = properties.get("never_succeeded", self._never_succeeded)
-        reason = ""
+        if "log" in self._facts:
+            self._facts["scratch_logs"] += properties.get("scratch_logs", [])
+        reason = properties.get("note", "")
         if report.outcome == "skipped" and isinstance(report.longrepr, tuple):
             reason = report.longrepr[2].removeprefix("Skipped: ")
         is_bound = not reason.startswith("not bound: ")
@@ -86,7 +103,7 @@ class Reporter:
         """List the clauses by outcome, and write the files that were asked for."""
         result = self.result()
         write = terminalreporter.write_line
-        terminalreporter.section(f"{result['backend']}: {result['verdict']}")
+        terminalreporter.section(f"{self._name}: {result['verdict']}")
         for outcome in OUTCOMES:
             by_reason: dict[str, list[str]] = {}
             for clause in result["clauses"]:
@@ -94,6 +111,8 @@ class Reporter:
                     by_reason.setdefault(clause["reason"], []).append(clause["clause"])
             for reason, clauses in by_reason.items():
                 write(f"{outcome:>9}  {' '.join(clauses)}{f': {reason}' if reason else ''}")
+        if names := result.get("scratch_logs"):
+            write(f"left on the servers, for you to delete: {' '.join(names)}")
         if path := self._config.getoption("--conformance-json"):
             Path(path).write_text(json.dumps(result, indent=2) + "\n")
         if path := self._config.getoption("--conformance-report"):
@@ -108,8 +127,12 @@ def _origin(name: str, options: dict[str, Any]) -> tuple[str, Survives]:
         return "", Survives.NOTHING
     backend = find(Backend, name)
     structure_options(backend, options)
+    return _distribution(name), backend.survives
+
+
+def _distribution(name: str) -> str:
     (point,) = entry_points(group=GROUP, name=name)
-    return f"{point.dist.name} {point.dist.version}" if point.dist else "", backend.survives
+    return f"{point.dist.name} {point.dist.version}" if point.dist else ""
 
 
 def page(result: dict[str, Any]) -> str:

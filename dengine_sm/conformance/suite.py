@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -15,6 +14,7 @@ import pytest
 from dengine_sm._compat import kit
 from dengine_sm._compat.contract import Durability
 from dengine_sm._compat.names import warn
+from dengine_sm.conformance._reproducing import reproduce, seed_of
 from dengine_sm.conformance.checks.apply import ApplyChecks
 from dengine_sm.conformance.checks.crash import CrashChecks
 from dengine_sm.conformance.checks.determinism import DeterminismChecks
@@ -62,7 +62,7 @@ class Fixtures:
         if subject.load:
             conformance_server(subject.load)  # gets ready while the first checks do without
         option = request.config.getoption
-        seed = _seed(request) or 0
+        seed = seed_of(request) or 0
         profile = option("--conformance-profile")
         with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir=_scratch(profile)) as root:
             trial = Trial(subject, profile, Path(root), seed, conformance_server)
@@ -134,20 +134,7 @@ def _scratch(profile: str) -> str | None:
     return in_memory if shutil.disk_usage(in_memory).free > _SCRATCH_BYTES else None
 
 
-def _seed(request: pytest.FixtureRequest) -> str | None:
-    option = request.config.getoption
-    seed: str | None = option("--hypothesis-seed", None) or option("--conformance-seed")
-    return seed
-
-
 def _reproduce(request: pytest.FixtureRequest) -> str:
-    """Return a command that runs one check again."""
-    option = request.config.getoption
-    profile, seed = option("--conformance-profile"), _seed(request)
-    pytest_args = [f"--hypothesis-seed={seed}"] if seed else []
-    if name := option("--state-machine"):
-        options = [f"--option={one}" for one in option("--state-machine-option")]
-        command = ["dengine-sm", "conformance", name, *options, f"--profile={profile}", "--"]
-        return shlex.join([*command, "-k", request.node.name, *pytest_args])
-    test = f"{os.path.relpath(request.path)}::{request.node.nodeid.partition('::')[2]}"
-    return shlex.join(["pytest", test, f"--conformance-profile={profile}", *pytest_args])
+    name = request.config.getoption("--state-machine")
+    options = [f"--option={one}" for one in request.config.getoption("--state-machine-option")]
+    return reproduce(request, [name, *options] if name else [])
