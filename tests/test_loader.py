@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 from urllib.request import urlopen
 
 import pytest
+from conformance.stores import SqliteStore
 from support.nodes import JournalEngine
 
 from dengine_sm import (
@@ -36,6 +37,7 @@ from dengine_sm.config import NodeSection
 from dengine_sm.contract import SupportsScan
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.log.files import FileLog, FileLogOptions
+from dengine_sm.log.shared import SharedLog
 from dengine_sm.node.builder import backend_source
 from dengine_sm.preflight import check_machine
 from dengine_sm.server import NodeServer
@@ -140,6 +142,42 @@ async def test_attributes_of_a_log_are_checked_once_it_is_open(builder, tmp_path
 
     with pytest.raises(PluginError, match="max_bytes: missing"):
         await node.start()
+
+
+def test_all_findings_of_a_store_are_named(builder, tmp_path) -> None:
+    class Store(SqliteStore):
+        trim = None
+
+        def tail(self, after): ...
+
+        async def append(self, data): ...
+
+    store = Store(tmp_path / "log.db")
+    del store.name
+
+    with pytest.raises(PluginError) as raised:
+        builder.commit_log(SharedLog(tmp_path / "log", store)).build()
+
+    assert list(raised.value.findings) == [
+        "store.append: expected (key, kind, data, after), observed (data)",
+        "store.tail: expected async def",
+        "store.trim: missing",
+        "store.name: missing",
+    ]
+
+
+async def test_limits_of_a_store_are_checked_once_it_is_open(builder, tmp_path) -> None:
+    store = SqliteStore(tmp_path / "log.db")
+    store.max_record_bytes, store.max_bytes = 1000, "1 GB"
+    node = builder.commit_log(SharedLog(tmp_path / "log", store)).build()
+
+    with pytest.raises(PluginError) as raised:
+        await node.start()
+
+    assert list(raised.value.findings) == [
+        "store.max_record_bytes: expected an int of at least 32768, observed 1000",
+        "store.max_bytes: expected at least 32768, or math.inf, observed str",
+    ]
 
 
 def test_a_declared_capability_must_fit(builder) -> None:

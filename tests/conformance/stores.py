@@ -1,0 +1,265 @@
+"""The store of the how-to, and variants of it: some take liberties, the others break a clause."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from pathlib import Path
+from typing import Any
+
+from dengine_sm import DataLossError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import Identity, Place, StoreUnavailableError
+
+PAGE = Path(__file__).parents[2] / "docs" / "howto" / "write-a-log.md"
+PLUGIN, OWN_TESTS = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.S | re.M)
+_module: dict[str, Any] = {"__name__": __name__}
+exec(compile(PLUGIN, "sqlite_log.py", "exec", dont_inherit=True), _module)
+SqliteStore = _module["SqliteStore"]
+
+BROKEN: dict[str, tuple[str, type]] = {}
+
+
+def breaks(clause):
+    def register(cls):
+        BROKEN[cls.__name__] = clause, cls
+        return cls
+
+    return register
+
+
+class Unsynced(SqliteStore):
+    """Faster, and the same while the host runs."""
+
+    def connect(self):
+        super().connect()
+        self.rows("PRAGMA synchronous = OFF")
+
+
+class Liberal(Unsynced):
+    """Does all that the protocol allows: barriers, lazy trims, no tags in append, lost answers."""
+
+    appends = 0
+
+    def insert(self, key, kind, data, after):
+        return super().insert(key, kind, data, Place(min(after.position, self.bounds(Place())[1])))
+
+    async def append(self, *arguments):
+        position = await super().append(*arguments)
+        self.appends += 1
+        if self.appends % 11 == 0:
+            raise StoreUnavailableError("the answer was lost")
+        return position
+
+    async def tail(self, after):
+        def barrier():
+            last = self.bounds(after)[1]
+            return self.insert(time.time_ns(), "barrier", b"", Place(last))
+
+        return await self.transaction(barrier, mode="IMMEDIATE")
+
+    async def trim(self, position):
+        await super().trim(position // 8 * 8)
+
+
+@breaks("STORE-1")
+class LeavesGaps(Unsynced):
+    def insert(self, *arguments):
+        self.rows("UPDATE log SET last = last + 1 WHERE last = 20")
+        return super().insert(*arguments)
+
+
+@breaks("STORE-1")
+class CommitsOutOfOrder(Unsynced):
+    """Every other record is visible only after a later one, as with an SQL sequence."""
+
+    is_late = True
+
+    def select(self, after):
+        records = super().select(after)
+        if self.is_late and len(records) > 1:
+            self.is_late = False
+            return records[1:]
+        return records
+
+
+@breaks("STORE-1")
+class CutsLargeRecords(Unsynced):
+    def insert(self, key, kind, data, after):
+        return super().insert(key, kind, data[: self.max_record_bytes - 1], after)
+
+
+@breaks("STORE-1")
+class TurnsEmptyDataIntoNull(Unsynced):
+    def insert(self, key, kind, data, after):
+        return super().insert(key, kind, data or None, after)
+
+
+@breaks("STORE-1")
+class StampsRecordsWhenRead(Unsynced):
+    def select(self, after):
+        return [one._replace(stored_ms=time.time_ns() // 10**6) for one in super().select(after)]
+
+
+@breaks("STORE-2")
+class DuplicatesOnResend(Unsynced):
+    def insert(self, key, *arguments):
+        return super().insert(time.time_ns(), *arguments)
+
+
+@breaks("STORE-2")
+class RemembersFewKeys(Unsynced):
+    def insert(self, key, kind, data, after):
+        old = self.rows("SELECT 1 FROM records, log WHERE key = ? AND position < last - 9", key)
+        return super().insert(time.time_ns() if old else key, kind, data, after)
+
+
+@breaks("STORE-2")
+class DuplicatesAfterTrim(Unsynced):
+    def insert(self, key, kind, data, after):
+        return super().insert(key, kind, data, Place(self.bounds(after)[1]))
+
+
+@breaks("STORE-2")
+class LosesCancelledAppends(Unsynced):
+    """Takes a key for stored as soon as it is sent."""
+
+    sent = None
+
+    async def append(self, key, *arguments):
+        self.sent = self.sent or {}
+        if key not in self.sent:
+            self.sent[key] = 1
+            await asyncio.sleep(0)
+            self.sent[key] = await super().append(key, *arguments)
+        return self.sent[key]
+
+
+@breaks("STORE-3")
+class LosesTheManifest(Unsynced):
+    def find_or_create(self):
+        identity = super().find_or_create()
+        self.rows("UPDATE log SET manifest = x''")
+        return identity
+
+
+@breaks("STORE-4")
+class AnswersTailFromACache(Unsynced):
+    cached = 0
+
+    async def tail(self, after):
+        stale, self.cached = self.cached, await super().tail(after)
+        return stale
+
+
+@breaks("STORE-5")
+class IgnoresTags(Unsynced):
+    def bounds(self, after):
+        return super().bounds(Place(after.position))
+
+
+@breaks("STORE-5")
+class WaitsPastTheEnd(Unsynced):
+    def select(self, after):
+        return [] if after.position > self.bounds(Place())[1] else super().select(after)
+
+
+@breaks("STORE-6")
+class TrimsTooMuch(Unsynced):
+    async def trim(self, position):
+        await super().trim(position and position + 1)
+
+
+@breaks("STORE-6")
+class SkipsTrimmedRecords(Unsynced):
+    def bounds(self, after):
+        return 0, super().bounds(after)[1]
+
+
+@breaks("STORE-6")
+class TakesTrimmedForLost(Unsynced):
+    async def tail(self, after):
+        trimmed, last = await self.transaction(self.bounds, after)
+        if after.position < trimmed:
+            raise DataLossError("no such record")
+        return last
+
+
+@breaks("STORE-6")
+class StartsAgainWhenEmpty(Unsynced):
+    async def trim(self, position):
+        await super().trim(position)
+        await self.sql("UPDATE log SET last = 0, trimmed = 0 WHERE last = trimmed")
+
+
+@breaks("STORE-7")
+class LosesAChunk(Unsynced):
+    async def write_blob(self, chunks):
+        blob, count = await super().write_blob(chunks)
+        return [blob, min(count, 10)]
+
+
+@breaks("STORE-7")
+class SortsChunksAsText(Unsynced):
+    async def read_blob(self, reference):
+        chunks = [chunk async for chunk in super().read_blob(reference)]
+        for number in sorted(range(len(chunks)), key=str):
+            yield chunks[number]
+
+
+@breaks("STORE-7")
+class EndsTrimmedBlobsQuietly(Unsynced):
+    async def read_blob(self, reference):
+        try:
+            async for chunk in super().read_blob(reference):
+                yield chunk
+        except PurgedError:
+            return
+
+
+@breaks("STORE-7")
+class TrimsNewerBlobs(Unsynced):
+    async def trim_blobs(self, reference):
+        await self.sql("DELETE FROM chunks WHERE blob <> ?", reference[0])
+
+
+@breaks("STORE-7")
+class SwapsWithoutComparing(Unsynced):
+    async def swap_manifest(self, data, version):
+        await self.sql("UPDATE log SET manifest = ?, version = version + 1", data)
+
+
+@breaks("STORE-8")
+class MakesAMissingLogAnew(Unsynced):
+    async def open(self, identity):
+        return await super().open("")
+
+
+@breaks("STORE-8")
+class HasOneIdentityForAllLogs(Unsynced):
+    async def open(self, identity):
+        return Identity("log", (await super().open(identity)).created_s)
+
+
+@breaks("STORE-9")
+class SeesOnlyItself(Unsynced):
+    member = None
+
+    async def announce(self, member):
+        self.member = member
+
+    async def members(self):
+        return [self.member] if self.member else []
+
+
+@breaks("NODES")
+class KeepsBlobsOnOneNode(Unsynced):
+    blobs = ()
+
+    async def write_blob(self, chunks):
+        self.blobs = [*self.blobs, b"".join([chunk async for chunk in chunks])]
+        return [len(self.blobs) - 1]
+
+    async def read_blob(self, reference):
+        yield self.blobs[reference[0]]

@@ -1,0 +1,163 @@
+"""The kit for the stores of shared logs: it passes sound ones, fails broken ones, harms nothing."""
+
+from __future__ import annotations
+
+import json
+import re
+import sqlite3
+from contextlib import closing
+
+import pytest
+from conformance.stores import BROKEN, OWN_TESTS, PAGE, PLUGIN, Liberal, Unsynced
+from conformance.test_doors import run
+
+from dengine_sm import ConfigError
+from dengine_sm.conformance import LogStoreTests
+from dengine_sm.conformance._stores.subject import StoreSubject
+from dengine_sm.conformance._stores.suite import CHECKS
+from dengine_sm.conformance._stores.trial import StoreTrial, probe
+from dengine_sm.conformance.findings import STORE_CLAUSES
+
+LEAKING = """
+@attrs.frozen
+class Options:
+    path: Path = Path("shared-log.db")
+    url: str = ""
+    pin: str = attrs.field(default="", repr=False)
+
+class Leaking(SqliteStore):
+    async def trim(self, position):
+        print(self.options.url)
+        raise OSError(f"{self.options.url} refuses s3cret and {self.options.pin}")
+
+def create_log(directory, options):
+    store = Leaking(options.path)
+    store.options = options
+    return SharedLog(directory, store)
+"""
+
+
+class TestAStoreThatTakesEveryLiberty(LogStoreTests):
+    @pytest.fixture
+    def create_store(self, tmp_path):
+        return lambda name: Liberal(tmp_path / name)
+
+
+def trial_of(store, directory, restart=None):
+    subject = StoreSubject(lambda name: store(directory / name), restart)
+    return StoreTrial(subject, "quick", directory)
+
+
+def install(directory, code=PLUGIN):
+    info = directory / "sqlite_log-1.0.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: sqlite-log\nVersion: 1.0\n")
+    (info / "entry_points.txt").write_text("[dengine_sm]\nsqlite-log = sqlite_log\n")
+    (directory / "sqlite_log.py").write_text(code)
+
+
+@pytest.mark.parametrize("name", BROKEN)
+def test_a_broken_store_fails_its_clause(name, tmp_path):
+    clause, store = BROKEN[name]
+    trial = trial_of(store, tmp_path)
+    if clause == "STORE-9":
+        trial.timeout_s = 1
+
+    assert trial.run(CHECKS[clause])
+
+
+def test_every_clause_has_a_check_and_a_broken_store():
+    assert set(STORE_CLAUSES) == set(CHECKS) == {clause for clause, _ in BROKEN.values()}
+
+
+def test_a_record_that_a_restart_loses_is_found(tmp_path):
+    def restart():
+        with closing(sqlite3.connect(tmp_path / trial.names[0], timeout=60)) as db, db:
+            db.execute("UPDATE records SET data = x'' WHERE position = 3")
+
+    trial = trial_of(Unsynced, tmp_path, restart)
+
+    assert [one.what for one in trial.run(CHECKS["STORE-3"])] == ["record 3 after a restart"]
+
+
+def test_a_log_in_use_is_refused_and_left_as_it_is(tmp_path):
+    def contents():
+        with closing(sqlite3.connect(tmp_path / "used")) as db:
+            return [*db.iterdump()]
+
+    subject = StoreSubject(lambda _: Unsynced(tmp_path / "used"))
+    with pytest.raises(ConfigError, match="two scratch names select the SQLite log 'used'"):
+        probe(subject)
+    assert StoreTrial(subject, "quick", tmp_path).run(CHECKS["STORE-4"]) == []
+    before = contents()
+
+    for check in CHECKS.values():
+        (finding,) = StoreTrial(subject, "quick", tmp_path).run(check)
+        assert "is not new: it has records" in finding.observed
+
+    assert before == contents()
+
+
+def test_the_commands_of_the_how_to_pass(tmp_path):
+    install(tmp_path)
+    check, conformance = re.findall(r"^dengine-sm .*", PAGE.read_text(), re.M)
+
+    checked = run(check, tmp_path)
+    finished = run(f"{conformance} --json result.json --report page.html", tmp_path)
+
+    assert checked.stdout == "log 'sqlite-log': no problems found\n"
+    assert finished.returncode == 0, finished.stdout + finished.stderr
+    result = json.loads((tmp_path / "result.json").read_text())
+    assert (result["log"], result["verdict"]) == ("sqlite-log", "passed")
+    assert sorted(result["scratch_logs"]) == sorted(one.stem for one in tmp_path.glob("*.db"))
+    assert "the servers were not killed" in (tmp_path / "page.html").read_text()
+
+
+def test_the_test_class_of_the_how_to_passes(tmp_path):
+    (tmp_path / "test_page.py").write_text(PLUGIN + OWN_TESTS)
+
+    assert "1 passed" in run("pytest test_page.py -k store_8", tmp_path).stdout
+
+
+def test_a_failure_is_reported_without_secrets(tmp_path):
+    install(tmp_path, PLUGIN + LEAKING)
+    options = "--option 'path={scratch}' --option url=db://ann:s3cret@host --option pin=x9z"
+    reports = "--json out.json --report out.html --report out.xml"
+
+    finished = run(
+        f"dengine-sm conformance --log sqlite-log {options} {reports} -- -k store_6", tmp_path
+    )
+
+    assert finished.returncode == 1
+    for text in (
+        finished.stdout + finished.stderr,
+        *map(type(PAGE).read_text, tmp_path.glob("out.*")),
+    ):
+        assert "OSError: *** refuses *** and ***" in text
+        assert not re.search("s3cret|x9z", text)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--log sqlite-log --option path=real.db", "expected {scratch} in the option"),
+        ("--log sqlite-log --option db://ann:s3cret@host", "option number 1: expected K=V"),
+    ],
+)
+def test_the_command_needs_a_scratch_name(tmp_path, arguments, message):
+    install(tmp_path)
+
+    finished = run(f"dengine-sm conformance {arguments}", tmp_path)
+
+    assert (finished.returncode, [*tmp_path.glob("*.db")]) == (3, [])
+    assert message in finished.stderr
+
+
+def test_check_lists_the_findings_of_a_store(tmp_path):
+    install(tmp_path, PLUGIN + "del SqliteStore.trim, SqliteStore.members")
+
+    finished = run("dengine-sm check --log sqlite-log --json", tmp_path)
+
+    findings = ["store.trim: missing", "store.members: missing"]
+    assert finished.returncode == 3
+    assert json.loads(finished.stdout) == {"log": "sqlite-log", "findings": findings}
