@@ -1,0 +1,25 @@
+"""The conformance kit, on one PostgreSQL server."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+from dengine_sm_postgres import PostgresLogOptions
+from dengine_sm_postgres._store import PostgresStore
+
+from dengine_sm.conformance import LogStoreTests
+
+
+class TestPostgresStore(LogStoreTests):
+    @pytest.fixture
+    def create_store(self, database):
+        return lambda name: PostgresStore(PostgresLogOptions(**database.options(schema=name)))
+
+    @pytest.fixture
+    def restart_servers(self, database):
+        def restart():
+            database.primary.send(signal.SIGKILL)
+            database.primary.start()
+
+        return restart
