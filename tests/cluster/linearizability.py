@@ -43,20 +43,36 @@ class Operation:
 def first_contradiction(history: Iterable[Operation]) -> Operation | None:
     """Return None if each key's operations have an order that explains all answers.
 
-    Else an operation that fits nowhere behind the longest order found.
+    Else an operation that fits nowhere after the longest order found. No two operations may write
+    the same value.
     """
     by_key = defaultdict(list)
     for operation in history:
         by_key[operation.key].append(operation)
     for operations in by_key.values():
-        if found := _search(sorted(operations, key=lambda one: one.call)):
+        if found := _search(sorted(_settled(operations), key=lambda one: one.call)):
             return found
     return None
+
+
+def _settled(operations: list[Operation]) -> Iterator[Operation]:
+    """Let an unanswered operation return when its value was first seen: it had happened by then."""
+    seen: dict[Any, float] = {}
+    for one in operations:
+        if one.kind != "write" and one.matched:
+            value = one.value if one.kind == "read" else one.expected
+            seen[value] = min(one.returned, seen.get(value, math.inf))
+    for one in operations:
+        if one.returned == math.inf and seen.get(one.value, -math.inf) >= one.call:
+            yield attrs.evolve(one, returned=seen[one.value])
+        else:
+            yield one
 
 
 def _search(operations: list[Operation]) -> Operation | None:
     answered = [one for one in operations if one.returned < math.inf]
     unanswered = [one for one in operations if one.returned == math.inf]
+    expected = {one.expected for one in operations if one.kind == "cas"}
 
     def ways(
         wanted: Operation, value: Any, used: int, deadline: float
@@ -66,15 +82,20 @@ def _search(operations: list[Operation]) -> Operation | None:
         if fits:
             yield used, after
             return
+        has_tried_unknown = False  # writes whose values nobody knows are interchangeable
         for at, one in enumerate(unanswered):
+            is_unknown = one.kind == "write" and one.value not in expected
+            if is_unknown and has_tried_unknown:
+                continue
             if one.call <= deadline and not used >> at & 1 and wanted.happen(one.value)[0]:
                 for then_used, then in ways(one, value, used | 1 << at, deadline):
                     yield then_used, wanted.happen(then)[1]
+                has_tried_unknown |= is_unknown
 
     # How many answered ones are placed without a gap, which ones behind those, which unanswered
     # ones, and the register's value.
     stack: list[tuple[int, int, int, Any]] = [(0, 0, 0, None)]
-    seen = set()
+    seen = defaultdict(list)
     furthest = 0
     while stack:
         first, behind, used, value = stack.pop()
@@ -82,9 +103,10 @@ def _search(operations: list[Operation]) -> Operation | None:
             first, behind = first + 1, behind >> 1
         if first == len(answered):
             return None
-        if (first, behind, used, value) in seen:
+        tried = seen[first, behind, value]
+        if any(fewer & used == fewer for fewer in tried):
             continue
-        seen.add((first, behind, used, value))
+        tried.append(used)
         furthest = max(furthest, first)
         left = []
         deadline = math.inf  # the next one was called before any that is left returned
