@@ -1,78 +1,59 @@
-"""Breaks the nodes of an application while clients write at all of them, and checks the answers.
+"""Breaks the cluster of an application while clients write at all nodes, and checks the answers.
 
-    python plugins/dengine-sm-nats/tests/application_faults.py --seconds 600
+    python tests/cluster/application_faults.py --log postgres --seconds 900
 
-The three nodes have different backends and different code for the same commands. They are killed,
-also in their turn, frozen and wiped. At the end: what clients saw is linearizable, every
-acknowledged write is there, each timer has committed once, the snapshots are equal, no node has
-starved or ended by itself, and a node that died in its turn has paused the others only briefly.
+The nodes have different backends and different code for the same commands, and are also killed in
+their turn. At the end: what clients saw is linearizable, every acknowledged write is there once,
+an idempotency key has one result, no seat is sold twice, each timer has committed once, the
+committed tasks have run and no others, the snapshots are equal, and no node has starved.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
+import math
 import os
-import random
-import shutil
-import signal
 import sys
-import tempfile
 import time
-from collections import Counter
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from itertools import count
-from pathlib import Path
-from typing import Any
 
 import attrs
-from cluster_faults import Nodes
-from linearizability import Operation, first_contradiction
-from nats_machinery import Servers
+from faults import NODES, main, until_answered
+from linearizability import Operation
 from registers import Plain as Registers
 
+from dengine_sm import UniqueViolation
 from dengine_sm.client import Client
-from dengine_sm.errors import ClientError
+from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 
 KEYS = [f"r/{number}" for number in range(6)]
 _CLASSES = "Plain", "Unique", "Local"
-_PATIENCE_S = 120
 _CALM_WRITES = 60
 
 
-class ApplicationNodes(Nodes):
-    def command(self, number: int) -> list[str | Path]:
-        path = os.pathsep.join([str(Path(__file__).parent), *sys.path])
-        run = [*super().command(number), "--machine", f"registers:{_CLASSES[number]}"]
-        return ["env", f"PYTHONPATH={path}", f"NODE_NUMBER={number}", *run]
-
-
 @attrs.define
-class Seen:
-    """What clients were told."""
+class Told:
+    """What clients were told, apart from the registers."""
 
-    history: list[Operation] = attrs.field(factory=list)
-    armed: set[str] = attrs.field(factory=set)
-    writes: Counter[int] = attrs.field(factory=Counter)
-    """How many were acknowledged, by node."""
-    pauses_s: list[float] = attrs.field(factory=list)
-
-    async def until_written(self, nodes: set[int], writes: int = 1) -> None:
-        """Wait until each of some nodes has acknowledged more writes."""
-        before = self.writes.copy()
-        async with asyncio.timeout(_PATIENCE_S):
-            while any(self.writes[node] < before[node] + writes for node in nodes):
-                await asyncio.sleep(0.01)
+    armed: set = attrs.field(factory=set)
+    sold: dict = attrs.field(factory=dict)
+    """Number and stamp of the ticket, by buyer."""
+    refused: dict = attrs.field(factory=dict)
+    """The seat that was taken, by buyer."""
+    changed: list = attrs.field(factory=list)
+    """Idempotency keys whose repetition had another result."""
+    pauses_s: list = attrs.field(factory=list)
+    """Of the others, after a node died in its turn."""
 
 
-async def use_registers(node: int, target: str, seen: Seen, rng: random.Random) -> None:
+async def use_registers(node, target, seen, rng, told, kinds):
     """Read, write, and compare and swap a few keys that others use, too; and set alarms."""
-    known: dict[str, str | None] = {}
-    name = f"{rng.getrandbits(32):x}"
+    known, name = {}, f"{rng.getrandbits(32):x}"
     async with Client(target, timeout_s=20) as client:
         for number in count():
-            key, kind = rng.choice(KEYS), rng.choice(["read", "write", "cas"] * 3 + ["arm"])
+            key, kind = rng.choice(KEYS), rng.choice(kinds)
             new, expected, matched = f"{name}-{number}", known.get(key), True
             operation = Operation(kind, key.encode(), time.monotonic(), expected=expected)
             may_have_happened = kind in ("write", "cas")
@@ -85,138 +66,134 @@ async def use_registers(node: int, target: str, seen: Seen, rng: random.Random) 
                     matched = await client.execute(Registers.swap, key, expected, new)
                 else:
                     await client.execute(Registers.arm, new, rng.randrange(1000))
-                    seen.armed.add(new)
-                operation = attrs.evolve(operation, returned=time.monotonic(), matched=matched)
-                seen.writes[node] += kind != "read"
+                    told.armed.add(new)
+                returned = seen.acknowledged(node, is_write=kind != "read")
+                operation = attrs.evolve(operation, returned=returned, matched=matched)
                 may_have_happened = kind != "arm"
             except ClientError as exc:
                 may_have_happened &= not exc.outcome_known
-                await asyncio.sleep(0.05)
+                seen.unknown += kind != "read" and not exc.outcome_known
             finally:  # also at the end: others may have read what this has written
                 if may_have_happened:
                     seen.history.append(attrs.evolve(operation, value=new))
+            await seen.pace(rng)
 
 
-async def kill_in_its_turn(nodes: Nodes, seen: Seen) -> None:
+async def book_seats(targets, seen, rng, told):
+    """Compete for seats; repeat each call under its key, at any node, until it has two answers."""
+    name = f"{rng.getrandbits(32):x}"
+
+    async def book(buyer, seat):
+        while True:
+            node, ticket = rng.choice(NODES), None
+            try:
+                with suppress(UniqueViolation):
+                    ticket = await clients[node].once(buyer).execute(Registers.book, buyer, seat)
+            except (ClientError, ProposalOutcomeUnknown) as exc:
+                seen.unknown += not getattr(exc, "outcome_known", False)
+                await asyncio.sleep(0.1)
+            else:
+                seen.acknowledged(node)
+                return ticket
+
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(Client(one, timeout_s=3)) for one in targets]
+        for number in count():
+            buyer, seat = f"{name}-{number}", len(told.sold) + rng.randrange(3)
+            if ticket := await book(buyer, seat):
+                told.sold[buyer] = ticket
+            else:
+                told.refused[buyer] = seat
+            await seen.pace(rng, 2)
+            if await book(buyer, seat) != ticket:
+                told.changed.append(buyer)
+            await seen.pace(rng, 2)
+
+
+async def kill_in_its_turn(cluster, told, _hold):
     """Kill a node that the others wait for, and note how long they go on waiting."""
-    note = nodes.directory / f"stalled-{len(seen.pauses_s)}"
-    await seen.until_written({0, 1, 2})
-    async with Client(*nodes.targets, timeout_s=_PATIENCE_S) as client:
-        stalling = asyncio.create_task(client.execute(Registers.stall_soon, str(note)))
-        async with asyncio.timeout(_PATIENCE_S):
-            while not (note.exists() and note.read_text()):
-                await asyncio.sleep(0.01)
+    nodes, seen = cluster.nodes, cluster.seen
+    note = cluster.directory / f"stalled-{len(told.pauses_s)}"
+    async with cluster.server_fault, Client(*nodes.targets, timeout_s=20) as client:
+        await seen.until_written()
+        stall = partial(client.once(note.name).execute, Registers.stall_soon, str(note))
+        stalling = asyncio.create_task(until_answered(stall))
+        while not (note.exists() and note.read_text()):
+            await asyncio.sleep(0.01)
         await asyncio.sleep(0.3)  # for the answers that are on their way
         nodes.kill(number := int(note.read_text()))
         killed_s = time.monotonic()
-        await seen.until_written({0, 1, 2} - {number})
-        seen.pauses_s.append(round(time.monotonic() - killed_s, 2))
+        await seen.until_written({*NODES} - {number})
+        told.pauses_s.append(time.monotonic() - killed_s)
+        nodes.start(number)
         await stalling
-    nodes.start(number)
 
 
-async def break_nodes(nodes: Nodes, seen: Seen, rng: random.Random, seconds: float) -> Counter[str]:
-    """Break one node after the other, and mend it."""
-    counts: Counter[str] = Counter()
-    until_s, kinds = time.monotonic() + seconds, ["kill in its turn", "freeze", "kill", "wipe"]
-    while counts.total() < len(kinds) or time.monotonic() < until_s:
-        kind = kinds[counts.total()] if counts.total() < len(kinds) else rng.choice(kinds)
-        number = rng.randrange(3)
-        counts[kind] += 1
-        if kind == "kill in its turn":
-            await kill_in_its_turn(nodes, seen)
-        elif kind == "freeze":
-            nodes.signal(number, signal.SIGSTOP)
-            await asyncio.sleep(rng.uniform(0.5, 3))
-            nodes.signal(number, signal.SIGCONT)
-        elif kind == "kill":
-            nodes.kill(number)
-            nodes.start(number)
-        else:
-            nodes.wipe(number)
-        await asyncio.sleep(rng.uniform(0, 2))
-    return counts
+async def is_any_starved(seen):
+    """Let the clients write as fast as they can, and compare the nodes' shares."""
+    seen.pause_s, before = 0, seen.writes.copy()
+    await seen.until_written(writes=_CALM_WRITES)
+    shares = [seen.writes[node] - before[node] for node in NODES]
+    return max(shares) > 10 * min(shares)
 
 
-async def judge(nodes: Nodes, seen: Seen) -> dict[str, Any]:
-    """Compare the nodes with each other and with what clients were told."""
-    async with AsyncExitStack() as stack, asyncio.timeout(_PATIENCE_S):
-        clients = [
-            await stack.enter_async_context(Client(one, timeout_s=60)) for one in nodes.targets
-        ]
-        while (alarms := await clients[0].query(Registers.alarms))[0]:
-            await asyncio.sleep(0.1)
-        stamped = {*await clients[1].query(Registers.stamped)}
-        snapshots = [await client.take_snapshot() for client in clients]
-        while len({one.last_included for one in snapshots}) > 1:  # a late entry came between
-            snapshots = [await client.take_snapshot() for client in clients]
-    _, armed, rung = alarms
-    answered = [one for one in seen.history if one.returned < float("inf")]
+async def judge(cluster, client, told):
+    """Compare the state with what clients were told, and with the tasks that ran."""
+    while not (end := await until_answered(client.query, Registers.summary)).is_idle:
+        await asyncio.sleep(0.2)
+    answered = [one for one in cluster.seen.history if one.returned < math.inf]
     written = {one.value for one in answered if one.kind != "read" and one.matched}
-    contradiction = await asyncio.to_thread(first_contradiction, seen.history)
+    tickets = {one.buyer: (number, one.stamp) for number, one in end.tickets}
+    seats = {one.seat for _, one in end.tickets}
+    committed = {f"{one.buyer} {one.stamp}" for _, one in end.tickets}
+    receipts = cluster.directory / "receipts"
+    ran = {*receipts.read_text().splitlines()} if receipts.exists() else set()
     return {
-        "lost": len(written - stamped) + len(seen.armed - {*armed}),
-        "timers_not_once": sorted(rung) != sorted(armed),
-        "snapshots_differ": len({one.checksum for one in snapshots}) > 1,
-        "contradiction": str(contradiction) if contradiction else None,
-        "nodes_ended": nodes.ended,
+        "lost": len(written - {*end.stamped}) + len(told.armed - {*end.armed}),
+        "doubled": [*end.doubled],
+        "timers_not_once": sorted(end.rung) != sorted(end.armed),
+        "tickets_lost": [one for one, ticket in told.sold.items() if tickets.get(one) != ticket],
+        "sold_twice": len(end.tickets) - min(len(tickets), len(seats)),
+        "wrongly_refused": [
+            buyer for buyer, seat in told.refused.items() if buyer in tickets or seat not in seats
+        ],
+        "index_differs": [*end.indexed_seats] != sorted(seats),
+        "results_changed": told.changed,
+        "tasks_not_run": sorted(committed - ran),
+        "tasks_not_committed": sorted(ran - committed),
     }
 
 
-async def run(directory: Path, seconds: float, seed: int, backends: list[str]) -> dict[str, Any]:
-    """Return what was found, and how much was tried."""
-    rng, seen = random.Random(seed), Seen()
-    with Servers(directory / "servers") as servers:
-        nodes = ApplicationNodes(directory, servers, backends)
-        for number in range(3):
-            nodes.start(number)
-        restarting = asyncio.create_task(nodes.watch())
-        tasks = [
-            asyncio.create_task(use_registers(number, target, seen, random.Random(rng.random())))
-            for number, target in [*enumerate(nodes.targets)] * 2
-        ]
-        try:
-            faults = await break_nodes(nodes, seen, rng, seconds)
-            await seen.until_written({0, 1, 2}, 10)
-            before = seen.writes.copy()
-            await seen.until_written({0, 1, 2}, _CALM_WRITES)
-            calm = [seen.writes[node] - before[node] for node in range(3)]
-            for task in tasks:
-                assert task.cancel(), task
-            await asyncio.wait(tasks)
-            wrong = await judge(nodes, seen)
-        finally:
-            for task in (restarting, *tasks):
-                task.cancel()
-            for number in range(3):
-                with suppress(KeyError):  # it is down
-                    nodes.kill(number)
-    return {
-        "wrong": wrong | {"starved": max(calm) > 10 * min(calm)},
-        "pauses_s": seen.pauses_s,
-        "calm_writes": calm,
-        "operations": len(seen.history),
-        "unknown": sum(one.returned == float("inf") for one in seen.history),
-        "timers": len(seen.armed),
-        "faults": dict(faults),
+async def run(cluster, wrong, figures):
+    seen, nodes, told = cluster.seen, cluster.nodes, Told()
+    cluster.node_faults["kill-node-in-turn"] = partial(kill_in_its_turn, cluster, told)
+    for node in NODES:
+        nodes.arguments[node] = ["--machine", f"registers:{_CLASSES[node]}"]
+        nodes.environments[node] = os.environ | {
+            "PYTHONPATH": os.pathsep.join(sys.path),
+            "NODE_NUMBER": str(node),
+            "RECEIPTS": str(cluster.directory / "receipts"),
+        }
+    async with cluster.running():
+        for node, target in enumerate(nodes.targets):
+            # A client that only reads is never stuck in a write, so it would see a stale state.
+            for kinds in (["read"], ["read", "write", "cas"] * 3 + ["arm"]):
+                rng = cluster.new_rng()
+                cluster.add_client(use_registers(node, target, seen, rng, told, kinds))
+            cluster.add_client(book_seats(nodes.targets, seen, cluster.new_rng(), told))
+        await cluster.break_things()
+        wrong["starved"] = await is_any_starved(seen)
+        async with cluster.at_rest() as clients:
+            await cluster.compare(clients)  # commands that were under way have arrived after this
+            wrong |= await judge(cluster, clients[0], told)
+            wrong |= await cluster.compare(clients)
+    figures |= {
+        "timers": len(told.armed),
+        "tickets_and_tasks": len(told.sold),
+        "unique_violations": len(told.refused),
+        "longest_pause_after_kill_in_turn_s": round(max(told.pauses_s, default=0), 1),
     }
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=600)
-    parser.add_argument("--seed", type=int, default=random.randrange(1000))
-    parser.add_argument("--backends", nargs=3, default=["file", "sqlite", "rocksdb"])
-    parser.add_argument("--longest-pause", type=float, default=2.0, help="after a kill, in seconds")
-    given = parser.parse_args()
-    directory = Path(tempfile.mkdtemp(prefix="application-faults-"))
-    print(f"seed {given.seed}, in {directory}", flush=True)
-    report = asyncio.run(run(directory, given.seconds, given.seed, given.backends))
-    print(json.dumps(report, indent=1))
-    if any(report["wrong"].values()) or max(report["pauses_s"]) > given.longest_pause:
-        sys.exit(f"failed; what is left is in {directory}")
-    shutil.rmtree(directory)
 
 
 if __name__ == "__main__":
-    main()
+    main(__doc__, run, ["file", "sqlite", "rocksdb"])

@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from itertools import count, groupby, zip_longest
 
 import attrs
+from faults import Seen, until_answered
 
 from dengine_sm.client import Client
 from dengine_sm.client.coordination import Lease
-from dengine_sm.client.servers import until_answered
 from dengine_sm.client.watch import key_value, range_of
 from dengine_sm.errors import ClientError
 from dengine_sm.etcd.messages import pb
@@ -63,12 +63,16 @@ class Record:
 async def watch_node(number: int, target: str, record: Record) -> None:
     """Note all changes, as one node tells them, until `end_watches`."""
     async with Client(target, timeout_s=20) as client:
+        events, start = record.watched[number], 1
         while True:
+            start = max(start, events[-1].revision if events else 1)
+            while events and events[-1].revision == start:  # it may be incomplete
+                events.pop()
             try:
-                async for event in client.watch(prefix=PREFIX, start_revision=1):
+                async for event in client.watch(prefix=PREFIX, start_revision=start):
                     if event.key == _LAST:
                         return
-                    record.watched[number].append(event)
+                    events.append(event)
                     if event.entry is None and event.previous is not None:
                         lease = record.leases.get(event.previous.lease)
                         if lease is None or lease.is_held:
@@ -76,28 +80,32 @@ async def watch_node(number: int, target: str, record: Record) -> None:
             except ClientError as exc:
                 if exc.code != "UNAVAILABLE":
                     raise
-                await asyncio.sleep(0.1)  # the node has not started yet
+                await asyncio.sleep(0.1)  # the node is down or cut off
 
 
-async def end_watches(targets: list[str], watches: list[asyncio.Task[None]]) -> None:
+async def end_watches(client: Client, watches: list[asyncio.Task[None]]) -> None:
     """End all watches at one revision; after a failure, one may pause for seconds."""
-    async with Client(*targets, timeout_s=20) as client, asyncio.timeout(60):
-        await until_answered(lambda: client.put(_LAST, b""))
-        await asyncio.gather(*watches)
+    await until_answered(client.put, _LAST, b"")
+    await asyncio.gather(*watches)
 
 
-async def use_transactions(name: str, target: str, record: Record, rng: random.Random) -> None:
+async def use_transactions(
+    node: int, target: str, seen: Seen, rng: random.Random, record: Record
+) -> None:
     """Change and read keys that others use, too, with one lease after the other."""
-    values = (f"{name}-{number}".encode() for number in count())
+    values = (f"{node}-{number}".encode() for number in count())
     async with Client(target, timeout_s=20) as client:
         while True:
             try:
                 async with client.lease(ttl=2) as lease:
                     record.leases[lease.id] = lease
-                    while lease.is_held and rng.random() > 0.01:
+                    while lease.is_held and rng.random() > 0.05:
                         await _call(client, lease.id, next(values), record, rng)
-            except ClientError:
-                await asyncio.sleep(0.05)
+                        seen.acknowledged(node, is_write=bool(record.calls[-1].puts))
+                        await seen.pace(rng, 2)
+            except ClientError as exc:
+                seen.unknown += not exc.outcome_known
+                await seen.pace(rng)
 
 
 async def _call(

@@ -1,8 +1,7 @@
-"""What the tests and `cluster_faults.py` share: servers, and a network between them, to break."""
+"""NATS servers on loopback, for these tests and for the fault runs in tests/cluster."""
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import os
 import random
@@ -10,8 +9,6 @@ import shutil
 import signal
 import socket
 import subprocess
-from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -38,9 +35,9 @@ def free_port(count: int = 40) -> int:
 class Servers:
     """nats-servers; all run inside the context."""
 
-    def __init__(self, directory: Path, count: int = 3) -> None:
+    def __init__(self, directory: Path, count: int = 3, port: int | None = None) -> None:
         self.directory = directory
-        self.port = free_port()
+        self.port = port or free_port()
         self.stream = "dengine"
         self.configs = [configure_server(directory, n, count, self.port) for n in range(count)]
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -105,52 +102,3 @@ class Servers:
 
     def node(self, directory: Path, name: str = "node", **changes: Any) -> Node:
         return NodeBuilder(self.config(directory, name, **changes)).build()
-
-
-class Network:
-    """Carries what three servers say to each other, and can cut one of them off.
-
-    Clients still reach that one, and for a while it believes that it leads.
-    """
-
-    def __init__(self, servers: Servers) -> None:
-        self.cut_off: int | None = None
-        self._port = servers.port
-        pairs = [(a, b) for a in range(3) for b in range(3) if a != b]
-        self._wires = {pair: servers.port + 34 + at for at, pair in enumerate(pairs)}
-        for number, config in enumerate(servers.configs):
-            wires = [
-                f'"nats://127.0.0.1:{self._wires[number, to]}"' for to in range(3) if to != number
-            ]
-            # Servers would tell each other how to go around the wires.
-            quiet = 'no_advertise: true, advertise: "127.0.0.1:1"'
-            text = config.read_text().partition("routes:")[0]
-            config.write_text(f"{text}{quiet}, routes: [{', '.join(wires)}] }}\n")
-
-    async def open(self) -> None:
-        for pair, port in self._wires.items():
-            await asyncio.start_server(partial(self._connect, pair), "127.0.0.1", port)
-
-    async def _connect(
-        self, pair: tuple[int, int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        try:
-            there = await asyncio.open_connection("127.0.0.1", self._port + 30 + pair[1])
-        except OSError:
-            writer.close()
-            return
-        with suppress(asyncio.CancelledError):
-            await asyncio.gather(
-                self._carry(pair, reader, there[1]), self._carry(pair, there[0], writer)
-            )
-
-    async def _carry(
-        self, pair: tuple[int, int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        with suppress(OSError):
-            while data := await reader.read(1 << 16):
-                while self.cut_off in pair:
-                    await asyncio.sleep(0.05)
-                writer.write(data)
-                await writer.drain()
-        writer.close()

@@ -1,0 +1,467 @@
+"""What both fault runs share: three nodes on a log, the order of faults, and the report."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import random
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+import attrs
+from linearizability import first_contradiction
+from network import HOST, Network, reserved_ports
+
+from dengine_sm.client import Client
+from dengine_sm.config import (
+    LogSection,
+    NodeConfig,
+    NodeSection,
+    ServerSection,
+    SnapshotSection,
+    StateMachineSection,
+    config_to_toml,
+)
+from dengine_sm.errors import ClientError, DataLossError, ProposalOutcomeUnknown
+from dengine_sm.log._counting import unpack_commands
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import Place, StoreUnavailableError
+from dengine_sm.platform import signal_at_parent_death
+from dengine_sm.plugins import LogBackend, find, structure_options
+
+PATIENCE_S = 180
+"""For what takes seconds on an idle host; only a cluster that is stuck needs it."""
+NODES = range(3)
+_NO_SERVERS = re.compile("cannot (open|find|announce|read which|download) |no server delivers")
+
+
+def _servers_of(log):
+    if log == "nats":
+        from nats_servers import NatsServers
+
+        return NatsServers
+    from postgres_servers import PostgresServers
+
+    return PostgresServers
+
+
+class Nodes:
+    """Nodes as processes; one that ends is started again, as systemd would do."""
+
+    def __init__(self, directory, port):
+        self.directory = directory
+        self.targets = [f"{HOST}:{port + number}" for number in NODES]
+        self.arguments, self.environments = [[] for _ in NODES], [None for _ in NODES]
+        self.ended = []
+        """The last words of those that ended by themselves."""
+        self.failed_starts = 0
+        """For want of servers, which is no fault of a node."""
+        self._processes, self._log_starts = {}, {}
+
+    def configure(self, number, backend, log):
+        config = NodeConfig(
+            node=NodeSection(name=f"node-{number}", data_dir=self.directory / f"node-{number}"),
+            log=log,
+            state_machine=StateMachineSection(backend),
+            server=ServerSection(listen=self.targets[number]),
+            snapshot=SnapshotSection(min_log_bytes=1 << 20),
+        )
+        (self.directory / f"node-{number}.toml").write_text(config_to_toml(config))
+
+    def start(self, number):
+        run = [sys.executable, "-m", "dengine_sm.cli", "run", *self.arguments[number]]
+        with (self.directory / f"node-{number}.log").open("ab") as log:
+            self._log_starts[number] = log.tell()
+            self._processes[number] = subprocess.Popen(
+                [*run, "--config", self.directory / f"node-{number}.toml"],
+                stdout=log,
+                stderr=log,
+                env=self.environments[number],
+                preexec_fn=signal_at_parent_death(signal.SIGKILL),
+            )
+
+    async def restart_ended(self):
+        while True:
+            for number, process in list(self._processes.items()):
+                if process.poll() is not None:
+                    self.kill(number)
+                    self.start(number)
+            await asyncio.sleep(1)
+
+    def kill(self, number):
+        process = self._processes.pop(number)
+        if process.poll() is not None:
+            log = (self.directory / f"node-{number}.log").read_bytes()[self._log_starts[number] :]
+            text = log.decode(errors="replace").strip()
+            last = text.rpartition("\n")[2]
+            if "ready:" not in text and _NO_SERVERS.search(last):
+                self.failed_starts += 1
+            else:
+                self.ended.append(f"node-{number} with code {process.returncode}: {last[:400]}")
+        process.kill()
+        process.wait()
+
+    def kill_all(self):
+        for number in list(self._processes):
+            self.kill(number)
+
+    def signal(self, number, which):
+        self._processes[number].send_signal(which)
+
+
+class Observer:
+    """Reads the log through its `LogStore`, directly from the servers."""
+
+    def __init__(self, store):
+        self._store = store
+        self.place = Place()
+        self.keys = Counter()
+        """How many records each batch of commands has."""
+        self.unread = 0
+        """Records that were trimmed first: no node waits for this reader."""
+        self.losses = []
+
+    async def follow(self):
+        try:
+            while not await self._has_opened():
+                await asyncio.sleep(0.2)
+            while True:
+                with suppress(StoreUnavailableError):
+                    await self._read()
+                await asyncio.sleep(0.2)
+        finally:
+            await self._store.close()
+
+    async def _has_opened(self):
+        try:
+            return await self._store.open("")
+        except StoreUnavailableError:
+            await self._store.close()
+            return False
+
+    async def _read(self):
+        try:
+            records = await self._store.read(self.place)
+        except (PurgedError, DataLossError) as exc:
+            tail = await self._store.tail(Place())
+            if isinstance(exc, PurgedError):
+                self.unread += tail - self.place.position
+            else:
+                self.losses.append(str(exc))
+            self.place = Place(tail)
+            return
+        for record in records:
+            if record.position != self.place.position + 1:
+                self.losses.append(f"record {record.position} follows {self.place.position}")
+            self.place = Place(record.position, record.tag)
+            if record.kind == "log" and record.data:
+                self.keys[unpack_commands(record)[0]] += 1
+
+    async def until_end(self):
+        tail = None
+        while tail is None or self.place.position < tail:
+            with suppress(StoreUnavailableError):
+                tail = await self._store.tail(Place()) if tail is None else tail
+            await asyncio.sleep(0.1)
+
+
+@attrs.define
+class Seen:
+    """What clients were told."""
+
+    pause_s: float
+    """The mean pause of a client between calls."""
+    history: list = attrs.field(factory=list)
+    """Of the registers."""
+    writes: Counter = attrs.field(factory=Counter)
+    """How many were acknowledged, by node."""
+    reads: int = 0
+    unknown: int = 0
+    longest_pause_s: float = 0.0
+    """Between two acknowledged writes, at any nodes."""
+    _written_s: float | None = None
+
+    def acknowledged(self, node, *, is_write=True):
+        """Count an answer, and return the time."""
+        now_s = time.monotonic()
+        if is_write:
+            self.writes[node] += 1
+            self.longest_pause_s = max(self.longest_pause_s, now_s - (self._written_s or now_s))
+            self._written_s = now_s
+        else:
+            self.reads += 1
+        return now_s
+
+    async def pace(self, rng, times=1):
+        await asyncio.sleep(rng.uniform(0, 2 * times * self.pause_s))
+
+    async def until_written(self, nodes=NODES, writes=1):
+        """Wait until each of some nodes has acknowledged more writes."""
+        before = self.writes.copy()
+        async with patience(f"writes at the nodes {sorted(nodes)}"):
+            while any(self.writes[node] < before[node] + writes for node in nodes):
+                await asyncio.sleep(0.02)
+
+
+@asynccontextmanager
+async def patience(what):
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            yield
+    except TimeoutError as exc:
+        raise TimeoutError(f"waited {PATIENCE_S} s for {what}") from exc
+
+
+async def until_answered(call, *arguments):
+    """Repeat a call that may run twice."""
+    while True:
+        with suppress(ClientError, ProposalOutcomeUnknown):
+            return await call(*arguments)
+        await asyncio.sleep(0.2)
+
+
+class Cluster:
+    """Servers and three nodes, with a link that can be cut between any two that talk."""
+
+    def __init__(self, directory, port, given):
+        self.directory, self.given, self.rng = directory, given, random.Random(given.seed)
+        self.network, self.nodes = Network(), Nodes(directory, port)
+        self.servers = _servers_of(given.log)(directory, port, self.network, self.new_rng())
+        self.seen, self.counts = Seen(given.pause), Counter()
+        self.server_fault = asyncio.Lock()
+        """Held while the servers are broken."""
+        self.node_faults = {
+            "kill-node": self._kill,
+            "freeze-node": self._freeze,
+            "wipe-node": self._wipe,
+            "partition-node": self._partition,
+        }
+        self._node_rng, self._observer = self.new_rng(), Observer(None)
+        self._scale = min(1, max(0.2, given.seconds / 120))
+        self._clients, self._helpers = [], []
+
+    def new_rng(self):
+        return random.Random(self.rng.random())
+
+    def _log(self, ports):
+        return LogSection(self.given.log, self.servers.options(ports) | {"timeout_s": 15.0})
+
+    @asynccontextmanager
+    async def running(self):
+        """Start everything; an error in any client or helper ends the run."""
+        async with AsyncExitStack() as stack:
+            stack.callback(self.network.close)
+            async with patience("the servers to start"):
+                await stack.enter_async_context(self.servers.running())
+            stack.callback(self.nodes.kill_all)
+            for number, backend in enumerate(self.given.backends):
+                ports = [
+                    await self.network.link(f"node-{number}", name, port)
+                    for name, port in zip(self.servers.names, self.servers.ports, strict=True)
+                ]
+                self.nodes.configure(number, backend, self._log(ports))
+                self.nodes.start(number)
+            self._group = await stack.enter_async_context(asyncio.TaskGroup())
+            self.add_helper(self.nodes.restart_ended())
+            yield
+            for task in (*self._clients, *self._helpers):
+                task.cancel()
+
+    def add_client(self, coroutine):
+        """Run something until the faults are over."""
+        self._clients.append(self._group.create_task(coroutine))
+
+    def add_helper(self, coroutine):
+        """Run something until the checks are over."""
+        self._helpers.append(task := self._group.create_task(coroutine))
+        return task
+
+    async def break_things(self):
+        """Break the servers and the nodes side by side, and wait until every node writes again."""
+        kinds = {*self.servers.faults, *self.node_faults}
+        if unknown := {*self.given.faults} - kinds:
+            raise ValueError(f"no faults named {sorted(unknown)}; expected {sorted(kinds)}")
+        await self.seen.until_written()
+        plug, log = find(LogBackend, self.given.log), self._log(self.servers.ports)
+        options = structure_options(plug, log.options)
+        self._observer = Observer(plug.factory(self.directory / "observer", options).store)
+        self.add_helper(self._observer.follow())
+        self.add_client(self._take_snapshots(self.new_rng()))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._inject(self.servers.faults, self.server_fault, self.new_rng()))
+            group.create_task(self._inject(self.node_faults, asyncio.Lock(), self.new_rng()))
+        await self.seen.until_written(writes=5)
+
+    async def _inject(self, faults, lock, rng):
+        """Inject each kind once, in random order, and again until the time is over."""
+
+        async def hold():
+            await asyncio.sleep(rng.uniform(1, 10) * self._scale)
+
+        until_s = time.monotonic() + self.given.seconds
+        kinds = [kind for kind in faults if kind in (self.given.faults or faults)]
+        owed, left = {*kinds} & {*self.given.faults}, []
+        while kinds and (owed or time.monotonic() < until_s):
+            left = left or rng.sample(kinds, len(kinds))
+            owed.discard(kind := left.pop())
+            async with lock, patience(f"the end of {kind}"):
+                self._note(f"{kind} begins")
+                self.counts[kind] += 1
+                await faults[kind](hold)
+                self._note(f"{kind} ends")
+            if rng.random() < 0.7:  # else the next fault hits the recovery
+                await self._until_any_write()
+            await asyncio.sleep(rng.uniform(0, 15) * self._scale)
+
+    async def _until_any_write(self):
+        before = self.seen.writes.total()
+        async with patience("a write at any node"):
+            while self.seen.writes.total() == before:
+                await asyncio.sleep(0.05)
+
+    def _note(self, text):
+        with (self.directory / "faults.log").open("a") as log:
+            print(time.strftime("%F %T"), f"(monotonic {time.monotonic():.3f})", text, file=log)
+
+    def _choose_node(self):
+        self._note(f"it hits node-{(number := self._node_rng.choice(NODES))}")
+        return number
+
+    async def _kill(self, _hold):
+        self.nodes.kill(number := self._choose_node())
+        self.nodes.start(number)
+
+    async def _freeze(self, hold):
+        self.nodes.signal(number := self._choose_node(), signal.SIGSTOP)
+        await hold()
+        self.nodes.signal(number, signal.SIGCONT)
+
+    async def _wipe(self, _hold):
+        self.nodes.kill(number := self._choose_node())
+        shutil.rmtree(self.directory / f"node-{number}", ignore_errors=True)
+        self.nodes.start(number)
+
+    async def _partition(self, hold):
+        with self.network.cut(f"node-{self._choose_node()}", self.servers.names):
+            await hold()
+            await hold()
+
+    async def _take_snapshots(self, rng):
+        """Have the log trimmed, so that nodes which lag must install a snapshot."""
+        while True:
+            await asyncio.sleep(rng.uniform(5, 25) * self._scale)
+            async with Client(rng.choice(self.nodes.targets), timeout_s=20) as client:
+                with suppress(ClientError):
+                    await client.take_snapshot()
+
+    @asynccontextmanager
+    async def at_rest(self):
+        """Stop the clients, and yield a new one for each node."""
+        async with AsyncExitStack() as stack, patience("the final state of the nodes"):
+            while running := [task for task in self._clients if task.cancel()]:
+                await asyncio.wait(running, timeout=1)
+            yield [
+                await stack.enter_async_context(Client(target, timeout_s=60))
+                for target in self.nodes.targets
+            ]
+
+    async def compare(self, clients):
+        """Return what is wrong with the final snapshots and the log."""
+        snapshots = []
+        while len({one.last_included for one in snapshots}) != 1:  # a late entry came between
+            snapshots = await asyncio.gather(*(until_answered(c.take_snapshot) for c in clients))
+        await self._observer.until_end()
+        keys = self._observer.keys
+        return {
+            "snapshots_differ": len({one.checksum for one in snapshots}) > 1,
+            "doubled_in_log": keys.total() - len(keys),
+            "lost_from_log": self._observer.losses,
+        }
+
+    def figures(self):
+        return {
+            "faults": dict(sorted(self.counts.items())),
+            "acknowledged_writes": self.seen.writes.total(),
+            "acknowledged_reads": self.seen.reads,
+            "unknown_outcomes": self.seen.unknown,
+            "longest_pause_s": round(self.seen.longest_pause_s, 1),
+            "records_read": self._observer.keys.total(),
+            "records_trimmed_unread": self._observer.unread,
+            "starts_without_servers": self.nodes.failed_starts,
+        }
+
+
+def _parse(description, backends):
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--log", choices=["nats", "postgres"], required=True)
+    add("--seconds", type=float, default=900, help="for how long new faults begin")
+    add("--seed", type=int, default=random.randrange(1000), help="of the faults and the clients")
+    add("--json", action="store_true", help="print the report as JSON")
+    add("--backends", nargs=3, default=backends)
+    add("--faults", nargs="+", default=[], metavar="KIND", help="only these, each at least once")
+    add("--pause", type=float, default=0.2, help="mean seconds between the calls of a client")
+    return parser.parse_args()
+
+
+def _errors(error):
+    if isinstance(error, ExceptionGroup):
+        return [text for one in error.exceptions for text in _errors(one)]
+    return [repr(error)]
+
+
+def _print(report):
+    for name, value in report.items():
+        if isinstance(value, dict):
+            value = ", ".join(f"{key} {one}" for key, one in value.items()) or "nothing"
+        print(f"{name.replace('_', ' ')}: {value}")
+
+
+def main(description, run, backends):
+    """Run a workload, report, and keep the directory if anything is wrong.
+
+    Args:
+        run: takes a `Cluster`, and two dicts to fill: what is wrong, and its own figures.
+    """
+    given, wrong, figures = _parse(description, backends), {}, {}
+    directory = Path(tempfile.mkdtemp(prefix=f"faults-{given.log}-"))
+    directory.chmod(0o711)  # root runs PostgreSQL as another user
+    print(f"seed {given.seed}, in {directory}", file=sys.stderr, flush=True)
+    with reserved_ports() as port:
+        cluster = Cluster(directory, port, given)
+        try:
+            asyncio.run(run(cluster, wrong, figures))
+        except Exception as exc:
+            sys.excepthook(type(exc), exc, exc.__traceback__)
+            wrong["errors"] = _errors(exc)
+    history = cluster.seen.history
+    (directory / "history.txt").write_text("".join(f"{one}\n" for one in history))
+    began_s = time.monotonic()
+    wrong["not_linearizable"] = str(first_contradiction(history) or "")
+    wrong["nodes_ended"] = cluster.nodes.ended
+    report = {
+        "run": {"log": given.log, "seconds": given.seconds, "seed": given.seed},
+        **cluster.figures(),
+        **figures,
+        "linearizability_check_s": round(time.monotonic() - began_s, 1),
+        "wrong": {name: value for name, value in wrong.items() if value},
+    }
+    (directory / "report.json").write_text(json.dumps(report, indent=1))
+    if given.json:
+        print(json.dumps(report))
+    else:
+        _print(report)
+    if report["wrong"]:
+        sys.exit(f"failed; logs, data and history are in {directory}")
+    shutil.rmtree(directory)

@@ -1,0 +1,73 @@
+"""Short fault runs on each shared log, and the checker of their histories."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from cluster.linearizability import Operation, first_contradiction
+
+from dengine_sm import ConfigError
+
+FAULTS = {
+    ("key", "nats"): "kill-all-servers partition-servers kill-node partition-node",
+    ("application", "nats"): "freeze-server kill-node-in-turn wipe-node",
+    ("key", "postgres"): "promote-beside-primary wipe-node freeze-node",
+    ("application", "postgres"): "promote-after-kill kill-node partition-node",
+}
+
+
+def skip_without_servers(log):
+    plugin = pytest.importorskip(f"dengine_sm_{log}._local")
+    if log == "postgres":
+        try:
+            plugin.programs()
+        except ConfigError as exc:
+            pytest.skip(str(exc))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("workload", "log"), FAULTS)
+def test_what_clients_are_told_holds_while_things_fail(workload, log):
+    skip_without_servers(log)
+    kinds = FAULTS[workload, log].split()
+    command = [sys.executable, Path(__file__).with_name(f"{workload}_faults.py"), "--log", log]
+    command += ["--seconds", "0", "--seed", "1", "--pause", "0.05", "--json", "--faults", *kinds]
+
+    finished = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert finished.returncode == 0, finished.stdout + finished.stderr
+    assert dict.fromkeys(kinds, 1) == json.loads(finished.stdout)["faults"]
+
+
+def write(value, call, *returned):
+    return Operation("write", b"k", call, *returned, value=value)
+
+
+def read(value, call):
+    return Operation("read", b"k", call, call + 1, value)
+
+
+def failed_swap(expected, call):
+    return Operation("cas", b"k", call, call + 1, f"new at {call}", expected, matched=False)
+
+
+@pytest.mark.parametrize(
+    ("history", "is_linearizable"),
+    [
+        ([write("a", 0, 1), write("b", 2, 9), read("a", 3), read("b", 5)], True),
+        ([write("a", 0, 1), write("b", 2, 3), read("a", 4)], False),
+        ([write("a", 0, 1), write("b", 2, 9), read("b", 3), read("a", 5)], False),
+        ([write("a", 0), write("b", 1, 2), read("b", 3), read("a", 5)], True),
+        ([write("a", 0), read("a", 1), write("b", 3, 4), read("a", 5)], False),
+        ([read("a", 0), write("a", 2)], False),
+        ([write("a", 0, 1), failed_swap("a", 2)], False),
+        ([write("a", 0, 1), write("b", 2), failed_swap("a", 3)], True),
+        ([write("a", 0, 1), write("b", 2), failed_swap("a", 3), read("a", 5)], False),
+    ],
+)
+def test_the_checker_accepts_only_linearizable_histories(history, is_linearizable):
+    assert is_linearizable == (first_contradiction(history) is None)
