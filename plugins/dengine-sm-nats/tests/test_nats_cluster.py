@@ -8,7 +8,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from click.testing import CliRunner
 from dengine_sm_nats.cluster import cluster
 from nats_machinery import free_port
@@ -17,6 +16,7 @@ from dengine_sm.errors import StorageError
 from dengine_sm.files import DirectoryLock
 
 PROGRAM = [sys.executable, "-m", "dengine_sm.cli"]
+FAULT_RUNS = Path(__file__).parents[3] / "tests" / "cluster"
 
 
 def dengine_sm(*arguments: str) -> str:
@@ -75,7 +75,7 @@ def test_cluster_up_stores_a_machine_in_the_backend(tmp_path: Path) -> None:
     up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port), "--json"]
     up += ["--nodes", "2", "--machine", "registers:Plain", "--backend", "sqlite"]
 
-    with subprocess.Popen(up, stdout=subprocess.PIPE, cwd=Path(__file__).parent) as cluster:
+    with subprocess.Popen(up, stdout=subprocess.PIPE, cwd=FAULT_RUNS) as cluster:
         try:
             first, second = [json.loads(cluster.stdout.readline()) for _ in range(6)][3:5]
             dengine_sm("call", "--target", f"127.0.0.1:{port}", "write", "greeting", "hello")
@@ -96,28 +96,3 @@ def test_cluster_up_changes_nothing_of_a_running_cluster(tmp_path: Path) -> None
     assert isinstance(refused.exception, StorageError)
     assert [path.name for path in tmp_path.iterdir()] == ["LOCK"]
     running.release()
-
-
-@pytest.mark.long
-def test_what_clients_are_told_holds_while_things_fail() -> None:
-    """A short run; `cluster_faults.py --seconds 600` is the long one."""
-    script = Path(__file__).with_name("cluster_faults.py")
-
-    finished = subprocess.run(
-        [sys.executable, script, "--seconds", "15"], capture_output=True, text=True, check=False
-    )
-
-    print(finished.stdout)
-    assert finished.returncode == 0, finished.stderr
-
-
-@pytest.mark.long
-def test_what_an_application_tells_its_clients_holds_while_nodes_fail() -> None:
-    """A short run, with a bound for a busy machine; `application_faults.py` is the long one."""
-    script = Path(__file__).with_name("application_faults.py")
-    command = [sys.executable, script, "--seconds", "8", "--longest-pause", "15"]
-
-    finished = subprocess.run(command, capture_output=True, text=True, check=False)
-
-    print(finished.stdout)
-    assert finished.returncode == 0, finished.stderr

@@ -1,4 +1,4 @@
-"""Nodes on a shared log of one real server; see `cluster_faults.py` for what fails with three."""
+"""Nodes on a shared log of one real server; see tests/cluster for what fails with three."""
 
 from __future__ import annotations
 
