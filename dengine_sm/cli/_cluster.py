@@ -35,9 +35,14 @@ _TEXTS = {
 }
 
 
-@click.group()
+@click.group(
+    epilog=example(
+        "dengine-sm cluster up --log postgres",
+        "dengine-sm cluster seed --config node.toml --archive backup.tar --json",
+    )
+)
 def cluster() -> None:
-    """Try a cluster on this host, or seed one with the state of a node."""
+    """Try a cluster on this host, or seed one with data."""
 
 
 @cluster.command(
