@@ -75,6 +75,14 @@ class Cable:
     async def describe(self):
         return {}
 
+    async def _unused(self, *arguments):
+        raise NotImplementedError
+
+    trim = write_blob = trim_blobs = swap_manifest = _unused
+
+    def read_blob(self, reference):
+        raise NotImplementedError
+
 
 class Cluster:
     """Two nodes; the first can be cut off."""
