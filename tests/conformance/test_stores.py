@@ -60,6 +60,7 @@ def install(directory, code=PLUGIN):
 def test_a_broken_store_fails_its_clause(name, tmp_path):
     clause, store = BROKEN[name]
     trial = trial_of(store, tmp_path)
+    trial.refusal_s = trial.timeout_s
     if clause == "STORE-9":
         trial.timeout_s = 1
 

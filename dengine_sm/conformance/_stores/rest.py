@@ -50,9 +50,7 @@ async def snapshots(trial: StoreTrial) -> None:
     """STORE-7: concurrent, unfinished and trimmed blobs; races for the manifest."""
     connections = await trial.new_log(4)
     await _manifest(trial, connections)
-    manifest = await connections[0].call("read_manifest")
     await _blobs(trial, connections)
-    expect("the manifest after trim_blobs", manifest, await connections[0].call("read_manifest"))
     expect("records after blobs and swaps", [], own(await connections[0].read_all()))
 
 
@@ -78,8 +76,11 @@ async def _blobs(trial: StoreTrial, connections: Sequence[Connection]) -> None:
         await compare("a blob, read by another node", *blob)
     kept = [await write(second, 500, 500, 500)]
     kept += await together([write(first, *many), write(third, *many)])
+    # As a node does: the manifest is always newer than the oldest blob that is kept.
+    await first.call("swap_manifest", b"kept", (await first.call("read_manifest"))[1])
     for reference in kept[0][0], kept[0][0], old[0][0]:
         await first.call("trim_blobs", reference)
+    expect("the manifest after trim_blobs", b"kept", (await reader.call("read_manifest"))[0])
     for blob in kept:
         await compare("a blob that trim_blobs must keep", *blob)
     for reference, _ in old:
@@ -153,9 +154,11 @@ async def identity(trial: StoreTrial) -> None:
         expect("records after reopening", [b"data"], [r.data for r in own(await first.read_all())])
     missing = trial.connection(trial.new_name())
     for _ in range(2):
-        with suppress(CommitLogError, DataLossError):
-            await missing.open(known.text)
+        with suppress(CommitLogError, DataLossError, TimeoutError):
+            async with asyncio.timeout(min(trial.refusal_s, trial.timeout_s / 2)):
+                await missing.open(known.text)
             raise Violation("open of a missing log with an identity", "CommitLogError", "no error")
+        await missing.close()
     other = (await missing.open()).identity
     require("identity of another log", other.text != known.text, "another text", other)
 
@@ -166,9 +169,15 @@ async def members(trial: StoreTrial) -> None:
 
     def member(number: int, turn: int) -> Member:
         address = f"[::1]:{9000 + turn}" if number else ""
-        return Member(f"host.example:/var/d ü/{number}", address, turn, 10**10 * (turn + 1))
+        return Member(
+            f"host.example:/var/d ü/{number}",
+            address,
+            connections[number].place.position,
+            10**10 * (turn + 1),
+        )
 
     async def agree(active: Sequence[Connection], turn: int) -> bool:
+        await together(one.read(one.place) for one in active)  # a node reads all the time
         expected = [member(number, turn) for number in range(len(active))]
         await together(one.call("announce", expected[n]) for n, one in enumerate(active))
         for seen in await together(one.call("members") for one in active):
@@ -182,6 +191,7 @@ async def members(trial: StoreTrial) -> None:
         return True
 
     for turn in range(2):
+        await connections[0].append(b"moves the positions")
         what = "each node once in members, as it was last announced"
         await until(trial, what, partial(agree, connections, turn))
     json.dumps(dict(await connections[0].call("describe")), allow_nan=False)

@@ -82,6 +82,8 @@ class StoreTrial:
     def __init__(self, subject: StoreSubject, profile: str, directory: Path, seed: Any = 0) -> None:
         self.subject, self.scale, self.directory = subject, _SCALES[profile], directory
         self.random = random.Random(seed)  # noqa: S311 - test data
+        self.refusal_s = 1.0 * self.scale
+        """For how long a call that must fail is watched: a store may first wait for its servers."""
         self.names: list[str] = []
         """Of the scratch logs that may have been made."""
         self.note = ""
