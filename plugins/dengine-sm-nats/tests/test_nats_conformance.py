@@ -1,0 +1,23 @@
+"""The conformance kit, on one nats-server."""
+
+from __future__ import annotations
+
+import pytest
+from dengine_sm_nats._store import NatsStore
+from dengine_sm_nats.options import NatsLogOptions
+
+from dengine_sm.conformance import LogStoreTests
+
+
+class TestNatsStore(LogStoreTests):
+    @pytest.fixture
+    def create_store(self, server):
+        return lambda name: NatsStore(NatsLogOptions(**server.options(stream=name)))
+
+    @pytest.fixture
+    def restart_servers(self, server):
+        def restart():
+            server.kill(0)
+            server.start(0)
+
+        return restart
