@@ -34,6 +34,7 @@ from dengine_sm.log._counting import Counting, Position, pack_commands, pack_mar
 from dengine_sm.log._known import Known
 from dengine_sm.log._patience import PAUSE_S, InDoubtError, Outage, Patience
 from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark
+from dengine_sm.log.files import _segment_paths, check_log
 from dengine_sm.log.store import (
     Identity,
     LogStore,
@@ -104,6 +105,8 @@ class SharedLog:
             )
             if known.identity not in ("", self._identity.text):
                 raise self._foreign("this node's data")
+            if not known.identity and await in_thread(_segment_paths, self._directory):
+                await self._check_embedded()
             await in_thread(known.open, self._identity.text)
             if known.place.position:
                 await self._ask("find the end of the log", partial(self.store.tail, known.place))
@@ -118,6 +121,12 @@ class SharedLog:
             await self.close()
             raise
         self._beating = asyncio.create_task(self._beat())
+
+    async def _check_embedded(self) -> None:
+        """Refuse the directory of a single node, unless this log was seeded with all of it."""
+        last = (await in_thread(check_log, self._directory))[0][-1].last_id
+        if last.index and last not in [one.origin for one in await self._board.published()]:
+            raise self._foreign(f"the embedded log in {self._directory}")
 
     async def _open_store(self) -> Identity:
         try:

@@ -60,8 +60,12 @@ def _empty_history(revision: int) -> list[Record]:
     return [(revision, _NO_KEY, None)] if revision > 1 else []
 
 
-def bump(source: Path, format: str, amount: int, target: Path) -> SnapshotMetadata:
+def bump(
+    source: Path, format: str, amount: int, target: Path, *, is_entry: bool = False
+) -> SnapshotMetadata:
     """Copy a snapshot with its revision raised, and all earlier revisions compacted.
+
+    With `is_entry`, that counts as one more entry, so no node takes the original for the copy.
 
     Raises:
         ConfigError: it has no revisions, or the new one is too high.
@@ -79,6 +83,8 @@ def bump(source: Path, format: str, amount: int, target: Path) -> SnapshotMetada
         raise ConfigError(f"cannot bump the revision by {amount}: expected 1 to about 2**62")
     state.compacted = state.middle = state.revision
     state.recent_bytes = 0
+    if is_entry:
+        state.index += 1
     kept = (row for row in rows() if row[0] != STATE and not row[0].startswith(HISTORY))
     return _write(target, state, heapq.merge(_history(_empty_history(state.revision)), kept))
 

@@ -147,7 +147,8 @@ def _bumped(snapshot: PublishedSnapshot, amount: int, directory: Path) -> Publis
     store = SnapshotStore(directory)
     store.open()
     written = store.new_directory("converted")
-    metadata = _converting.bump(snapshot.directory, snapshot.metadata.format, amount, written)
+    format = snapshot.metadata.format
+    metadata = _converting.bump(snapshot.directory, format, amount, written, is_entry=True)
     return store.publish(written, metadata)
 
 

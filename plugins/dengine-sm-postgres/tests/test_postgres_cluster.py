@@ -21,6 +21,7 @@ from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, 
 from dengine_sm.application import Table, pending_tasks, table
 from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection, config_to_toml
+from dengine_sm.errors import CommitLogError
 from dengine_sm.kv import Put, encode_command
 
 pytestmark = pytest.mark.usefixtures("one_database")  # skips without PostgreSQL
@@ -185,6 +186,11 @@ async def test_seeding_from_a_directory_keeps_what_is_newer_than_its_snapshot(da
 
     async with NodeBuilder(config).build() as node:
         await use_keys(node, 1)
+    await in_thread("backup", tmp_path / "old.tar", "--data-dir", tmp_path / "old")
+    await in_thread("restore", tmp_path / "old.tar", "--data-dir", tmp_path / "restored")
+    for name in ("old", "restored"):
+        with pytest.raises(CommitLogError, match="start with an empty data directory"):
+            await database.node(tmp_path, name).start()
     assert "is in use" in await in_thread(*seed, tmp_path / "new.toml", code=4)
     assert "is not shared" in await in_thread(*seed, tmp_path / "old.toml", code=3)
     backup = "backup", tmp_path / "backup.tar", "--data-dir", tmp_path / "new"
