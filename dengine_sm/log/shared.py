@@ -105,7 +105,7 @@ class SharedLog:
             )
             if known.identity not in ("", self._identity.text):
                 raise self._foreign("this node's data")
-            if not known.identity and await in_thread(_segment_paths, self._directory):
+            if not known.identity:
                 await self._check_embedded()
             await in_thread(known.open, self._identity.text)
             if known.place.position:
@@ -124,6 +124,9 @@ class SharedLog:
 
     async def _check_embedded(self) -> None:
         """Refuse the directory of a single node, unless this log was seeded with all of it."""
+        segments = await in_thread(_segment_paths, self._directory)
+        if not segments:
+            return
         last = (await in_thread(check_log, self._directory))[0][-1].last_id
         if last.index and last not in [one.origin for one in await self._board.published()]:
             raise self._foreign(f"the embedded log in {self._directory}")

@@ -185,7 +185,10 @@ class LogStore(Protocol):
         ...
 
     async def trim_blobs(self, reference: Any) -> None:
-        """Delete what was written before a blob began, also by writers that never finished."""
+        """Delete what was written before a blob began, also by writers that never finished.
+
+        The manifest was set after that blob was written.
+        """
         ...
 
     async def read_manifest(self) -> tuple[bytes, int]:

@@ -64,6 +64,18 @@ async def test_a_commit_that_the_standby_lacks_is_not_acknowledged(pair, tmp_pat
         assert visible != "0"
 
 
+async def test_calls_that_were_given_up_keep_no_connection(pair, tmp_path):
+    primary, standby = pair.servers
+    waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event IN ('SyncRep', 'advisory')"
+    async with pair.node(tmp_path, timeout_s=2) as node:
+        standby.send(signal.SIGSTOP)
+        await asyncio.gather(node.propose(put(b"k")), node.read(b"k"), return_exceptions=True)
+    try:
+        await asyncio.to_thread(until, lambda: primary.sql(waiting) == "0")
+    finally:
+        standby.send(signal.SIGCONT)
+
+
 async def test_a_commit_that_does_not_wait_for_the_standby_is_refused(pair, tmp_path):
     pair.set("synchronous_commit", "local")
 

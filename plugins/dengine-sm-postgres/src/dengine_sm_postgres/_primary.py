@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import asyncpg
@@ -41,6 +42,7 @@ class Primary:
         self._found = asyncio.Event()
         self._idle: list[Any] = []
         self._busy: dict[asyncio.Timeout, float] = {}
+        self._ending: set[asyncio.Task[None]] = set()
         self._listening: Any = None
         self._pooled: set[str] = set()
         """Through a pooler, a statement's name may mean another process's statement."""
@@ -56,6 +58,7 @@ class Primary:
         await asyncio.wait(self._watching)
         while self._busy:  # noqa: ASYNC110 - they end within a few turns of the loop
             await asyncio.sleep(0)
+        await asyncio.gather(*self._ending)
 
     def _use(self, name: str) -> None:
         for connection in self._idle:
@@ -140,7 +143,8 @@ class Primary:
         except BaseException as exc:
             began_s = self._busy.pop(limit)
             if connection is not None:
-                connection.terminate()
+                self._ending.add(ending := asyncio.create_task(_end(connection)))
+                ending.add_done_callback(self._ending.discard)
             if not isinstance(exc, _FAILURES):
                 raise
             if _is_final(exc):
@@ -171,6 +175,15 @@ class Primary:
             connection.terminate()
             raise
         return connection
+
+
+async def _end(connection: Any) -> None:
+    """Let the driver cancel a statement: a backend that waits does not notice a closed socket."""
+    try:
+        with suppress(*_FAILURES):
+            await asyncio.wait_for(connection.close(), 1)
+    finally:
+        connection.terminate()
 
 
 def _end_at_warning(connection: Any, notice: Any) -> None:
