@@ -44,6 +44,11 @@ class Link(Client):
 
         self._ps.parse = note_and_parse  # type: ignore[method-assign]  # there is no hook
 
+    @property
+    def is_clustered(self) -> bool:
+        """Whether the server is one of several, and so may lag."""
+        return bool(self._server_info.get("cluster"))
+
     async def _send_ping(self, future: asyncio.Future[Any] | None = None) -> None:
         if time.monotonic() < self._active_until_s + PING_S:
             self._pings_outstanding = min(self._pings_outstanding, 1)

@@ -27,7 +27,7 @@ from nats.aio.msg import Msg
 from nats.js.api import ConsumerInfo, StreamInfo
 from nats.js.errors import APIError, NotFoundError
 
-from dengine_sm.errors import CommitLogError, DataLossError
+from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import (
     Identity,
@@ -73,7 +73,7 @@ class NatsStore:
         if self._is_connected:
             return
         self.servers, self._is_connected = Servers(self._options), True
-        self._reader, self._is_reading = None, False
+        self._reader, self._reading = None, asyncio.Lock()
         self._member: tuple[Member, float] | None = None
         """The last announcement, and its time."""
         self._lane: tuple[str, int] | None = None
@@ -179,10 +179,11 @@ class NatsStore:
 
     async def read(self, after: Place) -> Sequence[Record]:
         """Return what this node's consumer delivers."""
-        self._is_reading, losses = True, self.servers.client.losses
+        losses = self.servers.client.losses
         is_next = self._last_read[0] == after or not after.tag
-        reader = await self._reader_after(after.position, is_new=not is_next)
-        messages = await reader.read(lambda: self._check(after))
+        async with self._reading:
+            reader = await self._reader_after(after.position, is_new=not is_next)
+            messages = await reader.read(lambda: self._check(after))
         records = [
             Record(one.sequence, one.stored_ns, one.kind, one.data, one.stored_ms)
             for one in messages
@@ -275,19 +276,24 @@ class NatsStore:
         """Yield the chunks of an upload."""
         upload, first, last = reference
         reader = Reader(self.servers, self._blob_stream, first, "a snapshot")
-        async with aclosing(reader.batches()) as batches:
-            async for messages in batches:
-                for message in messages:
-                    if message.subject == upload and message.data:
-                        yield message.data
-                if messages[-1].sequence >= last:
-                    return
+        try:
+            async with aclosing(reader.batches()) as batches:
+                async for messages in batches:
+                    for message in messages:
+                        if message.subject == upload and message.data:
+                            yield message.data
+                    if messages[-1].sequence >= last:
+                        return
+        except CorruptionError as exc:
+            raise PurgedError(f"no server has all chunks of {upload!r}") from exc
         raise CommitLogError("the download of a snapshot was interrupted")
 
     async def trim_blobs(self, reference: Any) -> None:
-        """Purge what precedes an upload."""
+        """Purge what precedes an upload, except the manifest."""
+        first, (_, version) = reference[1], await self.read_manifest()
+        only = f"{self._blobs}.chunk.*" if 0 < version < first else None
         with translated():
-            await self.servers.js.purge_stream(self._blobs, seq=reference[1])
+            await self.servers.js.purge_stream(self._blobs, seq=first, subject=only)
 
     async def read_manifest(self) -> tuple[bytes, int]:
         """Return the last message on `newest`, and its sequence."""
@@ -310,16 +316,13 @@ class NatsStore:
         with translated():
             if before is None:
                 await self.servers.client.subscribe(f"_time.{self._name}", cb=self._tell_time)
-            if not self._is_reading:
-                await self._reader_after(member.position)
-            assert self._reader is not None
-            self._reader.announce(member.address, member.name)
-            if before is None or (not self._is_reading and before[0][:3] != member[:3]):
-                try:
-                    await self._reader.attach()
-                except BaseException:
-                    self._member = Member("", "", -1, member.elapsed_ms), time.monotonic()
-                    raise
+            if (reader := self._reader) is not None:
+                reader.announce(member.address, member.name)
+            if not self._reading.locked():  # else the next read makes the consumer
+                async with self._reading:
+                    if reader is None or member.position >= reader.next_sequence:
+                        reader = await self._reader_after(member.position)
+                    await reader.attach()
         cluster = (await self._info()).cluster
         if self._options.replicas > 1 and not (cluster and cluster.leader):
             raise StoreUnavailableError("no server leads the stream", is_in_doubt=False)
@@ -341,19 +344,20 @@ class NatsStore:
         elapsed_ms = await self._ask_time() if consumers and self._member is None else 0
         members = {}
         for one in sorted(consumers, key=lambda one: str(one.created)):
-            address = (one.config.metadata or {}).get("address")
+            metadata = one.config.metadata or {}
+            address, start = metadata.get("address"), int(metadata.get("position", 0))
             if (name := one.config.description) and address is not None and name != "a migration":
-                position = one.delivered.stream_seq if one.delivered else 0
+                position = max(start, one.delivered.stream_seq if one.delivered else 0)
                 members[name] = Member(name, address, position, elapsed_ms)
         if self._member is not None and (own := self._member[0]).name:
             members[own.name] = own._replace(elapsed_ms=0)
         return list(members.values())
 
     async def _consumer(self, name: str) -> ConsumerInfo | None:
-        try:
-            return await self.servers.js.consumer_info(self._name, name, timeout=1)
-        except FAILURES:
-            return None
+        info: ConsumerInfo | None = None
+        with suppress(*FAILURES):
+            info = await self.servers.js.consumer_info(self._name, name, timeout=1)
+        return info
 
     async def _ask_time(self) -> int:
         try:

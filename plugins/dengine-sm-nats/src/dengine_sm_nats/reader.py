@@ -183,7 +183,7 @@ class Reader:
         config = ConsumerConfig(
             name=self._consumer,
             description=self._name,
-            metadata={"address": self._address},
+            metadata={"address": self._address, "position": str(self.next_sequence - 1)},
             deliver_policy=DeliverPolicy.BY_START_SEQUENCE,
             opt_start_seq=self.next_sequence,
             ack_policy=AckPolicy.NONE,
@@ -221,6 +221,8 @@ class Reader:
             self._woken.set_result(None)
 
     async def _receive(self) -> list[Message]:
+        if self._is_closed:
+            return []
         if self._ahead:
             self._on_hole()
         if not self._wanted:

@@ -272,9 +272,10 @@ class Servers:
             except NotFoundError:
                 if not created:
                     return await self._make(config, format)
-                raise NatsError(
-                    f"it does not exist, but this node has data of it: {_LOST}"
-                ) from None
+                text = f"it does not exist, but this node has data of it: {_LOST}"
+                if self._options.replicas == 1 and not self.client.is_clustered:
+                    raise CommitLogError(f"cannot open the stream {name!r}: {text}") from None
+                raise NatsError(text) from None
             end = info.state.last_seq
             if end < read and created == identity_of(info):
                 raise NatsError(f"it ends at message {end}, but this node has read {read}: {_LOST}")
