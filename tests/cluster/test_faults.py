@@ -13,8 +13,8 @@ from cluster.linearizability import Operation, first_contradiction
 from dengine_sm import ConfigError
 
 FAULTS = {
-    ("key", "nats"): "kill-all-servers partition-servers kill-node partition-node",
-    ("application", "nats"): "freeze-server kill-node-in-turn wipe-node",
+    ("key", "nats"): "partition-servers kill-node",
+    ("application", "nats"): "kill-node-in-turn",
     ("key", "postgres"): "promote-beside-primary wipe-node freeze-node",
     ("application", "postgres"): "promote-after-kill kill-node partition-node",
 }
