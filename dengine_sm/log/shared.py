@@ -74,6 +74,8 @@ class SharedLog:
         self.store = store
         self._directory, self._timeout_s = directory, timeout_s
         self._is_open = False
+        self._is_applying = False
+        """Whether the follower waits for its node, and so reads nothing."""
         self._address = ""
         self._published: list[Published] = []
         self._fetched: SnapshotMetadata | None = None
@@ -321,8 +323,13 @@ class SharedLog:
                 self._known.advance(place)
                 items = counting.read(records)
                 self._progress.set()
-                for item in items:
-                    yield item
+                self._is_applying = True
+                try:
+                    for item in items:
+                        yield item
+                finally:
+                    self._is_applying = False
+                    self._progress.set()
 
     async def _read(self, after: Place) -> Sequence[Record]:
         """Return the next records, if there are some soon."""
@@ -369,10 +376,10 @@ class SharedLog:
         tail = await self._ask("find the end of the log", partial(self.store.tail, known))
         if tail < known.position:
             raise self._lost(f"it ends at record {tail}, the node has read {known.position}")
-        await self._until(lambda: self._position.sequence >= tail)
+        await self._until(lambda: self._position.sequence >= tail, outlasts_apply=True)
         return self._position.index
 
-    async def _until(self, is_reached: Callable[[], bool]) -> None:
+    async def _until(self, is_reached: Callable[[], bool], *, outlasts_apply: bool = False) -> None:
         """Wait as long as records are read: the node may have much to catch up."""
         while not is_reached():
             if self._loss or not self._is_open:
@@ -382,6 +389,8 @@ class SharedLog:
                 async with asyncio.timeout(self._timeout_s):
                     await self._progress.wait()
             except TimeoutError:
+                if outlasts_apply and self._is_applying:
+                    continue
                 cause = f" ({self.outage})" if self.outage else ""
                 raise CommitLogError(f"no server delivers the log{cause}") from None
 
