@@ -91,7 +91,7 @@ class Replay(Evaluation):
             self._hear(*item[1:])
             return True, None
         call = calls.call_in(item)
-        if call is None or call.data_name not in (None, self.newest.data_name):
+        if call is None or call.key or call.data_name not in (None, self.newest.data_name):
             return self.run_other(data)
         self.create(min(self.newest.versions))
         return (self.run_once if call.once else self.run_call)(call, (self._index,))

@@ -38,6 +38,7 @@ from dengine_sm.application.containers import (
     StateItems,
     StateKeys,
     StateValues,
+    borrowing,
     leave_to_collect,
 )
 from dengine_sm.application.failures import Rejected
@@ -78,6 +79,7 @@ def table(*, indexes: Iterable[Fields] = (), unique: Iterable[Fields] = ()) -> T
     return cast("Table[Any, Any]", Declared.of(indexes, unique))
 
 
+@borrowing(dict, "copy")
 class Table(Container, MutableMapping[K, V]):
     """A field of a `Machine` that maps keys to values like a dict, but in the order of the keys.
 

@@ -117,6 +117,10 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
     """
     if not isinstance(call, Task):
         raise TypeError(f"expected a function marked with @task, observed {call!r:.80}")
+    if (last := Task._known[call.name][call.function.__module__]) is not call:
+        names = [one.function.__qualname__ for one in (call, last)]
+        if names[0] != names[1]:
+            raise TypeError(f"{' and '.join(names)}: expected another name for one of these tasks")
     scope = RUNNING.get(None)
     if scope is None:
         raise TypeError("after_commit was called outside of a command")

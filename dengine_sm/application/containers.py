@@ -21,6 +21,7 @@ from collections.abc import (
     ValuesView,
 )
 from collections.abc import MutableSet as AbstractMutableSet
+from copy import deepcopy
 from enum import IntEnum
 from itertools import chain
 from operator import index as as_index
@@ -50,7 +51,7 @@ _GAP = b"\0"
 """Begins an order row at the end of a gap; others begin with the length of an identity."""
 
 
-def _borrowing(kind: type, *names: str) -> Callable[[type[T]], type[T]]:
+def borrowing(kind: type, *names: str) -> Callable[[type[T]], type[T]]:
     """Add methods of Python's own container that read everything anyway; a copy executes them."""
 
     def method(name: str) -> Callable[..., Any]:
@@ -62,7 +63,8 @@ def _borrowing(kind: type, *names: str) -> Callable[[type[T]], type[T]]:
     def decorate(cls: Any) -> Any:
         for name in names:
             setattr(cls, name, method(name))
-        cls.__copy__ = cls.__deepcopy__ = lambda self, *_: copied(self)
+        cls.__copy__ = lambda self: copied(self)
+        cls.__deepcopy__ = lambda self, memo: deepcopy(copied(self), memo)
         cls.__reduce__ = lambda self: (kind, (copied(self),))
         return cls
 
@@ -113,7 +115,7 @@ class Container:
         discard(self._rows, self._key, is_list=isinstance(self, StateList))
 
 
-@_borrowing(dict, "copy", "__or__", "__ror__", "__repr__")
+@borrowing(dict, "copy", "__or__", "__ror__", "__repr__")
 class StateDict(Container, MutableMapping[K, V]):
     """A dict of immutable values. A loop sees the keys that it had when the loop began.
 
@@ -335,7 +337,7 @@ class StateItems(ItemsView[K, V]):
         return self._mapping._iter_items(-1)
 
 
-@_borrowing(set, "copy", "union", "difference", "symmetric_difference", "issubset")
+@borrowing(set, "copy", "union", "difference", "symmetric_difference", "issubset")
 class StateSet(AbstractMutableSet[K]):
     """A set of immutable values, in insertion order."""
 
@@ -402,8 +404,8 @@ class StateSet(AbstractMutableSet[K]):
         return f"{{{repr(list(self))[1:-1]}}}" if self else "set()"
 
 
-@_borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
-@_borrowing(list, "__lt__", "__le__", "__gt__", "__ge__")
+@borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
+@borrowing(list, "__lt__", "__le__", "__gt__", "__ge__")
 class StateList(Container, MutableSequence[V]):
     """A list of immutable values; both ends change in constant time.
 

@@ -144,6 +144,14 @@ def test_a_removed_value_does_not_come_back(box, action, left):
     assert box.all() == (FILLED[0], {}, [], left)
 
 
+def test_a_deep_copy_of_a_field_is_no_part_of_the_state(box):
+    deepcopy(box.lists)["a"].clear()
+    deepcopy(box.queue)[0].clear()
+    deepcopy(box.people)[1].tags.append("a copy")
+
+    assert box.all() == FILLED
+
+
 def test_a_test_may_change_values_outside_of_commands(box):
     box.lists["a"].append(2)
 

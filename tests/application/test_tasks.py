@@ -218,6 +218,19 @@ def test_a_test_runs_tasks_without_a_node():
     assert mail.pending() == []
 
 
+def test_two_tasks_of_a_module_cannot_have_one_name():
+    class Email:
+        @task
+        def notify() -> None: ...
+
+    class Sms:
+        @task
+        def notify() -> None: ...
+
+    with pytest.raises(TypeError, match="expected another name"):
+        after_commit(Email.notify)
+
+
 def test_misuse_is_refused():
     with pytest.raises(TypeError, match="outside of a command"):
         after_commit(send, "a")

@@ -536,3 +536,24 @@ async def test_all_nodes_have_one_cluster_id(server: Servers, tmp_path: Path) ->
 
     assert len(ids) == 1
     assert 1 < ids.pop() < 1 << 63
+
+
+async def test_the_snapshot_board_of_6286cdb_fetches_a_snapshot(server, tmp_path):
+    async with server.node(tmp_path) as node:
+        await node.propose(b"")
+        metadata = await node.take_snapshot()
+    with pytest.warns(DeprecationWarning, match="SnapshotBoard"):
+        from dengine_sm_nats.snapshots import SnapshotBoard
+    options = NatsLogOptions(**server.options())
+    connection, target = Connection(options), tmp_path / "fetched"
+    target.mkdir()
+    await connection.open()
+    try:
+        await (board := SnapshotBoard(connection, options)).open()
+        [published] = await board.published()
+        await board.fetch(published, target)
+    finally:
+        await connection.close()
+
+    assert (published.metadata, published.first) == (metadata, 1)
+    assert (target / "rows.cbor").exists()

@@ -4,4 +4,10 @@ from dengine_sm._compat.names import old_names
 
 _ADVICE = "use publish_snapshot and fetch_snapshot of dengine_sm_nats.log.NatsLog"
 
-old_names(__name__, removed={"Published": _ADVICE, "SnapshotBoard": _ADVICE})
+old_names(
+    __name__,
+    {
+        name: (f"dengine_sm_nats._old_board:{name}", _ADVICE)
+        for name in ("Published", "SnapshotBoard")
+    },
+)

@@ -1,0 +1,56 @@
+"""`SnapshotBoard` and `Published` of release 6286cdb, on the board of the core."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import attrs
+
+from dengine_sm.contract import LogId, SnapshotMetadata
+from dengine_sm.log import _board
+from dengine_sm.log._counting import Position
+from dengine_sm.log._patience import Patience
+from dengine_sm_nats._store import NatsStore
+from dengine_sm_nats.options import NatsLogOptions
+from dengine_sm_nats.servers import Servers
+
+
+@attrs.frozen
+class Published:
+    """A snapshot on the servers, with the subject and the sequences of its chunks."""
+
+    metadata: SnapshotMetadata
+    position: Position
+    origin: LogId
+    upload: str
+    first: int
+    last: int
+
+
+class SnapshotBoard:
+    """The published snapshots of one log, through servers that are connected."""
+
+    def __init__(self, servers: Servers, options: NatsLogOptions) -> None:
+        self._store = NatsStore(options)
+        self._store.servers = servers
+        self._board = _board.SnapshotBoard(self._store, Patience(options.timeout_s))
+
+    async def open(self) -> None:
+        """Find the stream of snapshots, or make it."""
+        await self._store.open_blobs()
+
+    async def published(self) -> list[Published]:
+        """Return what is published, the newest first."""
+        found = await self._board.published()
+        return [Published(one.metadata, one.position, one.origin, *one.blob) for one in found]
+
+    async def publish(
+        self, metadata: SnapshotMetadata, directory: Path, position: Position
+    ) -> None:
+        """Upload a snapshot, and then say that it is there."""
+        await self._board.commit(await self._board.upload(metadata, directory, position))
+
+    async def fetch(self, published: Published, directory: Path) -> None:
+        """Download a snapshot into an empty directory."""
+        metadata, position, origin, *blob = attrs.astuple(published, recurse=False)
+        await self._board.fetch(_board.Published(metadata, position, origin, blob), directory)
