@@ -357,6 +357,11 @@ class SharedLog:
             raise self._loss
         return records
 
+    def hurry(self) -> None:
+        """Tell the store that this node waits for an entry of another."""
+        if self._is_open and (hurry := getattr(self.store, "hurry", None)):
+            hurry()
+
     def _starts(self) -> list[Position]:
         """Return from where entries can be counted, the newest first."""
         return [one.position for one in self._published] or [Position()]

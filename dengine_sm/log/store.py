@@ -99,6 +99,9 @@ class LogStore(Protocol):
     All calls come from one event loop. They may overlap and may be cancelled, but there is one
     `append` and one `read` at a time. Each may raise `StoreUnavailableError`, and is then repeated.
     Any other `DEngineError` is final, and from `append` it means that this call stored nothing.
+
+    A store that polls may add `def hurry(self) -> None`, which is called when the node begins to
+    wait for a record of another node.
     """
 
     @property

@@ -44,6 +44,7 @@ from dengine_sm.errors import (
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
 from dengine_sm.kv.reads import operations_in
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.worker import in_thread
 from dengine_sm.node import timer
 from dengine_sm.node._outage import OutageGuard
@@ -237,7 +238,7 @@ class Node:
             stamp=self._clock.stamp,
             append=self._proposer.submit,
             is_rebuilding=lambda: self._host.is_rebuilding,
-            wait_applied=self._follower.wait_applied,
+            wait_applied=self._wait_for_others,
             repair=self._follower.repair,
         )
         self._front = self._committer = Committer(open_evaluator(host))
@@ -253,6 +254,11 @@ class Node:
         ):
             self._runner = evaluator.open_tasks(self._committer.enqueue)
             self._spawn(self._runner.run())
+
+    async def _wait_for_others(self, index: int) -> None:
+        if isinstance(self._log, SharedLog) and index > self._follower.applied.index:
+            self._log.hurry()
+        await self._follower.wait_applied(index)
 
     async def _catch_up(self, applied: LogId) -> None:
         last = self._log.last_log_id.index

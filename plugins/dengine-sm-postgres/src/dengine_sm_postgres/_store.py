@@ -19,7 +19,7 @@ from dengine_sm_postgres._dsn import servers_of
 from dengine_sm_postgres._primary import Primary
 
 _FORMAT = "postgres-log/1"
-_BUSY_POLL_S, _BUSY_S, _IDLE_POLL_S = 0.01, 0.03, 0.1
+_BUSY_POLL_S, _BUSY_S, _IDLE_POLL_S, _HURRIED_POLL_S = 0.03, 0.05, 0.1, 0.001
 """Notifications are only hints; none is sent while records follow each other closely."""
 _TRIMMED_ROWS = 5000
 
@@ -52,7 +52,7 @@ class PostgresStore:
         options, self._changed = self._options, asyncio.Event()
         self._ready: dict[Place, Record] = {}
         """Records that came with other answers, by the place before them."""
-        self._last, self._busy_until_s = 0, 0.0
+        self._last, self._busy_until_s, self._hurried_until_s = 0, 0.0, 0.0
         listen = f'"{options.schema}"', lambda *_: self._changed.set()
         self._primary = Primary(self._servers, None if options.pgbouncer else listen)
         tables = "SELECT relname FROM pg_class WHERE relnamespace = to_regnamespace('{s}')"
@@ -114,7 +114,9 @@ class PostgresStore:
     async def read(self, after: Place) -> Sequence[Record]:
         """Return the records that are at hand; or ask for some, after a notification or a pause."""
         if after not in self._ready and self._last <= after.position:
-            pause_s = _BUSY_POLL_S if time.monotonic() < self._busy_until_s else _IDLE_POLL_S
+            now_s = time.monotonic()
+            pause_s = _BUSY_POLL_S if now_s < self._busy_until_s else _IDLE_POLL_S
+            pause_s = _HURRIED_POLL_S if now_s < self._hurried_until_s else pause_s
             timer = asyncio.get_running_loop().call_later(pause_s, self._changed.set)
             await self._changed.wait()
             timer.cancel()
@@ -132,6 +134,11 @@ class PostgresStore:
             self._changed.clear()
             self._busy_until_s = time.monotonic() + _BUSY_S
         return records
+
+    def hurry(self) -> None:
+        """Poll often for a moment."""
+        self._hurried_until_s = time.monotonic() + _BUSY_POLL_S
+        self._changed.set()
 
     async def trim(self, position: int) -> None:
         """Delete records in short transactions; the row at the position holds its place."""
