@@ -156,7 +156,7 @@ class _Caller:
         )
         calls, start = 0, time.perf_counter()
         while (took_s := time.perf_counter() - start) < _ROUND_S:
-            work(random.randrange(_ROWS))  # noqa: S311
+            work(random.randrange(_ROWS))
             calls += 1
         return calls / took_s
 
