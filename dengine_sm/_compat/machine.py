@@ -57,7 +57,7 @@ def upgraded(self: Any, target: Any) -> Any:
     migration.build_indexes(rows, Binding(target, rows))
     machine = object.__new__(target)
     BareScope(machine, dict(rows.scan(b"", None)))
-    vars(machine)["now"], machine.__scope__.elapsed_ms = self.now, self.__scope__.elapsed_ms
+    machine.__scope__.set_times(self.__scope__.time_ms, self.__scope__.elapsed_ms)
     return machine
 
 

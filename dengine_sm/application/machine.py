@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from pkgutil import resolve_name
 from random import Random
-from typing import TYPE_CHECKING, Any, ClassVar, NewType, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NewType, ParamSpec, Self, TypeVar, cast
 
 from dengine_sm.application._containers import layout
 from dengine_sm.application._model import definition
@@ -50,6 +50,17 @@ class _PlainField:
         return self._default if machine is None else machine.__scope__.read(self._name)
 
 
+class _Now:
+    """Reads the time of the scope; on the class, it is the epoch."""
+
+    def __get__(self, machine: Machine | None, owner: type) -> datetime:
+        if machine is None:
+            return EPOCH
+        scope = machine.__scope__
+        scope.has_read_time = True
+        return EPOCH + scope.time_ms * _MILLISECOND
+
+
 class Machine:
     """Base of application state machines.
 
@@ -74,7 +85,7 @@ class Machine:
     __dropped__: ClassVar[frozenset[str]] = frozenset()
     __key_retention_ms__: ClassVar[int] = timedelta(hours=24) // _MILLISECOND
 
-    now: datetime = EPOCH
+    now: datetime = cast("datetime", _Now())
     """When the command runs; never before the time of an earlier one."""
     timers: MutableMapping[int, Any]
     """Scheduled commands by number: uses the wall clock, due in ms, call."""
@@ -136,7 +147,7 @@ class Machine:
         if self.__scope__.loans is not None and not self.__scope__.rows.has_savepoint:
             self.__scope__.loans.settle()
         scope = BareScope(copy, dict(self.__scope__.rows.scan(b"", None)))
-        scope.set_times((self.now - EPOCH) // _MILLISECOND, self.__scope__.elapsed_ms)
+        scope.set_times(self.__scope__.time_ms, self.__scope__.elapsed_ms)
         return copy
 
     @classmethod

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from heapq import merge
 from itertools import islice
 from typing import Any
+from weakref import ref
 
 from sortedcontainers import SortedList
 
@@ -60,7 +61,7 @@ class Overlay(Patched):
         """A read has needed an index that these rows lack; user code may have caught that, too."""
         self._undo: list[dict[bytes, bytes | None]] = [{}]
         """For each savepoint, what `changes` had for the keys that were changed since."""
-        self._pins: dict[int, dict[bytes, bytes | None]] = {}
+        self._pins: dict[ref[Pinned], dict[bytes, bytes | None]] = {}
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a row, or None."""
@@ -73,6 +74,11 @@ class Overlay(Patched):
             raise  # the caller's
         except Exception as exc:
             raise self.fail(exc) from None
+
+    def get_from(self, key: bytes, start: int) -> bytes | None:
+        """Return a row from an offset on, or None; a subclass can tell this from a whole read."""
+        row = Overlay.get(self, key)
+        return None if row is None else row[start:]
 
     def fail(self, error: Exception) -> Exception:
         """Remember an error of the storage, and return it."""
@@ -134,22 +140,21 @@ class Overlay(Patched):
 
     def pin(self) -> Pinned:
         """Return the rows as they are now, in constant time."""
-        return Pinned(self, self._pins)
+        pinned = Pinned(self)
+        # No Python code runs when it dies: that would swallow the exception of a signal handler.
+        self._pins[ref(pinned, self._pins.pop)] = pinned.overwritten
+        return pinned
 
 
 class Pinned:
     """The rows of an overlay at one moment, for as long as this object lives."""
 
-    __slots__ = ("_overlay", "_pins", "overwritten")
+    __slots__ = ("__weakref__", "_overlay", "overwritten")
 
-    def __init__(self, overlay: Overlay, pins: dict[int, dict[bytes, bytes | None]]) -> None:
-        self._overlay, self._pins = overlay, pins
+    def __init__(self, overlay: Overlay) -> None:
+        self._overlay = overlay
         self.overwritten: dict[bytes, bytes | None] = {}
-        pins[id(self)] = self.overwritten
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value that a row had."""
         return self.overwritten[key] if key in self.overwritten else self._overlay.get(key)
-
-    def __del__(self) -> None:
-        self._pins.pop(id(self), None)

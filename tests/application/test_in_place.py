@@ -13,6 +13,8 @@ from pydantic import BaseModel
 from support.applications import node_of, program
 
 from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query, table
+from dengine_sm.application._model.scope import Scope
+from dengine_sm.storage.overlay import Overlay
 
 
 class Person(BaseModel):
@@ -214,3 +216,42 @@ async def test_a_query_may_read_a_value_of_an_earlier_schema(tmp_path):
 
     async with node_of(new.App, tmp_path) as node:
         assert await node.query(new.App.first) == new.Note("a", 3)
+
+
+def test_a_scope_knows_whether_the_time_was_read(box):
+    scope = box.__scope__
+    scope.set_times(1500, 0)
+    box.all()
+    assert not scope.has_read_time
+
+    assert (box.now.timestamp(), Box.now.timestamp()) == (1.5, 0)
+    assert scope.has_read_time
+
+
+class Watched(Overlay):
+    """Notes what is read."""
+
+    def __init__(self, rows):
+        super().__init__(rows)
+        self.seen = []
+
+    def get(self, key):
+        self.seen.append(row := super().get(key))
+        return row
+
+    def get_from(self, key, start):
+        self.seen.append(rest := super().get_from(key, start))
+        return rest
+
+
+def test_a_lookup_reads_nothing_that_an_insert_of_another_key_changes(box):
+    def rows_read():
+        rows = Watched(box.__scope__.commit())
+        machine = Scope(box.__scope__.binding, rows).machine
+        assert (machine.lists["a"], machine.people[2]) == ([1], TWO[2])
+        return rows.seen
+
+    before = rows_read()
+    box.lists["b"], box.people[3] = [], Person(email="three")
+
+    assert before == rows_read() != []

@@ -96,6 +96,10 @@ class Container:
     def _header(self) -> Header:
         return _parse(self._rows.get(self._key))
 
+    def _prefix(self) -> bytes:
+        """Return the prefix of the rows, without depending on the length or the positions."""
+        return self._rows.get_from(self._key, _NUMBERS.size) or b""
+
     def _new_prefix(self, changes: Changes) -> bytes:
         if self._pending:
             raise NotInForceError(self._pending)
@@ -182,8 +186,8 @@ class StateDict(MappingContainer[K, V]):
             return b""
 
     def _item(self, key: Any) -> bytes | None:
-        identity, header = self._identity(key), self._rows.get(self._key)
-        return None if header is None else self._rows.get(header[24:] + b"k" + identity)
+        identity, prefix = self._identity(key), self._prefix()
+        return self._rows.get(prefix + b"k" + identity) if prefix else None
 
     def __getitem__(self, key: K) -> V:
         row = self._item(key)
@@ -335,12 +339,12 @@ class StateDict(MappingContainer[K, V]):
 
     def _item_prefix(self) -> bytes:
         """Return how the keys of the items' rows begin; nothing while there never was one."""
-        prefix = self._header()[3]
+        prefix = self._prefix()
         return prefix and prefix + b"k"
 
     def _item_in(self, row: bytes) -> tuple[bytes, bytes]:
         """Return the packed key and value, given the row of an item."""
-        order = self._present(self._rows.get(self._header()[3] + b"o" + row[:8]))
+        order = self._present(self._rows.get(self._prefix() + b"o" + row[:8]))
         return _packed_key(order), row[8:]
 
 

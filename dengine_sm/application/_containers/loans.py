@@ -125,7 +125,7 @@ class LendingDict(StateDict[K, V]):
     loans: Loans
 
     def _slot(self, key: Any) -> Slot:
-        return self._key, self._header()[3] + b"k" + self._identity(key)
+        return self._key, self._prefix() + b"k" + self._identity(key)
 
     def _save(self, item: bytes, value: V) -> None:
         old = self._present(self._rows.get(item))

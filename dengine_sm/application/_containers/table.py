@@ -11,7 +11,7 @@ fields, that of the key, and the length of the latter. Every change is one `Over
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from struct import Struct
 from typing import Any, TypeVar, cast
@@ -104,6 +104,10 @@ class Table(MappingContainer[K, V]):
         trees, unready = decode_prefix(row[_LENGTH.size :])
         return _LENGTH.unpack_from(row)[0], trees, unready
 
+    def _trees(self) -> tuple[Mapping[str, bytes], Sequence[str]]:
+        """Return the header without its length, on which a lookup does not depend."""
+        return _trees_in(self._rows.get_from(self._key, _LENGTH.size))
+
     def _tree(self, prefix: bytes, changes: Changes) -> Tree:
         return Tree(prefix, self._rows.get, changes, self._rows.fail)
 
@@ -116,7 +120,7 @@ class Table(MappingContainer[K, V]):
         except TypeError:
             hash(key)
             return b"", None
-        prefix = self._read_header()[1].get("")
+        prefix = self._trees()[0].get("")
         return sort, None if prefix is None else self._rows.get(_item_key(prefix, sort))
 
     def _value(self, sort: bytes, packed: bytes) -> V:
@@ -140,7 +144,7 @@ class Table(MappingContainer[K, V]):
         self, name: str, start: bytes, stop: bytes, reverse: bool
     ) -> Iterator[tuple[bytes, bytes, list[bytes]]]:
         """Return an iterator of the entries of a tree, each with a sort key and its item."""
-        _, trees, unready = self._read_header()
+        trees, unready = self._trees()
         if name in unready:
             self._rows.has_missed_index = True
             raise IndexNotReady(f"the index {name!r} is still being built")
@@ -151,7 +155,7 @@ class Table(MappingContainer[K, V]):
                 sort = sort_key_in(entry) if name else entry
                 row = self._rows.get(_item_key(items, sort))
                 may_be_deleted = self._key in pinned.overwritten
-                if may_be_deleted and (row is None or self._read_header()[1].get("") != items):
+                if may_be_deleted and (row is None or self._trees()[0].get("") != items):
                     continue
                 yield entry, sort, decode_prefix(self._present(row))
 
@@ -345,7 +349,7 @@ class Table(MappingContainer[K, V]):
 
     def _item_prefix(self) -> bytes:
         """Return how the keys of the items' rows begin; nothing while there never was one."""
-        prefix = self._read_header()[1].get("", b"")
+        prefix = self._trees()[0].get("", b"")
         return prefix and prefix + b"k"
 
     def _item_in(self, row: bytes) -> tuple[bytes, bytes]:
@@ -394,6 +398,12 @@ def items_among(table: Table[Any, Any], keys: Iterable[bytes]) -> list[Any]:
 
 def _header(length: int, trees: Mapping[str, bytes], unready: list[str]) -> bytes:
     return _LENGTH.pack(length) + encode([trees, unready])
+
+
+@lru_cache(256)
+def _trees_in(rest: bytes | None) -> tuple[Mapping[str, bytes], Sequence[str]]:
+    trees, unready = decode_prefix(rest) if rest else ({}, [])
+    return trees, unready
 
 
 def _item_key(prefix: bytes, sort: bytes) -> bytes:

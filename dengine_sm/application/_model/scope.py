@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from datetime import timedelta
 from functools import lru_cache
 from random import Random
 from typing import Any
@@ -17,7 +16,6 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._types.origins import ORIGINS, Origins
-from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage.overlay import Overlay
@@ -33,7 +31,9 @@ class Scope:
     def __init__(self, binding: Binding, rows: Overlay, machine: Any = None) -> None:
         self.binding, self.rows = binding, rows
         self.timers = Timers(rows)
-        self.elapsed_ms = 0
+        self.time_ms = self.elapsed_ms = 0
+        self.has_read_time = False
+        """Whether a method has read `now`."""
         self.seed: tuple[int, ...] = ()
         """Of the random numbers; a new object for each command."""
         self._random: tuple[Any, Random | None] = (None, None)
@@ -51,8 +51,7 @@ class Scope:
 
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
         """Set the times for the commands that follow."""
-        vars(self.machine)["now"] = EPOCH + timedelta(0, 0, time_ms * 1000)
-        self.elapsed_ms = elapsed_ms
+        self.time_ms, self.elapsed_ms = time_ms, elapsed_ms
 
     def is_called_from_outside(self) -> bool:
         """Tell whether calling a method stands for a call through a node."""
