@@ -30,13 +30,13 @@ from dengine_sm.files import (
     read_file,
     storage_errors,
     sync_path,
-    sync_tree,
     write_file,
 )
 from dengine_sm.identity import IDENTITY_FILE as _STATE_ID
 from dengine_sm.identity import identity_of, is_copy
 from dengine_sm.log.files import is_unfinished
 from dengine_sm.snapshots import unknown_version
+from dengine_sm.storage.descriptors import sync_state
 
 
 @attrs.frozen
@@ -207,6 +207,18 @@ class DataDirectory:
             return "the machine was restarted, and this backend may not survive that"
         return None
 
+    def readable_state(self, backend: str, survives: Survives, needs_identity: bool) -> Path:
+        """Return the state in use, without the lock.
+
+        Raises:
+            StorageError: a node would rebuild it.
+        """
+        self._record = _read_record(self.path)
+        reason = self.why_not_reusable(backend, survives, needs_identity)
+        if reason or self.state is None:
+            raise StorageError(f"{self.path}: cannot read the state: {reason}", path=self.path)
+        return self.state
+
     def new_state(self, discard: Callable[[Path], None]) -> Path:
         """Return an empty directory for another state; unfinished ones are discarded."""
         self.discard_others(discard)
@@ -248,7 +260,7 @@ class DataDirectory:
             # The sync comes first: a closed state is trusted even after a power failure.
             try:
                 with storage_errors(self.path / self._record.name, "sync"):
-                    sync_tree(self.path / self._record.name)
+                    sync_state(self.path / self._record.name)
             except StorageError:
                 # Another sync would report no error, and leave what this one did not write.
                 self._write(attrs.evolve(self._record, backend=""))

@@ -33,7 +33,12 @@ from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.store import LogStore
 from dengine_sm.node.capabilities import check_capabilities
 from dengine_sm.snapshots import checksum_of
-from dengine_sm.storage.engine import Engine
+from dengine_sm.storage.engine import (
+    Engine,
+    SharedReader,
+    SupportsSharedReaders,
+    shared_reader_method,
+)
 
 _TIMEOUT_S = 20.0
 """For one call, or one row of a scan; a slow engine may take longer in all."""
@@ -95,6 +100,15 @@ def check_instance(name: str, machine: object) -> None:
         PluginError: `findings` has everything that was found.
     """
     _refuse("state machine", name, _check_and_warn(name, machine))
+
+
+def check_shared_reader(name: str, engine: object) -> None:
+    """Check the signature of an engine's `open_shared_reader`, without calling it.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    _refuse("state machine", name, _missing_in(engine, SupportsSharedReaders))
 
 
 def check_log(name: str, log: object, *, is_open: bool = False) -> None:
@@ -248,7 +262,7 @@ class _EngineRun(_Run):
         self._when = ""
         self._wrong: set[tuple[type, str]] = set()
         self._unclosed: list[Any] = []
-        """The engine, and its view."""
+        """The engine, its shared reader, and a view."""
         self._written: list[bytes] = []
 
     def _run(self) -> None:
@@ -318,6 +332,7 @@ class _EngineRun(_Run):
         self._when = " after a second write"
         rows |= changes
         self._compare(engine, rows)
+        self._share(engine, rows)
         self._call(engine, "flush")
         rows[b"c"] = b"written before close()"
         self._call(engine, "write", {b"c": rows[b"c"]})
@@ -328,16 +343,41 @@ class _EngineRun(_Run):
             self._compare(engine, rows)
             self._call(engine, "close")
 
+    def _share(self, writer: Engine, rows: dict[bytes, bytes | None]) -> None:
+        """Read through a shared reader, if the engine has one, before and after a write."""
+        if shared_reader_method(writer) is None:
+            return
+        engine, self._when = _engine_of(self._new_machine("first")), ""
+        self._begin("shared readers")
+        if not (findings := _missing_in(engine, SupportsSharedReaders)):
+            reader = self._call(engine, "open_shared_reader")
+            if not (findings := _missing_in(reader, SharedReader)):
+                self._when = " of a shared reader"
+                view = self._call(reader, "view")
+                writer.write({b"a": b"shared"})
+                self._compare_view(view, rows, _RANGES[1:2])
+                rows[b"a"] = b"shared"
+                self._compare_view(self._call(reader, "view"), rows, _RANGES[1:2])
+                self._call(reader, "close")
+        if findings:
+            raise TypeError("; ".join(findings))
+        self._when = " after a shared reader has closed"
+
     def _compare(self, engine: Engine, rows: Mapping[bytes, bytes | None]) -> None:
         for key in _LOOKED_AT:
             self._expect([rows.get(key)], engine, "get", key)
         self._expect(map(rows.get, _LOOKED_AT), engine, "get_many", [*_LOOKED_AT])
         self._compare_view(self._call(engine, "view"), rows)
 
-    def _compare_view(self, view: Any, rows: Mapping[bytes, bytes | None]) -> None:
+    def _compare_view(
+        self,
+        view: Any,
+        rows: Mapping[bytes, bytes | None],
+        ranges: Iterable[tuple[bytes, bytes | None]] = _RANGES,
+    ) -> None:
         for key in _LOOKED_AT:
             self._expect([rows.get(key)], view, "get", key)
-        for start, stop in _RANGES:
+        for start, stop in ranges:
             keys = [key for key in sorted(rows) if key >= start and (stop is None or key < stop)]
             expected = [(key, rows[key]) for key in keys if rows[key] is not None]
             self._expect(expected, view, "scan", start, stop)
@@ -369,7 +409,7 @@ class _EngineRun(_Run):
         if inspect.iscoroutinefunction(getattr(owner, method)):
             raise TypeError("expected def, observed async def")
         returned = getattr(owner, method)(*arguments)
-        if method in ("open", "view"):
+        if method in ("open", "view", "open_shared_reader"):
             self._unclosed.append(owner if method == "open" else returned)
         return returned
 

@@ -4,6 +4,8 @@ engine.py     what a storage plugin implements; `memory.py` is the built-in engi
 store.py      an engine with checksums, a cache, and translated errors
 machine.py    the base class of both machines: opening, failing, closing, snapshots
 checks.py     finds lost rows: a seal over the files at a start, a scrub after it
+shared.py     the same checks for a reader outside the node
+descriptors.py  opens an engine's files without releasing its locks
 rows.py       the key space, and snapshots of rows
 overlay.py    changes that are not written yet, with savepoints
 deadlines.py  rows ordered by the time at which they are due

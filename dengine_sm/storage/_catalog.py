@@ -21,11 +21,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import filterfalse, islice, zip_longest
 from typing import TypeAlias
 
 from dengine_sm.errors import CorruptionError
-from dengine_sm.storage._journal import HEAD, Added, Journal, added_to
+from dengine_sm.storage._journal import HEAD, Added, FollowedJournal, Journal, added_to
 from dengine_sm.storage._pages import (
     PAGES,
     Page,
@@ -35,7 +36,7 @@ from dengine_sm.storage._pages import (
     read_page,
     unpack_all,
 )
-from dengine_sm.storage.engine import Engine, View
+from dengine_sm.storage.engine import Engine, Reader, View
 
 OTHER_ROWS = b"\0\1"
 """The rows of machines begin here."""
@@ -58,9 +59,9 @@ def _longest_bound(engine: Engine) -> int | None:
     return None if limit is None else limit - len(PAGES) - 1
 
 
-def has_catalog(engine: Engine) -> bool:
+def has_catalog(rows: Reader) -> bool:
     """Tell whether a catalog of this format was built."""
-    return engine.get(HEAD) is not None
+    return rows.get(HEAD) is not None
 
 
 def build_catalog(engine: Engine) -> None:
@@ -84,12 +85,19 @@ def build_catalog(engine: Engine) -> None:
 class _CatalogView:
     """Compares what a view of the engine returns with the catalog in it."""
 
-    def __init__(self, view: View, added: Added, longest_bound: int | None) -> None:
-        self._view, self._added = view, added
-        self._longest_bound = longest_bound
-        self._page = Page(b"", b"", b"", b"")
-        self._listed: tuple[Page | None, list[bytes]] = (None, [])
+    _page = Page(b"", b"", b"", b"")
+    _listed: tuple[Page | None, list[bytes]] = (None, [])
+
+    def __init__(
+        self, longest_bound: int | None, journal: Added | FollowedJournal, view: View
+    ) -> None:
+        self._longest_bound, self._journal, self._view = longest_bound, journal, view
         self.close = view.close
+
+    def _added_to(self, page: Page) -> bytes:
+        if isinstance(self._journal, FollowedJournal):
+            self._journal = self._journal.added_in(self._view)
+        return added_to(page.name, self._journal)
 
     def page(self, key: bytes) -> Page:
         if not self._page.covers(key):
@@ -98,7 +106,7 @@ class _CatalogView:
 
     def get(self, key: bytes) -> bytes | None:
         value = self._view.get(key)
-        if value is None and (page := self.page(key)).lists(key, added_to(page.name, self._added)):
+        if value is None and (page := self.page(key)).lists(key, self._added_to(page)):
             raise _lost(key)
         return value
 
@@ -112,11 +120,16 @@ class _CatalogView:
         while start is not None and (stop is None or start < stop):
             page = self.page(start)
             if self._listed[0] is not page:
-                self._listed = page, page.keys(added_to(page.name, self._added))
+                self._listed = page, page.keys(self._added_to(page))
             keys = self._listed[1]
             end = None if stop is None else bisect_left(keys, stop)
             yield from keys[bisect_left(keys, start) : end]
             start = page.high
+
+
+def catalog_follower(engine: Engine) -> Callable[[View], View]:
+    """Return what wraps the views of a shared reader; they read the journal when they need it."""
+    return partial(_CatalogView, _longest_bound(engine), FollowedJournal())
 
 
 class Cataloged:
@@ -163,7 +176,7 @@ class Cataloged:
         version = self._version  # before the view, which may then show later versions only
         view = self._engine.view()
         try:
-            return _CatalogView(view, version.added_in(view), self._longest_bound)
+            return _CatalogView(self._longest_bound, version.added_in(view), view)
         except BaseException:
             view.close()
             raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
@@ -16,6 +16,7 @@ HEAD = b"\0\0\3"
 _JOURNAL_BYTES, _JOURNAL_ROWS = 4 << 20, 4096
 """Limits of what a start reads, and of what stays in memory."""
 _SHARDS = 256
+_FOLLOWED_VERSIONS = 8
 
 Added: TypeAlias = list[dict[bytes, bytes]]
 """Packed keys by the name of their page. In shards, so that a write copies only a few."""
@@ -24,6 +25,24 @@ Added: TypeAlias = list[dict[bytes, bytes]]
 def added_to(name: bytes, added: Added) -> bytes:
     """Return the packed keys that a page lacks."""
     return added[hash(name) % _SHARDS].get(name, b"")
+
+
+def _add(changes: Iterable[tuple[bytes, bytes]], added: Added) -> None:
+    for name, keys in changes:
+        shard = added[hash(name) % _SHARDS]
+        if keys:
+            shard[name] = shard.get(name, b"") + keys
+        else:
+            shard.pop(name, None)
+
+
+def _copied(added: Added, names: Collection[bytes]) -> Added:
+    """Return a copy in which the keys of some pages may be changed."""
+    added = [*added]
+    is_few = len(names) < _SHARDS
+    for shard in {hash(name) % _SHARDS for name in names} if is_few else range(_SHARDS):
+        added[shard] = added[shard].copy()
+    return added
 
 
 def _name(number: int) -> bytes:
@@ -74,7 +93,7 @@ class Journal:
         added: Added = [{} for _ in range(_SHARDS)]
         for number in range(first, end):
             (names, keys), size = _read(reader, _name(number))
-            self._apply(number, zip(names, keys, strict=True), size, added)
+            self._apply(number, [*zip(names, keys, strict=True)], size, added)
         self.latest = Version(end, added)
 
     @staticmethod
@@ -101,10 +120,7 @@ class Journal:
         Args:
             changes: packed keys by the name of their page; none for a page that has got its keys.
         """
-        number, added = self.latest.end, [*self.latest.added]
-        is_few = len(changes) < _SHARDS
-        for shard in {hash(name) % _SHARDS for name in changes} if is_few else range(_SHARDS):
-            added[shard] = added[shard].copy()
+        number, added = self.latest.end, _copied(self.latest.added, changes)
         row = _row(_name(number), [[*changes], [*changes.values()]])
         self._apply(number, changes.items(), len(row), added)
         end = number + 1
@@ -117,16 +133,42 @@ class Journal:
         return rows
 
     def _apply(
-        self, number: int, changes: Iterable[tuple[bytes, bytes]], size: int, added: Added
+        self, number: int, changes: Collection[tuple[bytes, bytes]], size: int, added: Added
     ) -> None:
         self._sizes.append(size)
         self._bytes += size
+        _add(changes, added)
         for name, keys in changes:
-            shard = added[hash(name) % _SHARDS]
-            if not keys:
-                shard.pop(name, None)
-                self._since.pop(name, None)
-            elif name in shard:
-                shard[name] += keys
+            if keys:
+                self._since.setdefault(name, number)
             else:
-                shard[name], self._since[name] = keys, number
+                self._since.pop(name, None)
+
+
+class FollowedJournal:
+    """The journal of an engine that another process writes; any thread may use it."""
+
+    def __init__(self) -> None:
+        self._versions: list[Version] = []
+        """The newest first; several, because threads hold views of different ages."""
+
+    def added_in(self, view: View) -> Added:
+        """Return the keys as of a view; reads only the rows after a version that is known."""
+        (first, end), _ = _read(view, HEAD)
+        versions = self._versions
+        for known in versions:
+            if first <= known.end <= end:
+                break
+        else:
+            known = Version(first, [{}] * _SHARDS)
+        if known.end == end:
+            return known.added
+        changes: list[tuple[bytes, bytes]] = []
+        for number in range(known.end, end):
+            changes += zip(*_read(view, _name(number))[0], strict=True)
+        added = _copied(known.added, dict(changes))
+        _add(changes, added)
+        # One assignment: neither another thread nor an interruption sees half a version.
+        versions = sorted([Version(end, added), *versions], key=lambda one: -one.end)
+        self._versions = versions[:_FOLLOWED_VERSIONS]
+        return added

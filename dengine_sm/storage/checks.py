@@ -6,7 +6,8 @@ the files are as the engine left them, and comparing takes a fraction of reading
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import os
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import TypeAlias
 from zlib_ng.zlib_ng import crc32
 
 from dengine_sm._base.codec import encode
+from dengine_sm.storage.descriptors import opened
 from dengine_sm.storage.engine import View
 from dengine_sm.storage.rows import DATA, Rows, blocks_of, look_up_all
 
@@ -26,11 +28,12 @@ _SEALED_BYTES = 16 << 20
 """A smaller state is checked row by row, in under a second."""
 
 
-def seal(directory: Path) -> None:
+def seal(directory: Path, lock_files: Collection[str]) -> None:
     """Record the files of a closed engine, if they are large and the disk has room."""
     with suppress(OSError):
-        if sum(path.stat().st_size for path in _files(directory)) >= _SEALED_BYTES:
-            (directory / _SEAL).write_bytes(_fingerprint(directory))
+        files = _files(directory, lock_files)
+        if sum(path.stat().st_size for path in files) >= _SEALED_BYTES:
+            (directory / _SEAL).write_bytes(_fingerprint(files))
 
 
 def unseal(directory: Path) -> None:
@@ -39,26 +42,28 @@ def unseal(directory: Path) -> None:
         (directory / _SEAL).unlink()
 
 
-def is_sealed(directory: Path) -> bool:
+def is_sealed(directory: Path, lock_files: Collection[str]) -> bool:
     """Tell whether the files are as they were sealed."""
     try:
-        return (directory / _SEAL).read_bytes() == _fingerprint(directory)
+        return (directory / _SEAL).read_bytes() == _fingerprint(_files(directory, lock_files))
     except OSError:
         return False
 
 
-def _files(directory: Path) -> list[Path]:
-    return sorted(path for path in directory.iterdir() if path.is_file() and path.name != _SEAL)
+def _files(directory: Path, lock_files: Collection[str]) -> list[Path]:
+    """Return the files with data: a shared reader changes lock files, and may create empty ones."""
+    paths = [path for path in directory.iterdir() if path.name not in (_SEAL, *lock_files)]
+    return sorted(path for path in paths if path.is_file() and path.stat().st_size)
 
 
-def _fingerprint(directory: Path) -> bytes:
+def _fingerprint(paths: list[Path]) -> bytes:
     files = []
-    for path in _files(directory):
-        crc = 0
-        with path.open("rb", buffering=0) as file:
-            for piece in iter(partial(file.read, 1 << 18), b""):
-                crc = crc32(piece, crc)
-            files.append([bytes(Path(path.name)), file.tell(), crc])
+    for path in paths:
+        size = crc = 0
+        with opened(path) as descriptor:
+            while piece := os.pread(descriptor, 1 << 18, size):
+                size, crc = size + len(piece), crc32(piece, crc)
+        files.append([bytes(Path(path.name)), size, crc])
     return encode(files)
 
 

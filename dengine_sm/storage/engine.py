@@ -8,7 +8,7 @@ engine does not open, or finds damage, the node rebuilds the state from snapshot
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -108,6 +108,61 @@ class Engine(Reader, Protocol):
         Only for engines that survive a power failure. The node syncs the files of the others
         after `close`. A storage that syncs only with a write may delete the empty key for that.
         """
+
+
+class SharedReader(Protocol):
+    """Reads what an engine in any process writes; see `SupportsSharedReaders`."""
+
+    @abstractmethod
+    def view(self) -> View:
+        """Pin the state of the writer's latest write; many threads may call it at once."""
+        ...
+
+    @abstractmethod
+    def close(self) -> None:
+        """Release everything but what open views need, without waiting for them.
+
+        Those views go on working or raise. Once they are closed, a forked child can open the state.
+        """
+        ...
+
+
+class SupportsSharedReaders(Protocol):
+    """An engine whose state other processes can read while a node writes it. Optional.
+
+    The writer may be in another process or in the reader's; either may open or close first.
+
+    Guarantees:
+        1. A view shows the state after one whole write, and every write that had returned before
+           the view was opened. It is never older than an earlier view.
+        2. A reader does not wait for a write to end, even if the writer is stopped or killed.
+        3. Readers do not make a write, the writer's `close` or the next `open` fail or wait for a
+           view, and destroy no data, whenever they close or are killed. The space that a killed
+           reader's view had pinned is reused.
+        4. While no writer runs, a reader shows the last state or raises. It never creates a state.
+        5. A view that is dropped without `close` is released with its last reference.
+
+    Files with POSIX locks belong directly in the engine's directory, where the node takes care not
+    to release them. An engine with `skip_next_check` lists the names of files that readers change,
+    and that hold no data, in an attribute `lock_files`.
+
+    A subclass that overrides `view` loses the capability, unless it defines this method too.
+    """
+
+    def open_shared_reader(self) -> SharedReader:
+        """Open the directory's state for reading; called on an engine that is not open."""
+        ...
+
+
+def shared_reader_method(engine: object) -> Callable[[], SharedReader] | None:
+    """Return an engine's `open_shared_reader`; None if it lacks the capability."""
+    for members in map(vars, type(engine).__mro__):
+        if "open_shared_reader" in members:
+            method: Callable[[], SharedReader] | None = getattr(engine, "open_shared_reader")  # noqa: B009
+            return method
+        if "view" in members:  # an inherited reader would bypass what this `view` does to rows
+            break
+    return None
 
 
 class ExternalEngine(Engine):

@@ -13,7 +13,8 @@ from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destr
 from dengine_sm.errors import DEngineError, SnapshotError, StorageError
 from dengine_sm.snapshots import write_blocks
 from dengine_sm.storage.checks import CompleteRows
-from dengine_sm.storage.engine import Engine
+from dengine_sm.storage.descriptors import StateFiles
+from dengine_sm.storage.engine import Engine, shared_reader_method
 from dengine_sm.storage.memory import MemoryEngine
 from dengine_sm.storage.rows import SNAPSHOT_FILE, blocks_of, install_rows
 from dengine_sm.storage.store import StoredEngine, engine_errors, refuse
@@ -78,6 +79,8 @@ class MachineOnEngine(BaseStateMachine):
         self.storage_engine = engine = storage.engine
         """As it was given; see `SupportsEngine`."""
         self._storage = storage
+        self._files: StateFiles | None = None
+        """Held while the engine has locks that a closing shared reader could release."""
         self._complete_rows, self._applied_in = complete_rows, applied_in
         # A node finds `SupportsDestroy` by the member, so only some instances may have it.
         if (destroy := destroy_method(engine)) and not hasattr(self, "destroy_state"):
@@ -89,21 +92,23 @@ class MachineOnEngine(BaseStateMachine):
             return
         self._storage.failure = None
         with self._storage.errors("open"):
-            self._open()
+            files = self._open()
             try:
                 self._begin()
             except BaseException:
                 self._storage.store.close()
                 raise
-        self._storage.is_open = True
+        self._files, self._storage.is_open = files, True
 
-    def _open(self) -> None:
+    def _open(self) -> StateFiles | None:
         if isinstance(self._storage.store, StoredEngine):
             self.directory.mkdir(exist_ok=True)
+        files = StateFiles(self.directory) if shared_reader_method(self.storage_engine) else None
         if self.storage_engine.has_checksums:
             self._storage.store.open()
         else:
             self._storage.store.open_checked(self.directory, self._complete_rows)
+        return files
 
     def _begin(self) -> None:
         """Read the state of the engine that was just opened, and admit readers."""
@@ -121,8 +126,11 @@ class MachineOnEngine(BaseStateMachine):
         if self._storage.is_open:
             self._storage.is_open = False
             self._end()
-            with self._storage.errors("close"):
-                self._storage.store.close()
+            try:
+                with self._storage.errors("close"):
+                    self._storage.store.close()
+            finally:
+                self._files = None
 
     def flush(self) -> None:
         """Make everything applied durable."""

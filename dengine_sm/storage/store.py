@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from functools import partial
+from itertools import count
 from pathlib import Path
 from struct import Struct
 from typing import NoReturn, TypeAlias
+from weakref import ref
 
 from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as that of `zlib`
 
@@ -29,9 +33,14 @@ _CRC_BYTES, _pack_crc = 4, Struct("<I").pack
 _CRC_RESIDUE = 0x2144DF1C
 """CRC-32 of everything that ends with its own CRC-32, little-endian."""
 
+_COLLECT_AFTER_MS = 500
+"""How long `close` waits for a view before it looks for one that only a reference cycle holds."""
+
 logger = logging.getLogger("dengine_sm.storage")
 
 _Halves: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
+_OpenViews: TypeAlias = "dict[ref[_StoredView], View | None]"
+"""The engine's view for each of ours; None while it is being opened."""
 
 
 class _RecentRows:
@@ -98,7 +107,9 @@ class StoredEngine:
         self._get: Callable[[bytes], bytes | None] = refuse
         """The engine's own `get` while it is open."""
         self._users: list[None] = []
-        """An item for each call and each view; `append` and `pop` are atomic."""
+        """An item for each call; `append` and `pop` are atomic."""
+        self._views: _OpenViews = {}
+        self._lock_files = getattr(engine, "lock_files", ())
         self.max_key_bytes = engine.max_key_bytes
         self._to_seal: Path | None = None
         """The engine's directory, unless it takes no seal or may be damaged."""
@@ -109,7 +120,7 @@ class StoredEngine:
     def open_checked(self, directory: Path, complete_rows: CompleteRows) -> None:
         """Open the engine with a catalog, and check all rows: in the background if it is sealed."""
         skip_next_check = getattr(self._engine, "skip_next_check", None)
-        was_sealed = skip_next_check is not None and is_sealed(directory)
+        was_sealed = skip_next_check is not None and is_sealed(directory, self._lock_files)
         if skip_next_check is not None:
             unseal(directory)
             if was_sealed:
@@ -171,7 +182,11 @@ class StoredEngine:
         """Close the engine when nothing uses it any more."""
         self._get = refuse
         self._readable = None
-        while self._users:
+        for waited_ms in count():
+            if not (self._users or self._views):
+                break
+            if waited_ms == _COLLECT_AFTER_MS:
+                gc.collect()
             time.sleep(0.001)
         self._readable, self._recent = None, _RecentRows()  # a write may have ended meanwhile
         if self._scrubbing is not None:
@@ -179,7 +194,7 @@ class StoredEngine:
         directory, self._to_seal, self._scrubbing = self._to_seal, None, None
         self._engine.close()
         if directory is not None:
-            seal(directory)
+            seal(directory, self._lock_files)
 
     def _require_sound(self) -> None:
         if self._damage is not None:
@@ -242,12 +257,16 @@ class StoredEngine:
 
     def view(self) -> View:
         """Pin the present state."""
-        self._enter()
+        self._require_sound()
+        view = _StoredView(self._adds_checksums, self._views)  # from now on, `close` waits for it
         try:
-            return _StoredView(self._rows.view(), self._adds_checksums, self._users)
+            if self._get is refuse:
+                refuse()
+            view.pin(self._rows.view())
         except BaseException:
-            self._users.pop()
+            view.close()
             raise
+        return view
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set rows, with their checksums."""
@@ -278,29 +297,52 @@ class StoredEngine:
             self._users.pop()
 
 
-class _StoredView:
-    """Verifies the checksum of each row that a view returns."""
+class CheckedView:
+    """Verifies the checksum of each row that a view returns; subclasses open and close it."""
 
-    def __init__(self, view: View, has_added_checksums: bool, users: list[None]) -> None:
-        self._view = view
-        self._has_added_checksums = has_added_checksums
-        self._users = users
+    _view: View
+    _has_added_checksums: bool
 
     def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
         stored = self._view.get(key)
         return _checked(key, stored) if stored is not None and self._has_added_checksums else stored
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        rows = self._view.scan(max(start, OTHER_ROWS), stop)
+        """Yield the rows of a range, in key order."""
+        return self._verified(self._view.scan(max(start, OTHER_ROWS), stop))
+
+    def _verified(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        # A method, so that a scan keeps its view from being released.
         if self._has_added_checksums:
-            return ((key, _checked(key, stored)) for key, stored in rows)
-        return rows
+            for key, stored in rows:
+                yield key, _checked(key, stored)
+        else:
+            yield from rows
+
+
+class _StoredView(CheckedView):
+    """Listed among the open views until it is closed or dropped."""
+
+    def __init__(self, has_added_checksums: bool, views: _OpenViews) -> None:
+        self._has_added_checksums, self._views = has_added_checksums, views
+        # No `__del__`: it would also run after `close`, and swallow a signal handler's exception.
+        self._key = ref(self, partial(_release, views))
+        views[self._key] = None
+
+    def pin(self, view: View) -> None:
+        self._view = self._views[self._key] = view
 
     def close(self) -> None:
-        try:
-            self._view.close()
-        finally:
-            self._users.pop()
+        _release(self._views, self._key)
+
+
+def _release(views: _OpenViews, key: ref[_StoredView]) -> None:
+    try:
+        if (view := views.get(key)) is not None:
+            view.close()
+    finally:
+        views.pop(key, None)
 
 
 def _damaged(key: bytes) -> CorruptionError:

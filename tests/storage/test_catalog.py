@@ -310,8 +310,8 @@ async def test_keys_that_flip_in_the_file_do_not_read_as_absent(tmp_path, backen
         places = [found.start() for found in re.finditer(b"key-", content)]
         for at in Random(0).sample(places, 20):
             os.pwrite(descriptor, b"K", at)
-        for connection in getattr(machine.storage_engine, "_idle", ()):
-            connection.execute("PRAGMA shrink_memory")
+        for idle in machine.storage_engine._reader._idle if backend == "sqlite" else ():
+            idle.connection.execute("PRAGMA shrink_memory")
         for key, value in ROWS.items():
             try:
                 assert machine.get(key) == value

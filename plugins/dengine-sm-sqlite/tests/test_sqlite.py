@@ -137,9 +137,9 @@ def test_an_unfinished_scan_does_not_pin_later_reads(engine: SQLiteEngine) -> No
 
 def test_reads_reuse_one_connection_until_close(engine: SQLiteEngine) -> None:
     engine.get(b"000")
-    (connection,) = engine._idle
+    connection = engine._reader._idle[0].connection
     engine.view().close()
-    assert engine._idle == [connection]
+    assert [one.connection for one in engine._reader._idle] == [connection]
 
     engine.close()
     engine.open()

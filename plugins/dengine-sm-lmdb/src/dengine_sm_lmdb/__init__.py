@@ -7,7 +7,9 @@ never syncs: writes run on the event loop, and each commit would need two syncs.
 from __future__ import annotations
 
 import errno
+import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from heapq import merge
 from itertools import chain
 from pathlib import Path
@@ -25,10 +27,13 @@ from dengine_sm.errors import CorruptionError, StorageFormatError
 from dengine_sm.kv import Engine, KeyValueOptions, key_value_backend
 from dengine_sm.plugins import Backend, hookimpl
 from dengine_sm_lmdb import _long_keys
+from dengine_sm_lmdb._environments import Lease
 from dengine_sm_lmdb._long_keys import AFTER_RESERVED, LIMIT, RESERVED
 
 _MAP_BYTES = 1 << 40
 """Address space for the file, which grows as needed; less where the system has less."""
+_WRITES_PER_CHECK = 16
+"""How often the writer frees the slots of killed readers, which keep pages from being reused."""
 
 
 @retired(durability=Retired("on_flush", "the commit log makes every write durable"))
@@ -39,7 +44,7 @@ class LMDBOptions(KeyValueOptions):
     map_size: int = attrs.field(default=_MAP_BYTES, validator=ge(1 << 20))
     """Least address space to ask for; set it for a file that grows beyond 1 TiB."""
     max_readers: int = attrs.field(default=1024, validator=[ge(4), le(100_000)])
-    """Most concurrent reads and read views."""
+    """Most concurrent reads and read views, of all processes together."""
     readahead: bool = True
     """Turn it off for random reads of data larger than memory."""
 
@@ -47,9 +52,14 @@ class LMDBOptions(KeyValueOptions):
 class LMDBView:
     """A read transaction."""
 
-    def __init__(self, environment: lmdb.Environment) -> None:
-        self._transaction = environment.begin()
-        self.close = self._transaction.abort
+    def __init__(self, lease: Lease) -> None:
+        self._transaction = lease.environment.begin()
+        self._lease: Lease | None = lease
+
+    def close(self) -> None:
+        """End the transaction."""
+        self._transaction.abort()
+        self._lease = None
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
@@ -74,14 +84,34 @@ class LMDBView:
                 yield key, value
 
 
+class LMDBReader:
+    """A shared reader; the environment stays open until it and its views are closed or dropped."""
+
+    def __init__(self, lease: Lease) -> None:
+        self._lease: Lease | None = lease
+
+    def view(self) -> LMDBView:
+        """Pin the present state."""
+        if (lease := self._lease) is None:
+            raise lmdb.Error("the shared reader is closed")
+        return LMDBView(lease)
+
+    def close(self) -> None:
+        """Give up the environment."""
+        self._lease = None
+
+
 class LMDBEngine(Engine):
     """Rows in the main database of an environment."""
+
+    lock_files = ("lock.mdb",)
 
     def __init__(self, directory: Path, options: LMDBOptions | None = None) -> None:
         self._tuning = options or LMDBOptions()
         self._directory = directory
         self._file = directory / "data.mdb"
         self._skips_check = False
+        self._writes = 0
 
     def skip_next_check(self) -> None:
         """Note that the file is as `close` left it."""
@@ -93,9 +123,42 @@ class LMDBEngine(Engine):
         has_pages = not skips_check and self._file.exists() and self._file.stat().st_size
         if has_pages and (problems := verify(str(self._directory))):  # type: ignore[no-untyped-call]
             raise CorruptionError(f"{self._file}: is damaged or was cut: {problems[0]}")
-        self._environment = self._map(max(self._tuning.map_size, _MAP_BYTES))
-        if version := _long_keys.other_version(self._environment.begin()):
-            self.close()
+        with ExitStack() as on_failure:
+            self._lease = self._open_environment(on_failure)
+            self._environment = self._lease.environment
+            # If readers have kept the lock file in use since a writer was killed in a commit, only
+            # taking the write lock makes that commit visible; the next write would build on it.
+            with self._environment.begin(write=True) as transaction:
+                if transaction.id() != self._environment.info()["last_txnid"] + 1:
+                    raise CorruptionError(f"{self._file}: does not match the lock file in use")
+            self._check_format(self._environment)
+            on_failure.pop_all()
+
+    if sys.platform == "linux":  # elsewhere, LMDB does not recover the lock of a killed writer
+
+        def open_shared_reader(self) -> LMDBReader:
+            """Open the state for reading, beside a writer in any process."""
+            if not self._file.stat().st_size:
+                raise FileNotFoundError(errno.ENOENT, "the file is empty", str(self._file))
+            with ExitStack() as on_failure:
+                lease = self._open_environment(on_failure)
+                pages = lease.environment.info()["last_pgno"] + 1
+                if self._file.stat().st_size < pages * lease.environment.stat()["psize"]:
+                    raise CorruptionError(f"{self._file}: was cut")  # a read would get SIGBUS
+                self._check_format(lease.environment)
+                on_failure.pop_all()
+            return LMDBReader(lease)
+
+    def _open_environment(self, on_failure: ExitStack) -> Lease:
+        lease = Lease(self._file, lambda: self._map(max(self._tuning.map_size, _MAP_BYTES)))
+        on_failure.callback(lease.close)
+        lease.environment.reader_check()
+        return lease
+
+    def _check_format(self, environment: lmdb.Environment) -> None:
+        with environment.begin() as transaction:
+            version = _long_keys.other_version(transaction)
+        if version:
             text = f"{self._file}: has long keys in the unknown format {version!r}"
             raise StorageFormatError(f"{text}; upgrade dengine-sm-lmdb", path=self._file)
 
@@ -113,8 +176,8 @@ class LMDBEngine(Engine):
             return self._map(size // 2)
 
     def close(self) -> None:
-        """Unmap the file."""
-        self._environment.close()
+        """Unmap the file, unless a shared reader in this process uses it."""
+        self._lease.close()
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
@@ -128,10 +191,13 @@ class LMDBEngine(Engine):
 
     def view(self) -> LMDBView:
         """Pin the present state."""
-        return LMDBView(self._environment)
+        return LMDBView(self._lease)
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows in one transaction."""
+        self._writes += 1
+        if not self._writes % _WRITES_PER_CHECK:
+            self._environment.reader_check()
         try:
             with self._environment.begin(write=True) as transaction:
                 if max(map(len, rows), default=0) > LIMIT:

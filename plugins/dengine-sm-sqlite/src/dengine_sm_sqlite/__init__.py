@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import errno
 import sqlite3
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from weakref import WeakSet
+from weakref import ref
 
 import attrs
 from attrs.validators import ge
@@ -40,6 +40,9 @@ _CREATE = """
 _PUT = "INSERT INTO rows VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 """`REPLACE` would delete the old row first, which takes up to three times as long."""
 
+_WRITER_WAIT_S, _READER_WAIT_S = 5.0, 1.0
+"""For the locks of a connection that recovers the log, or deletes it as the last one."""
+
 
 @retired(durability=Retired("on_flush", "the commit log makes every write durable"))
 @attrs.frozen(kw_only=True)
@@ -52,16 +55,33 @@ class SQLiteOptions(KeyValueOptions):
     """Size of the write-ahead log that starts a checkpoint; so much of its file is reused."""
 
 
+class _Borrowed:
+    """Closes a read-only connection when it is dropped; a connection is in a reference cycle."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self.connection = connection
+
+    def __del__(self) -> None:
+        self.connection.close()
+
+
+class _Scan(sqlite3.Cursor):
+    """Keeps its view, and so its connection, from being released."""
+
+    view: SQLiteView
+
+
 class SQLiteView:
     """A read transaction on a borrowed connection."""
 
-    def __init__(self, connection: sqlite3.Connection, idle: list[sqlite3.Connection]) -> None:
-        self._connection = connection
-        self._idle = idle
-        self._scans: WeakSet[sqlite3.Cursor] = WeakSet()
+    def __init__(self, borrowed: _Borrowed, idle: list[_Borrowed]) -> None:
+        self._connection = borrowed.connection
+        self._loan: tuple[_Borrowed, list[_Borrowed]] | None = borrowed, idle
+        self._scans: set[ref[_Scan]] = set()
         """Each open cursor slows the others; one that is dropped closes itself."""
-        connection.execute("BEGIN")
-        self.get(_WRITES)  # the first read pins the state
+        self._connection.execute("BEGIN")
+        self.writes = int.from_bytes(self.get(_WRITES) or b"", "big")
+        """How many it shows; this first read pins the state."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
@@ -71,16 +91,54 @@ class SQLiteView:
         """Yield the rows of a range, in key order."""
         end, values = ("", []) if stop is None else ("AND key < ?", [stop])
         sql = f"SELECT key, value FROM rows WHERE key >= ? {end} ORDER BY key"  # noqa: S608
-        scan = self._connection.execute(sql, [*map(bytearray, [start or b"\0", *values])])
-        self._scans.add(scan)
-        return scan
+        scan = self._connection.cursor(_Scan)
+        scan.view = self
+        self._scans.add(ref(scan, self._scans.discard))
+        return scan.execute(sql, [*map(bytearray, [start or b"\0", *values])])
 
     def close(self) -> None:
         """End the transaction, and return the connection."""
-        for scan in self._scans:
-            scan.close()
-        self._connection.execute("COMMIT")
-        self._idle.append(self._connection)
+        loan, self._loan = self._loan, None
+        if loan is not None:
+            for reference in [*self._scans]:
+                if (scan := reference()) is not None:
+                    scan.close()
+            self._connection.execute("COMMIT")
+            loan[1].append(loan[0])
+
+
+class SQLiteReader:
+    """Read-only connections: one that may write deletes the log if it is the last to close."""
+
+    def __init__(self, connect: Callable[[], sqlite3.Connection]) -> None:
+        self._connect = connect
+        self._idle: list[_Borrowed] | None = []
+
+    def _borrow(self) -> tuple[_Borrowed, list[_Borrowed]]:
+        if (idle := self._idle) is None:
+            raise sqlite3.ProgrammingError("the reader is closed")
+        try:
+            return idle.pop(), idle
+        except IndexError:
+            pass
+        return _Borrowed(self._connect()), idle
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        borrowed, idle = self._borrow()
+        value = _get(borrowed.connection, key)
+        idle.append(borrowed)
+        return value
+
+    def view(self) -> SQLiteView:
+        """Pin the present state."""
+        return SQLiteView(*self._borrow())
+
+    def close(self) -> None:
+        """Disconnect; the connections of open views follow when the last of them is closed."""
+        idle, self._idle = self._idle, None
+        if idle:
+            idle.clear()
 
 
 class SQLiteEngine(Engine):
@@ -91,6 +149,8 @@ class SQLiteEngine(Engine):
     the file `checkpoint` has the number of writes at the latest one, and whether it has ended.
     """
 
+    lock_files = ("state.sqlite-shm",)
+
     def __init__(self, directory: Path, options: SQLiteOptions | None = None) -> None:
         if sqlite3.sqlite_version_info < _OLDEST:
             text = f"backend 'sqlite' needs SQLite 3.32 or newer, found {sqlite3.sqlite_version}"
@@ -99,7 +159,6 @@ class SQLiteEngine(Engine):
         self._path = directory / "state.sqlite"
         self._log = directory / "state.sqlite-wal"
         self._checkpoint = directory / "checkpoint"
-        self._idle: list[sqlite3.Connection] = []
         self._skips_check = False
 
     def skip_next_check(self) -> None:
@@ -110,12 +169,9 @@ class SQLiteEngine(Engine):
         """Connect, and check that the log and the pages are whole."""
         skips_check, self._skips_check = self._skips_check, False
         self._checkpoint.touch()
-        try:
-            copied, has_ended = map(int, self._checkpoint.read_text().split())
-        except ValueError:
-            copied, has_ended = 0, 0
+        copied, has_ended = self._read_note()
         with _disk_errors():
-            self._writer = self._connect()
+            self._writer = self._connect("rwc", _WRITER_WAIT_S)
             try:
                 self._writer.executescript(_CREATE.format(self._tuning.checkpoint_bytes))
                 self._writes = int.from_bytes(_get(self._writer, _WRITES) or b"", "big")
@@ -132,6 +188,20 @@ class SQLiteEngine(Engine):
             except BaseException:
                 self._writer.close()
                 raise
+        self._reader = SQLiteReader(lambda: self._connect("ro", _WRITER_WAIT_S))
+
+    def open_shared_reader(self) -> SQLiteReader:
+        """Open the state for reading, beside a writer in any process."""
+        copied, has_ended = self._read_note()  # before the view, which cannot be older then
+        reader = SQLiteReader(lambda: self._connect("ro", _READER_WAIT_S))
+        with _disk_errors(), ExitStack() as on_failure:
+            on_failure.callback(reader.close)
+            with closing(reader.view()) as view:
+                lacks_log = not self._log.stat().st_size and not self._read_note()[1]
+                if view.writes < copied or (lacks_log and not has_ended):
+                    raise CorruptionError(f"{self._log}: lacks writes that a checkpoint copied")
+            on_failure.pop_all()
+        return reader
 
     def _check_pages(self) -> None:
         # Reading all rows misses damaged free space, through which a write destroys rows.
@@ -139,9 +209,16 @@ class SQLiteEngine(Engine):
         if verdict != "ok":
             raise CorruptionError(f"{self._path}: is damaged: {verdict.splitlines()[-1]}")
 
-    def _connect(self) -> sqlite3.Connection:
-        connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
-        connection.execute(f"PRAGMA cache_size = -{self._tuning.cache_bytes >> 10}")  # KiB
+    def _connect(self, mode: str, timeout_s: float) -> sqlite3.Connection:
+        uri = f"{self._path.absolute().as_uri()}?mode={mode}"
+        connection = sqlite3.connect(
+            uri, timeout_s, isolation_level=None, check_same_thread=False, uri=True
+        )
+        try:
+            connection.execute(f"PRAGMA cache_size = -{self._tuning.cache_bytes >> 10}")  # KiB
+        except BaseException:
+            connection.close()
+            raise
         return connection
 
     def _copy_log(self) -> None:
@@ -152,9 +229,16 @@ class SQLiteEngine(Engine):
         _, pages, copied = self._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if not pages:
             raise CorruptionError(f"{self._log}: missing or damaged since a checkpoint began")
-        if copied == pages:
+        if copied == pages > 0:  # both are -1 while a reader recovers the log
             self._note(1)
             self._copied = self._writes
+
+    def _read_note(self) -> tuple[int, int]:
+        try:
+            copied, has_ended = map(int, self._checkpoint.read_text().split())
+        except ValueError:
+            return 0, 0
+        return copied, has_ended
 
     def _note(self, has_ended: int) -> None:
         with open(self._checkpoint, "r+") as file:  # ext4 syncs a file that was truncated
@@ -162,25 +246,18 @@ class SQLiteEngine(Engine):
 
     def close(self) -> None:
         """Copy the log, and disconnect."""
-        with _disk_errors(), closing(self._writer):
-            for connection in self._idle:
-                connection.close()
-            self._idle.clear()
+        with _disk_errors(), ExitStack() as after_writer, closing(self._writer):
+            self._reader.close()
             self._copy_log()
-
-    def _borrow(self) -> sqlite3.Connection:
-        try:
-            return self._idle.pop()
-        except IndexError:
-            return self._connect()
+            if self._copied != self._writes:
+                # A shared reader's view is in the way. If that reader left now, the writer would
+                # be the last to close, and delete the log that the unfinished checkpoint requires.
+                last = after_writer.enter_context(closing(self._connect("ro", _WRITER_WAIT_S)))
+                _get(last, _WRITES)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        connection = self._borrow()
-        try:
-            return _get(connection, key)
-        finally:
-            self._idle.append(connection)
+        return self._reader.get(key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of several keys."""
@@ -191,7 +268,7 @@ class SQLiteEngine(Engine):
 
     def view(self) -> SQLiteView:
         """Pin the present state."""
-        return SQLiteView(self._borrow(), self._idle)
+        return self._reader.view()
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows in one transaction."""

@@ -1,0 +1,94 @@
+"""Reads the state that a node has in use, from any process and without the directory's lock."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from dengine_sm.config import NodeConfig
+from dengine_sm.contract import destroy_method
+from dengine_sm.errors import StorageError
+from dengine_sm.files import storage_errors
+from dengine_sm.node.builder import ON, with_installed_names
+from dengine_sm.node.directory import DataDirectory, stored_by
+from dengine_sm.node.preflight import check_shared_reader
+from dengine_sm.plugins import Backend, find, structure_options
+from dengine_sm.storage.engine import View, shared_reader_method
+from dengine_sm.storage.shared import CheckedReader
+
+
+class SharedRows:
+    """The rows of one state; see `open_shared_rows`. Any thread may call the methods.
+
+    Args:
+        data_dir: of the node.
+        reader: open.
+        is_in_use: reads the record `STATE`, and tells whether it names the reader's state.
+    """
+
+    def __init__(
+        self, data_dir: Path, reader: CheckedReader, is_in_use: Callable[[], bool]
+    ) -> None:
+        self.view: Callable[[], View] = reader.view
+        """Pins the present state; raises `StorageError`, also after `close`."""
+        self.close: Callable[[], None] = reader.close
+        """Does not wait for views; each releases the rest when it is closed or dropped."""
+        self._record = os.fspath(data_dir / "STATE")
+        self._is_in_use = is_in_use
+        self._confirmed: tuple[int, int] | None = None
+        """Inode and time of the last record that named this state."""
+
+    def is_current(self) -> bool:
+        """Tell whether this state is still the one in use; usually costs one `stat`."""
+        try:
+            status = os.stat(self._record)  # before it is read: it may be replaced in between
+            if (version := (status.st_ino, status.st_ctime_ns)) != self._confirmed:
+                if not self._is_in_use():
+                    return False
+                self._confirmed = version
+        except (FileNotFoundError, NotADirectoryError, PermissionError, StorageError):
+            return False
+        return True
+
+
+def open_shared_rows(data_dir: Path, config: NodeConfig | None) -> SharedRows | None:
+    """Open the state of a `Machine` for reading, whether or not a node runs.
+
+    Args:
+        data_dir: of the node.
+        config: its options are used if they are for the storage that holds the state.
+
+    Returns:
+        None if the storage has no shared readers.
+
+    Raises:
+        StorageError: there is no state, or it cannot be trusted until a node has started.
+        PluginError, ConfigError: the storage does not load, or its options are wrong.
+    """
+    data_dir = data_dir.absolute()
+    if not (name := stored_by(data_dir)):
+        raise StorageError(f"{data_dir}: has no state that is recorded as sound", path=data_dir)
+    _, is_on_plugin, storage = name.rpartition(ON)
+    if not is_on_plugin:
+        return None
+    backend = find(Backend, storage)
+    section = with_installed_names(config or NodeConfig()).state_machine
+    is_configured = storage == (section.storage or section.backend)
+    options = structure_options(backend, section.options if is_configured else {})
+    sample = backend.create(data_dir, options)  # touches nothing (START-1)
+    if shared_reader_method(getattr(sample, "storage_engine", None)) is None:
+        return None
+    needs_identity = destroy_method(sample) is not None
+
+    def find_state() -> tuple[Path, int, int]:
+        with storage_errors(data_dir, "find the state"):
+            path = DataDirectory(data_dir).readable_state(name, backend.survives, needs_identity)
+            status = path.stat()
+        # A restore makes another directory of the same name.
+        return path, status.st_dev, status.st_ino
+
+    state = find_state()
+    engine = getattr(backend.create(state[0], options), "storage_engine")  # noqa: B009 - optional
+    check_shared_reader(name, engine)
+    return SharedRows(data_dir, CheckedReader(state[0], engine), lambda: find_state() == state)

@@ -1,0 +1,96 @@
+"""Opens an engine's files without releasing the engine's locks.
+
+A process loses all its POSIX locks on a file when it closes any descriptor of that file. The node
+reads and syncs the files of a closed engine, while a shared reader in this process may have locks.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import attrs
+
+from dengine_sm._base.platform import sync
+from dengine_sm.files import sync_path, sync_tree
+
+
+@attrs.define
+class _Directory:
+    users: set[int] = attrs.field(factory=set)
+    descriptors: dict[tuple[int, int], int] = attrs.field(factory=dict)
+
+
+@attrs.define
+class _Process:
+    lock: threading.RLock = attrs.field(factory=threading.RLock)
+    directories: defaultdict[tuple[int, int], _Directory] = attrs.field(
+        factory=lambda: defaultdict(_Directory)
+    )
+
+
+_processes: dict[int, _Process] = {}
+"""By process id: a forked child inherits no POSIX locks, and may inherit a held mutex."""
+
+
+class StateFiles:
+    """One user of a state's directory; descriptors stay open until the last one is closed."""
+
+    def __init__(self, directory: Path) -> None:
+        self._process = _processes.setdefault(os.getpid(), _Process())
+        self._key: tuple[int, int] | None = None
+        key = _identity(directory)
+        with self._process.lock:
+            self._key = key
+            self._process.directories[key].users.add(id(self))
+
+    def descriptor(self, path: Path) -> int:
+        """Return a descriptor of a file, which the caller must not close."""
+        assert self._key is not None
+        with self._process.lock:
+            descriptors = self._process.directories[self._key].descriptors
+            if (file := _identity(path)) not in descriptors:
+                descriptors[file] = os.open(path, os.O_RDONLY)
+            return descriptors[file]
+
+    def close(self) -> None:
+        """Stop using the directory."""
+        if self._key is None or self._process is not _processes.get(os.getpid()):
+            return
+        with self._process.lock:
+            key, self._key = self._key, None
+            directory = self._process.directories[key]
+            directory.users.discard(id(self))
+            if not directory.users:
+                del self._process.directories[key]
+                for descriptor in directory.descriptors.values():
+                    os.close(descriptor)
+
+    __del__ = close
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[int]:
+    """Yield a read-only descriptor of a state's file; others share it, so read with `pread`."""
+    with closing(StateFiles(path.parent)) as files:
+        yield files.descriptor(path)
+
+
+def sync_state(directory: Path) -> None:
+    """Make a state's directory durable, with everything in it."""
+    for path in directory.glob("*"):
+        if path.is_file():
+            with opened(path) as descriptor:
+                sync(descriptor)
+        elif not path.is_symlink():
+            sync_tree(path)
+    sync_path(directory)
+
+
+def _identity(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_dev, status.st_ino

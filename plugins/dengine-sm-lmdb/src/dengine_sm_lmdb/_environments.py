@@ -1,0 +1,57 @@
+"""One environment for each file in a process: LMDB's locks allow no second one."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import attrs
+import lmdb
+
+
+@attrs.define
+class _Process:
+    lock: threading.RLock = attrs.field(factory=threading.RLock)
+    leases: dict[int, tuple[tuple[int, int], lmdb.Environment]] = attrs.field(factory=dict)
+    """The file and the environment of each lease, by its `id`."""
+
+
+_processes: dict[int, _Process] = {}
+"""By process id: a forked child must not use what it has inherited."""
+
+
+class Lease:
+    """Keeps an environment open until it is closed or dropped.
+
+    The writer and the shared readers of a process use the environment of the first to open, with
+    that one's options. So a reader opens it writable too.
+
+    Args:
+        file: `data.mdb`.
+        open_environment: called if this process does not have the file open.
+    """
+
+    def __init__(self, file: Path, open_environment: Callable[[], lmdb.Environment]) -> None:
+        self._process = process = _processes.setdefault(os.getpid(), _Process())
+        with process.lock:
+            known = dict([*process.leases.values()]).get(_identity(file)) if file.exists() else None
+            self.environment = open_environment() if known is None else known
+            process.leases[id(self)] = _identity(file), self.environment
+
+    def close(self) -> None:
+        """Close the environment if no other lease has it."""
+        process = self._process
+        if process is _processes.get(os.getpid()):
+            with process.lock:
+                held = process.leases.pop(id(self), None)
+                if held is not None and held not in [*process.leases.values()]:
+                    self.environment.close()
+
+    __del__ = close
+
+
+def _identity(file: Path) -> tuple[int, int]:
+    status = file.stat()
+    return status.st_dev, status.st_ino

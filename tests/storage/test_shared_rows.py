@@ -1,0 +1,214 @@
+"""Another process, or the node's own, reads the state in use without the directory's lock."""
+
+import asyncio
+import os
+import shutil
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+from support.applications import Inventory, application_of, config_of, node_of
+from support.nodes import BACKENDS
+
+from dengine_sm.conformance.processes import open_files
+from dengine_sm.errors import CorruptionError, StorageError
+from dengine_sm.kv import MemoryEngine
+from dengine_sm.node._shared_rows import open_shared_rows
+from dengine_sm.plugins import Backend, find
+from dengine_sm.storage import _catalog, _journal, _pages
+from dengine_sm.storage.checks import is_sealed
+from dengine_sm.storage.shared import CheckedReader
+from dengine_sm.storage.store import StoredEngine
+
+
+@pytest.fixture(params=sorted({"lmdb", "sqlite"} & {*BACKENDS}))
+def backend(request):
+    return request.param
+
+
+def engine_of(backend, directory):
+    plug = find(Backend, backend)
+    return plug.create(directory, plug.options()).storage_engine
+
+
+def opened(engine, directory):
+    store = StoredEngine(engine)
+    store.open_checked(directory, lambda rows: rows.scan(b"", None))
+    return store
+
+
+def all_rows(source):
+    with closing(source.view()) as view:
+        return dict(view.scan(b"", None))
+
+
+async def add(data_dir, backend, item):
+    async with node_of(Inventory, data_dir, backend=backend) as node:
+        await node.execute(Inventory.add, item)
+
+
+def has(rows, item):
+    return any(item.encode() in key for key in all_rows(rows))
+
+
+async def test_a_reader_outlives_nodes_and_sees_what_they_see(tmp_path, backend):
+    await add(tmp_path, backend, "chair")
+
+    with closing(open_shared_rows(tmp_path, config_of(tmp_path, backend=backend))) as rows:
+        assert has(rows, "chair")
+        with closing(rows.view()) as old:
+            before = dict(old.scan(b"", None))
+            await add(tmp_path, backend, "table")
+            assert before == dict(old.scan(b"", None))
+        async with node_of(Inventory, tmp_path, backend=backend) as node:
+            await node.execute(Inventory.add, "shelf")
+            assert all_rows(application_of(node)._storage.store) == all_rows(rows)
+        assert has(rows, "table")
+        assert rows.is_current()
+
+    assert open_files(tmp_path) == []
+
+
+async def test_a_defragmentation_ends_a_state(tmp_path, backend):
+    async with node_of(Inventory, tmp_path, backend=backend) as node:
+        await node.execute(Inventory.add, "chair")
+        with closing(open_shared_rows(tmp_path, None)) as old:
+            assert old.is_current()
+            await node.defragment()
+            assert not old.is_current()
+        with closing(open_shared_rows(tmp_path, None)) as new:
+            assert has(new, "chair")
+
+
+async def test_another_directory_at_the_same_path_ends_a_state(tmp_path, backend):
+    await add(data := tmp_path / "data", backend, "chair")
+
+    with closing(open_shared_rows(data, None)) as rows:
+        assert rows.is_current()
+        shutil.rmtree(data)
+        assert not rows.is_current()
+        await add(data, backend, "table")
+        assert not rows.is_current()
+
+
+async def test_a_state_that_a_node_would_rebuild_is_refused(tmp_path, backend):
+    with pytest.raises(StorageError, match="has no state"):
+        open_shared_rows(tmp_path / "data", None)
+    async with node_of(Inventory, tmp_path / "data", backend=backend):
+        shutil.copytree(tmp_path / "data", tmp_path / "copy")
+
+    with pytest.raises(StorageError, match="copied while it was in use"):
+        open_shared_rows(tmp_path / "copy", None)
+
+
+@pytest.mark.parametrize("storage", sorted({"file", "rocksdb"} & {*BACKENDS}))
+async def test_other_storages_have_no_shared_rows(tmp_path, storage):
+    await add(tmp_path, storage, "chair")
+
+    assert open_shared_rows(tmp_path, None) is None
+
+
+def test_a_state_without_a_catalog_is_refused(tmp_path, backend):
+    with closing(engine_of(backend, tmp_path)) as engine:
+        engine.open()
+        with pytest.raises(StorageError, match="no catalog yet"):
+            CheckedReader(tmp_path, engine_of(backend, tmp_path))
+
+    assert open_files(tmp_path) == []
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_views_of_any_age_show_their_rows_and_miss_a_lost_one(tmp_path, backend, monkeypatch, seed):
+    monkeypatch.setattr(_pages, "_PAGE_KEYS", 4)
+    monkeypatch.setattr(_journal, "_JOURNAL_ROWS", 20)
+    monkeypatch.setattr(_catalog, "_ADDED_BYTES", 30)
+    random, model, views = Random(seed), {}, []
+    keys = [b"key-%d" % number for number in range(300)]
+    with (
+        closing(opened(engine := engine_of(backend, tmp_path), tmp_path)) as store,
+        closing(CheckedReader(tmp_path, engine_of(backend, tmp_path))) as reader,
+    ):
+        for _ in range(200):
+            rows = {key: random.choice([None, b"", b"1", b"2"]) for key in random.sample(keys, 2)}
+            store.write(rows)
+            model = {key: value for key, value in (model | rows).items() if value is not None}
+            views.append((reader.view(), model))
+            if random.random() < 0.5:
+                view, expected = views.pop(random.randrange(-min(len(views), 12), 0))
+                assert [*map(expected.get, rows)] == [*map(view.get, rows)]
+                assert expected == dict(view.scan(b"", None))
+        del view, views
+        store.write({b"lost": b"1"})
+        engine.write({b"lost": None, keys[0]: b"without a checksum"})
+
+        for key in (b"lost", keys[0]):
+            with pytest.raises(CorruptionError):
+                reader.view().get(key)
+
+
+def test_a_view_outlives_its_reader_and_then_releases_all(tmp_path, backend):
+    with closing(opened(engine_of(backend, tmp_path), tmp_path)) as store:
+        store.write({b"key": b"1"})
+        reader = CheckedReader(tmp_path, engine_of(backend, tmp_path))
+    closed, dropped = reader.view(), reader.view()
+
+    reader.close()
+
+    assert (closed.get(b"key"), dropped.get(b"other")) == (b"1", None)
+    with pytest.raises(StorageError, match="the reader is closed"):
+        reader.view()
+    closed.close()
+    del dropped
+    assert open_files(tmp_path) == []
+
+
+def own_locks(directory):
+    inodes = {str(path.stat().st_ino) for path in directory.iterdir()}
+    locks = [line.split()[3:] for line in Path("/proc/locks").read_text().splitlines()]
+    own = [lock for lock in locks if lock[1] == str(os.getpid())]
+    return sorted(lock for lock in own if lock[2].rpartition(":")[2] in inodes)
+
+
+@pytest.mark.skipif(not Path("/proc/locks").exists(), reason="needs /proc/locks")
+async def test_seal_and_sync_release_no_locks_and_readers_break_no_seal(
+    tmp_path, backend, monkeypatch
+):
+    monkeypatch.setattr("dengine_sm.storage.checks._SEALED_BYTES", 0)
+    await add(tmp_path, backend, "chair")
+    state = tmp_path / "state-1"
+
+    with closing(open_shared_rows(tmp_path, None)) as rows:
+        assert is_sealed(state, engine_of(backend, state).lock_files)
+        assert (of_reader := own_locks(state))
+        await add(tmp_path, backend, "table")
+        assert of_reader == own_locks(state)
+        assert has(rows, "table")
+        assert is_sealed(state, engine_of(backend, state).lock_files)
+        async with node_of(Inventory, tmp_path, backend=backend):
+            rows.close()
+            assert own_locks(state)
+
+
+@pytest.mark.parametrize("is_in_cycle", [False, True])
+async def test_a_dropped_view_does_not_hold_up_close(tmp_path, monkeypatch, is_in_cycle):
+    class Counting(MemoryEngine):
+        def view(self):
+            view = super().view()
+            close = view.close
+            unclosed.append(view)
+            view.close = lambda: (unclosed.remove(view), close())
+            return view
+
+    monkeypatch.setattr("dengine_sm.storage.store._COLLECT_AFTER_MS", 1)
+    unclosed, store = [], StoredEngine(Counting(tmp_path))
+    store.open()
+    store.write({b"key": b"1"})
+    holder = [store.view().scan(b"", None)]
+    assert (len(unclosed), next(holder[0])) == (1, (b"key", b"1"))
+    holder.append(holder if is_in_cycle else None)
+
+    del holder
+
+    await asyncio.wait_for(asyncio.to_thread(store.close), 60)
+    assert unclosed == []
