@@ -50,6 +50,23 @@ class _PlainField:
         return self._default if machine is None else machine.__scope__.read(self._name)
 
 
+class _ContainerField:
+    """Makes a container when it is first used; on the class, it is what `table` returned."""
+
+    def __init__(self, name: str, declared: Any) -> None:
+        self._name, self._declared = name, declared
+
+    def __get__(self, machine: Machine | None, owner: type) -> Any:
+        name = self._name
+        if machine is not None:
+            scope = machine.__scope__
+            vars(machine)[name] = held = scope.binding.container(name, scope.rows, scope.loans)
+            return held
+        if self._declared is None:
+            raise AttributeError(f"type object {owner.__name__!r} has no attribute {name!r}")
+        return self._declared
+
+
 class _Now:
     """Reads the time of the scope; on the class, it is the epoch."""
 
@@ -87,8 +104,6 @@ class Machine:
 
     now: datetime = cast("datetime", _Now())
     """When the command runs; never before the time of an earlier one."""
-    timers: MutableMapping[int, Any]
-    """Scheduled commands by number: uses the wall clock, due in ms, call."""
     __scope__: Scope
 
     def __init_subclass__(
@@ -127,6 +142,8 @@ class Machine:
         for name, field in cls.fields.items():
             if field.container is None:
                 setattr(cls, name, _PlainField(name, field.default))
+            else:
+                setattr(cls, name, _ContainerField(name, getattr(cls, name, None)))
 
     def __init__(self) -> None:
         BareScope(self)
@@ -137,7 +154,7 @@ class Machine:
             raise AttributeError(f"{type(self).__name__} declares no field {name!r}")
         if field.container is None:
             self.__scope__.write(name, value)
-        elif value is not vars(self)[name]:  # it is after `+=` or `|=`, which change it in place
+        elif value is not getattr(self, name):  # it is after `+=` or `|=`, which change it in place
             raise AttributeError(
                 f"{type(self).__name__}.{name} is a {field.container.__name__}: change its items"
             )
@@ -170,6 +187,11 @@ class Machine:
     def random(self) -> Random:
         """Random numbers with a logged seed, so that a recorded history can repeat them."""
         return self.__scope__.random()
+
+    @property
+    def timers(self) -> MutableMapping[int, Any]:
+        """Scheduled commands by number: uses the wall clock, due in ms, call."""
+        return self.__scope__.timers
 
     @property
     def timer_count(self) -> int:

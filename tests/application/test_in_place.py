@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import dataclass
 from types import FunctionType
+from typing import TypedDict
 
 import pytest
 from hypothesis import given
@@ -216,6 +218,96 @@ async def test_a_query_may_read_a_value_of_an_earlier_schema(tmp_path):
 
     async with node_of(new.App, tmp_path) as node:
         assert await node.query(new.App.first) == new.Note("a", 3)
+
+
+class Reading(BaseModel):
+    level: float = 1
+    unit: str = "m"
+
+
+class Noted(BaseModel, extra="allow"):
+    _seen: int = 0
+
+
+@dataclass
+class Gauge:
+    level: float = 1
+
+
+@dataclass(frozen=True)
+class Sealed:
+    level: float = 1
+
+
+class Levels(TypedDict, total=False):
+    low: float
+    high: float
+
+
+class Flat(Machine):
+    """Most of its values are not encoded to notice a change."""
+
+    model: Table[int, Reading]
+    noted: Table[int, Noted]
+    record: dict[int, Gauge]
+    typed: dict[int, Levels]
+    numbers: list[list[float]]
+    members: dict[int, set[float]]
+    pairs: dict[int, dict[float, float]]
+    sealed: dict[int, list[Sealed]]
+
+
+FLAT_CHANGES = [
+    ("model", Reading.model_construct(level=1), lambda one: setattr(one, "level", True)),
+    ("model", Reading.model_construct(level=1), lambda one: setattr(one, "level", 1.0)),
+    ("model", Reading(level=0.0), lambda one: vars(one).update(level=-0.0)),
+    ("model", Reading(), lambda one: setattr(one, "level", one.level)),
+    ("model", Reading.model_construct(level=1), lambda one: one.model_fields_set.clear()),
+    ("noted", Noted(), lambda one: setattr(one, "_seen", 1)),
+    ("noted", Noted(), lambda one: setattr(one, "more", 1)),
+    ("record", Gauge(), lambda one: setattr(one, "level", True)),
+    ("typed", {"low": 1}, lambda one: one.update(high=one.pop("low"))),
+    ("numbers", [1], lambda one: one.append(one.pop() + 0.0)),
+    ("numbers", [1], lambda one: one.append(1)),
+    ("members", {1}, lambda one: one.add(bool(one.pop()))),
+    ("pairs", {1: 1}, lambda one: one.update({1.0: one.pop(1)})),
+    ("sealed", [Sealed()], lambda one: object.__setattr__(one[0], "level", 2)),
+]
+
+
+@pytest.mark.parametrize("is_assigned", [False, True])
+@pytest.mark.parametrize(("name", "value", "change"), FLAT_CHANGES)
+def test_a_change_that_equality_overlooks_is_saved(name, value, change, is_assigned):
+    def holding(value):
+        machine = Flat()
+        machine.numbers.append([])
+        getattr(machine, name)[0] = value
+        return machine
+
+    observed, changed = holding(deepcopy(value)), deepcopy(value)
+    if not is_assigned:
+        observed.__scope__.commit()
+    change(getattr(observed, name)[0])
+    change(changed)
+
+    expected = holding(changed).__scope__.commit()
+    assert expected == observed.__scope__.commit() != holding(value).__scope__.commit()
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "message"),
+    [
+        ("model", lambda one: delattr(one, "unit"), "lacks the field 'unit'"),
+        ("model", lambda one: vars(one).update(other=vars(one).pop("unit")), "lacks the field"),
+        ("record", lambda one: setattr(one, "other", 1), "has no field 'other'"),
+    ],
+)
+def test_a_deleted_or_unknown_attribute_fails_the_command(name, change, message):
+    machine = Flat()
+    machine.model[0], machine.record[0] = Reading(), Gauge()
+
+    with pytest.raises(TypeError, match=message):
+        machine.__scope__.run(lambda _: change(getattr(machine, name)[0]), (), {}, False)
 
 
 def test_a_scope_knows_whether_the_time_was_read(box):

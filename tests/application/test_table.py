@@ -14,6 +14,7 @@ from support.applications import application_of, node_of, program, rows_of
 from support.nodes import BACKENDS
 
 from dengine_sm import Machine, Page, Rejected, Table, UniqueViolation, command, query, table
+from dengine_sm._base.codec import decode
 from dengine_sm.application import SchemaError
 from dengine_sm.application._containers import layout, tree
 from dengine_sm.application._types.order import sort_key
@@ -283,3 +284,22 @@ async def test_a_conversion_rebuilds_the_indexes(tmp_path):
         while application_of(node).state.has_upkeep(converts=True):
             await node.propose(b"")
         assert not [key for key in rows_of(node) if key >= layout.ITEMS]
+
+
+@pytest.mark.parametrize("size", [1, 30, 300])
+def test_appending_gives_the_rows_of_the_encoder_and_leaves_cached_pages_alone(size):
+    rows, earlier = {}, []
+    entries = [b"", *(bytes([number]) * size for number in range(256))]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tree, "_PAGE_BYTES", 1000)
+        for entry in entries:
+            tree.Tree(b"t", rows.get, rows, Exception).add(entry)
+            earlier.append({**rows})
+    for entry in entries:
+        tree.Tree(b"t", rows.get, rows, Exception).remove(entry)
+
+    for count, state in enumerate(earlier, 1):
+        assert all(map(decode, state.values()))
+        assert entries[:count] == [
+            *tree.Tree(b"t", state.get, {}, Exception).walk(b"", b"\xff" * 301)
+        ]

@@ -129,6 +129,9 @@ class MappingContainer(Container, MutableMapping[K, V]):
     def _iter_keys(self, step: int) -> Iterator[K]: ...
 
     @abstractmethod
+    def _iter_values(self, step: int) -> Iterator[V]: ...
+
+    @abstractmethod
     def _iter_items(self, step: int) -> Iterator[tuple[K, V]]: ...
 
     def __iter__(self) -> Iterator[K]:
@@ -185,24 +188,29 @@ class StateDict(MappingContainer[K, V]):
             hash(key)
             return b""
 
-    def _item(self, key: Any) -> bytes | None:
+    def _item(self, key: Any) -> tuple[bytes, bytes | None]:
+        """Return the key of an item's row, and the row."""
         identity, prefix = self._identity(key), self._prefix()
-        return self._rows.get(prefix + b"k" + identity) if prefix else None
+        item = prefix + b"k" + identity
+        return item, self._rows.get(item) if prefix else None
 
-    def __getitem__(self, key: K) -> V:
-        row = self._item(key)
-        if row is None:
-            raise KeyError(key)
+    def _value(self, item: bytes, row: bytes) -> V:
         value: V = self._values.unpack(row[8:])
         return value
 
+    def __getitem__(self, key: K) -> V:
+        item, row = self._item(key)
+        if row is None:
+            raise KeyError(key)
+        return self._value(item, row)
+
     def get(self, key: K, default: Any = None) -> Any:
         """Return the value of a key, or the default."""
-        row = self._item(key)
-        return default if row is None else self._values.unpack(row[8:])
+        item, row = self._item(key)
+        return default if row is None else self._value(item, row)
 
     def __contains__(self, key: object) -> bool:
-        return self._item(key) is not None
+        return self._item(key)[1] is not None
 
     def __setitem__(self, key: K, value: V) -> None:
         self._rows.update(self._setting(key, value))
@@ -257,14 +265,14 @@ class StateDict(MappingContainer[K, V]):
         changes[self._key] = _pack_numbers(length - 1, first, end) + prefix
         return changes
 
-    def _walk(self, pinned: Pinned, step: int) -> Iterator[tuple[K, bytes]]:
-        """Yield each key with the key of its item's row."""
+    def _walk(self, pinned: Pinned, step: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the order row of each item, with the key of the item's row."""
         _, first, end, prefix = _parse(pinned.get(self._key))
         position, order, items = first if step > 0 else end - 1, prefix + b"o", prefix + b"k"
         while first <= position < end:
             row = self._present(pinned.get(order + _place(position)))
             if size := row[0]:
-                yield self._key_in(row), items + row[1 : size + 1]
+                yield row, items + row[1 : size + 1]
             else:
                 (position,) = _POSITION.unpack_from(row, 1)
             position += step
@@ -273,14 +281,24 @@ class StateDict(MappingContainer[K, V]):
         return self._keys.unpack(_packed_key(order_row))
 
     def _iter_keys(self, step: int) -> Iterator[K]:
-        return (key for key, _ in self._walk(self._rows.pin(), step))
+        return (self._key_in(row) for row, _ in self._walk(self._rows.pin(), step))
+
+    def _iter_values(self, step: int) -> Iterator[V]:
+        pinned = self._rows.pin()
+        return (self._reached(pinned, row, item) for row, item in self._walk(pinned, step))
 
     def _iter_items(self, step: int) -> Iterator[tuple[K, V]]:
-        pinned, get, unpack = self._rows.pin(), self._rows.get, self._values.unpack
+        pinned = self._rows.pin()
         return (
-            (key, self[key] if pinned.overwritten else unpack(self._present(get(item))[8:]))
-            for key, item in self._walk(pinned, step)
+            (self._key_in(row), self._reached(pinned, row, item))
+            for row, item in self._walk(pinned, step)
         )
+
+    def _reached(self, pinned: Pinned, order_row: bytes, item: bytes) -> V:
+        """Return the present value of an item that a walk has reached."""
+        if pinned.overwritten:
+            return self[self._key_in(order_row)]
+        return self._value(item, self._present(self._rows.get(item)))
 
     def popitem(self) -> tuple[K, V]:
         """Remove and return the newest entry."""
@@ -370,10 +388,10 @@ class StateValues(ValuesView[V]):
     _mapping: MappingContainer[Any, V]
 
     def __iter__(self) -> Iterator[V]:
-        return (value for _, value in self._mapping._iter_items(1))
+        return self._mapping._iter_values(1)
 
     def __reversed__(self) -> Iterator[V]:
-        return (value for _, value in self._mapping._iter_items(-1))
+        return self._mapping._iter_values(-1)
 
 
 class StateItems(ItemsView[K, V]):

@@ -19,7 +19,7 @@ from hashlib import sha256
 from typing import Any
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._types.base import NewerDataError, NotInForceError
+from dengine_sm.application._types.base import Contents, NewerDataError, NotInForceError
 from dengine_sm.application._types.keeping import kept, kept_items
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import Shape
@@ -123,6 +123,8 @@ class Column:
         """The graph by which it is written, if records have fields that this code lacks."""
         self.is_behind = False
         """Newer code has extended the type; otherwise such fields are about to be dropped."""
+        self.contents: Contents | None = None
+        """See `Type.contents`."""
         self.unpack = cache.cached(self._unpack) if cache else self._unpack
         self._head = bytes([stamp])
         self._max_bytes = max_bytes

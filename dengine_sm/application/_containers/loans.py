@@ -1,14 +1,17 @@
 """Saves what a command changes in place, in values such as lists and pydantic models.
 
 A mutable value is decoded once for a call, and *lent* to it. When the outermost command ends, each
-lent value is encoded again, and stored if that gives another row.
+lent value is encoded again, and stored if that gives another row. A flat value, whose parts cannot
+change, is encoded only if it no longer holds the same objects.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from copy import copy
+from operator import is_
+from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm.application._containers.containers import COPIES, Changes, StateDict, StateList
 from dengine_sm.application._containers.layout import Column
@@ -20,16 +23,31 @@ Slot: TypeAlias = tuple[bytes, Any]
 """The key of a field's row, and a place in the field."""
 
 
-class Loan(NamedTuple):
+class Loan:
     """A value, the row that it came from, and what stores it at a place."""
 
-    value: Any
-    row: bytes
-    column: Column
-    save: Callable[[Any, Any], object]
+    __slots__ = ("column", "contents", "row", "save", "value")
+
+    def __init__(
+        self, value: Any, row: bytes, column: Column, save: Callable[[Any, Any], object]
+    ) -> None:
+        self.value, self.row, self.column, self.save = value, row, column, save
+        self.contents = column.contents(value) if column.contents else None
+        """What a flat value held when it agreed with the row."""
+
+    def replaced(self, value: Any, row: bytes) -> Loan:
+        """Return the loan for a value and a row that need not agree."""
+        loan = copy(self)
+        loan.value, loan.row, loan.contents = value, row, None
+        return loan
 
     def has_changed(self) -> bool:
         """Tell whether the value differs from its row, which may be of an earlier schema."""
+        if (before := self.contents) is not None and (contents := self.column.contents):
+            now = contents(self.value)
+            # By identity, since 1, True and 1.0 are equal and have different rows.
+            if len(now) == len(before) and all(map(is_, now, before)):
+                return False
         row = self.column.pack(self.value)
         return row != self.row and row != self.column.pack(self.column.unpack(self.row))
 
@@ -54,7 +72,7 @@ class Loans:
         self, slot: Slot, row: bytes, column: Column, save: Callable[[Any, Any], object]
     ) -> Any:
         """Return the value of a row: the same object until the command ends."""
-        loan = self._note(slot)
+        loan = self._note(slot) if self._undo else self._held.get(slot)
         if loan is None:
             loan = self._held[slot] = Loan(column.unpack(row), row, column, save)
         return loan.value
@@ -114,8 +132,8 @@ class Loans:
         with suppress(TypeError, ValueError):
             if (row := loan.column.pack(loan.value)) == before:
                 return loan
-        self._stale.append(loan._replace(row=row))
-        return loan._replace(value=loan.column.unpack(before))
+        self._stale.append(loan.replaced(loan.value, row))
+        return loan.replaced(loan.column.unpack(before), loan.row)
 
 
 class LendingDict(StateDict[K, V]):
@@ -124,39 +142,25 @@ class LendingDict(StateDict[K, V]):
     __slots__ = ("loans",)
     loans: Loans
 
-    def _slot(self, key: Any) -> Slot:
-        return self._key, self._prefix() + b"k" + self._identity(key)
-
     def _save(self, item: bytes, value: V) -> None:
         old = self._present(self._rows.get(item))
         self._rows.update(
             {item: old[:8] + self._values.replacing(self._values.pack(value), old[8:])}
         )
 
-    def get(self, key: K, default: Any = None) -> Any:
-        """Return the value of a key, or the default."""
-        row = self._item(key)
-        if row is None:
-            return default
-        return self.loans.lend(self._slot(key), row[8:], self._values, self._save)
-
-    def __getitem__(self, key: K) -> V:
-        value: V = self.get(key, self)
-        if value is self:
-            raise KeyError(key)
+    def _value(self, item: bytes, row: bytes) -> V:
+        value: V = self.loans.lend((self._key, item), row[8:], self._values, self._save)
         return value
 
     def __setitem__(self, key: K, value: V) -> None:
         super().__setitem__(key, value)
-        row = self._present(self._item(key))[8:]
-        self.loans.put(self._slot(key), Loan(value, row, self._values, self._save))
+        item, row = self._item(key)
+        loan = Loan(value, self._present(row)[8:], self._values, self._save)
+        self.loans.put((self._key, item), loan)
 
     def __delitem__(self, key: K) -> None:
         super().__delitem__(key)
-        self.loans.take(self._slot(key))
-
-    def _iter_items(self, step: int) -> Iterator[tuple[K, V]]:
-        return ((key, self[key]) for key in self._iter_keys(step))
+        self.loans.take((self._key, self._item(key)[0]))
 
     def clear(self) -> None:
         """Remove everything."""

@@ -18,8 +18,11 @@ END = b"\xff"
 """Follows every sort key, and every part of one."""
 _MOST_ROWS = 1 << 62
 
-Walk: TypeAlias = Callable[[bytes, bytes, bool], Iterator[tuple[bytes, K, V]]]
-"""Yields entry, key and value, from a start to before a stop, or in reverse."""
+Walk: TypeAlias = Callable[[bytes, bytes, bool, bool, bool], Iterator[tuple[bytes, K, V]]]
+"""Yields entry, key and value, from a start to before a stop, or in reverse.
+
+The last two arguments say whether keys and values are needed; None stands for the others.
+"""
 Renew: TypeAlias = Callable[[bytes], bytes]
 """Returns the present form of an entry that a cursor holds."""
 
@@ -43,21 +46,22 @@ class Selection(Generic[K, V]):
         self._walk, self._start, self._stop, self._reverse = walk, start, stop, reverse
         self._renew = renew
 
+    def _read(self, *, keys: bool, values: bool) -> Iterator[tuple[bytes, K, V]]:
+        return self._walk(self._start, self._stop, self._reverse, keys, values)
+
     def __iter__(self) -> Iterator[tuple[K, V]]:
-        return (
-            (key, value) for _, key, value in self._walk(self._start, self._stop, self._reverse)
-        )
+        return ((key, value) for _, key, value in self._read(keys=True, values=True))
 
     def __bool__(self) -> bool:
-        return self.first() is not None
+        return any(self._read(keys=False, values=False))
 
     def keys(self) -> Iterator[K]:
         """Yield the keys."""
-        return (key for key, _ in self)
+        return (key for _, key, _ in self._read(keys=True, values=False))
 
     def values(self) -> Iterator[V]:
         """Yield the values."""
-        return (value for _, value in self)
+        return (value for _, _, value in self._read(keys=False, values=True))
 
     def first(self) -> tuple[K, V] | None:
         """Return the first key and value; None if there is no row."""
@@ -84,7 +88,8 @@ class Selection(Generic[K, V]):
                 stop = min(stop, entry)
             else:
                 start = max(start, entry + b"\0")
-        rows = [*islice(self._walk(start, stop, self._reverse), min(limit + 1, _MOST_ROWS))]
+        walk = self._walk(start, stop, self._reverse, True, True)
+        rows = [*islice(walk, min(limit + 1, _MOST_ROWS))]
         last = rows[limit - 1][0] if len(rows) > limit else None
         cursor = None if last is None else urlsafe_b64encode(last).decode().rstrip("=")
         return Page([(key, value) for _, key, value in rows[:limit]], cursor)

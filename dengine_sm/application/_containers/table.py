@@ -41,6 +41,7 @@ V = TypeVar("V")
 
 LONGEST_SORT_KEY = 2048
 _LENGTH = Struct(">q16x")
+_EMPTY = _LENGTH.pack(0)
 _BY_KEY = {"": Order()}
 _UNREAD: Any = object()
 
@@ -164,15 +165,20 @@ class Table(MappingContainer[K, V]):
         return walk(Tree(trees[name], pinned.get, {}, self._rows.fail), trees[""])
 
     def _decoded(
-        self, name: str, start: bytes, stop: bytes, reverse: bool
-    ) -> Iterator[tuple[bytes, K, V]]:
+        self, name: str, start: bytes, stop: bytes, reverse: bool, keys: bool, values: bool
+    ) -> Iterator[tuple[bytes, Any, Any]]:
+        """Do what `selection.Walk` says, in one of the trees."""
+        key_in, value_in = self._keys.unpack, self._value
         return (
-            (entry, self._keys.unpack(key), self._value(sort, value))
+            (entry, key_in(key) if keys else None, value_in(sort, value) if values else None)
             for entry, sort, (key, value) in self._walk(name, start, stop, reverse)
         )
 
     def _iter_keys(self, step: int) -> Iterator[K]:
-        return (self._keys.unpack(item[0]) for *_, item in self._walk("", b"", END, step < 0))
+        return self.range(reverse=step < 0).keys()
+
+    def _iter_values(self, step: int) -> Iterator[V]:
+        return self.range(reverse=step < 0).values()
 
     def _iter_items(self, step: int) -> Iterator[tuple[K, V]]:
         return iter(self.range(reverse=step < 0))
@@ -223,12 +229,12 @@ class Table(MappingContainer[K, V]):
         """Set a row; raises `UniqueViolation`."""
         packed_key, packed = self._keys.pack(key), self._values.pack(value)
         sort = _limited(self._orders[""].bound(key), "the key")
-        self._change(sort, [packed_key, packed])
+        self._change(sort, [packed_key, packed], value)
         if self._loans is not None:
             self._loans.put((self._key, sort), Loan(value, packed, self._values, self._save))
 
     def _save(self, sort: bytes, value: V) -> None:
-        self._change(sort, [b"", self._values.pack(value)])
+        self._change(sort, [b"", self._values.pack(value)], value)
 
     def __delitem__(self, key: K) -> None:
         sort, row = self._find(key)
@@ -238,20 +244,23 @@ class Table(MappingContainer[K, V]):
         if self._loans is not None:
             self._loans.take((self._key, sort))
 
-    def _change(self, sort: bytes, item: list[bytes] | None) -> None:
-        """Set or delete an item, and its entries in all trees."""
-        length, trees, unready = self._read_header()
-        changes = Changes()
+    def _change(self, sort: bytes, item: list[bytes] | None, value: Any = _UNREAD) -> None:
+        """Set or delete an item, and its entries in all trees; `value` is the one in the item."""
+        header = self._rows.get(self._key) or _EMPTY
+        (length,), rest = _LENGTH.unpack_from(header), header[_LENGTH.size :]
+        trees, unready = _trees_in(rest)
+        changes: Changes = {}
         for name in ("", *self._in_force):
             if name not in trees:
-                trees[name] = self._new_prefix(changes)
+                trees = {**trees, name: self._new_prefix(changes)}
+                rest = encode([trees, unready])
         old = self._rows.get(key := _item_key(trees[""], sort))
         stored_key, packed = decode_prefix(old) if old else (None, None)
         item = item and [stored_key or item[0], self._values.replacing(item[1], packed)]
         changes[key] = None if item is None else encode(item)
         # As it is stored, since that is what a later change removes from the indexes.
         before = self._index_keys(packed, self._in_force) if packed else {}
-        after = self._index_keys(item[1], self._in_force) if item else {}
+        after = self._index_keys(item[1], self._in_force, value) if item else {}
         for name in self._in_force:
             was, now = before.get(name), after.get(name)
             if was != now:
@@ -264,12 +273,14 @@ class Table(MappingContainer[K, V]):
             (tree.add if item else tree.remove)(sort)
             length += 1 if item else -1
         if not (old and item) or layout.GENERATION in changes:
-            changes[self._key] = _header(length, trees, unready)
+            changes[self._key] = _LENGTH.pack(length) + rest
         self._rows.update(changes)
 
-    def _index_keys(self, packed: bytes, names: Iterable[str]) -> dict[str, tuple[bytes, bool]]:
+    def _index_keys(
+        self, packed: bytes, names: Iterable[str], value: Any = _UNREAD
+    ) -> dict[str, tuple[bytes, bool]]:
         """Return `Order.key_of` of a packed value for some indexes in force."""
-        column, keys, value = self._values, {}, _UNREAD
+        column, keys = self._values, {}
         for name in names:
             order = self._in_force[name]
             try:

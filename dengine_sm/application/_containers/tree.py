@@ -11,23 +11,39 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from os.path import commonprefix
 from struct import Struct
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.errors import CorruptionError
+
+T = TypeVar("T")
 
 _PAGE_BYTES = 768
 """A changed page is logged whole."""
 _LOADED_BYTES = _PAGE_BYTES * 3 // 4
 _LEAST_ENTRIES = 4
+_MOST_IN_ONE_BYTE = 255
 _COUNT, _ROOT = -1, 0
 _number = Struct(">q").pack
 
 _Page: TypeAlias = tuple[list[bytes], list[int]]
 _Step: TypeAlias = tuple[int, list[bytes], list[int], int]
 """An inner page with its number, and which child was taken."""
+
+_CACHED_PAGES, _LONGEST_CACHED = 2048, 1024
+_pages: dict[bytes, _Page] = {}
+"""Pages by their rows, for all trees and threads; so a page is never changed in place."""
+
+
+def _cached(row: bytes, page: _Page) -> _Page:
+    if len(row) <= _LONGEST_CACHED:
+        if len(_pages) >= _CACHED_PAGES:
+            _pages.clear()
+        _pages[row] = page
+    return page
 
 
 class Tree:
@@ -55,12 +71,12 @@ class Tree:
         key = self._prefix + _number(number)
         return self._changes[key] if key in self._changes else self._get(key)
 
-    def _page(self, number: int) -> _Page:
+    def _page(self, number: int) -> tuple[bytes, _Page]:
+        """Return the row of a page, and the page."""
         if row := self._row(number):
-            page: _Page = decode_prefix(row)
-            return page
+            return row, _pages.get(row) or _cached(row, decode_prefix(row))
         if number == _ROOT:
-            return [], []
+            return b"", ([], [])
         raise self._fail(CorruptionError(f"page {number} of {self._prefix!r} is missing"))
 
     def _set(self, number: int, row: bytes | None) -> None:
@@ -76,34 +92,38 @@ class Tree:
         self._set(number, encode(page))
         return number
 
-    def _descend(self, entry: bytes) -> tuple[list[_Step], int, list[bytes]]:
-        """Return the way to an entry's leaf, and the number and entries of that."""
+    def _descend(self, entry: bytes) -> tuple[list[_Step], int, bytes, list[bytes]]:
+        """Return the way to an entry's leaf, and the number, row and entries of that."""
         path, number = [], _ROOT
-        entries, children = self._page(number)
+        row, (entries, children) = self._page(number)
         while children:
             at = bisect_right(entries, entry)
             path.append((number, entries, children, at))
-            entries, children = self._page(number := children[at])
-        return path, number, entries
+            row, (entries, children) = self._page(number := children[at])
+        return path, number, row, entries
 
     def add(self, entry: bytes) -> None:
         """Add an entry, unless it is there."""
-        path, number, entries = self._descend(entry)
-        at, children = bisect_left(entries, entry), list[int]()
-        if entries[at : at + 1] == [entry]:
+        path, number, old, before = self._descend(entry)
+        at = bisect_left(before, entry)
+        if before[at : at + 1] == [entry]:
             return
-        entries.insert(at, entry)
-        while len(row := encode((entries, children))) > _PAGE_BYTES:
-            if len(entries) < _LEAST_ENTRIES:
-                break
+        entries = _with(before, at, entry)
+        children: list[int] = []
+        is_appended = 0 < at == len(before) < _MOST_IN_ONE_BYTE
+        row = _appended(old, entry) if is_appended else encode((entries, children))
+        while len(row) > _PAGE_BYTES and len(entries) >= _LEAST_ENTRIES:
             left, bound, right = _halves(entries, children)
-            if not path:
+            if path:
+                self._set(number, encode(left))
+                number, entries, children, at = path.pop()
+                entries = _with(entries, at, bound)
+                children = _with(children, at + 1, self._new_page(right))
+            else:
                 entries, children = [bound], [self._new_page(left), self._new_page(right)]
-                continue
-            self._set(number, encode(left))
-            number, entries, children, at = path.pop()
-            entries.insert(at, bound)
-            children.insert(at + 1, self._new_page(right))
+            row = encode((entries, children))
+        _pages.pop(old, None)
+        _cached(row, (entries, children))
         self._set(number, row)
 
     def load(self, entries: Sequence[bytes]) -> None:
@@ -123,9 +143,10 @@ class Tree:
 
     def remove(self, entry: bytes) -> None:
         """Remove an entry, if it is there."""
-        path, number, entries = self._descend(entry)
+        path, number, _, entries = self._descend(entry)
         if entry not in entries:
             return
+        entries = [*entries]
         entries.remove(entry)
         children: list[int] = []
         while not (entries or children):
@@ -133,22 +154,35 @@ class Tree:
             if not path:
                 return
             number, entries, children, at = path.pop()
+            entries, children = [*entries], [*children]
             del children[at], entries[max(at - 1, 0) : max(at, 1)]
         self._set(number, encode((entries, children)))
 
-    def walk(
-        self, start: bytes, stop: bytes, *, reverse: bool = False, number: int = _ROOT
-    ) -> Iterator[bytes]:
-        """Yield the entries with `start <= entry < stop`."""
-        entries, children = self._page(number)
+    def walk(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
+        """Return an iterator of the entries with `start <= entry < stop`."""
+        return chain.from_iterable(self._leaves(_ROOT, start, stop, -1 if reverse else 1))
+
+    def _leaves(self, number: int, start: bytes, stop: bytes, step: int) -> Iterator[list[bytes]]:
+        _, (entries, children) = self._page(number)
         end = bisect_left(entries, stop)
         if not children:
-            found = entries[bisect_left(entries, start) : end]
-            yield from reversed(found) if reverse else found
-            return
-        numbers = children[bisect_right(entries, start) : end + 1]
-        for child in reversed(numbers) if reverse else numbers:
-            yield from self.walk(start, stop, reverse=reverse, number=child)
+            yield entries[bisect_left(entries, start) : end][::step]
+        for child in children[bisect_right(entries, start) : end + 1][::step]:
+            yield from self._leaves(child, start, stop, step)
+
+
+def _with(items: list[T], at: int, item: T) -> list[T]:
+    items = [*items]
+    items.insert(at, item)
+    return items
+
+
+def _appended(leaf: bytes, entry: bytes) -> bytes:
+    """Return the row of a leaf with one more entry at its end, without encoding the others."""
+    # CBOR has the length of an array within its first byte up to 23, and then in a second byte.
+    count, rest = (leaf[2], leaf[3:-1]) if leaf[1] == 0x98 else (leaf[1] - 0x80, leaf[2:-1])
+    head = bytes([0x82, 0x81 + count] if count < 23 else [0x82, 0x98, count + 1])
+    return b"".join([head, rest, encode(entry), b"\x80"])
 
 
 def _runs(entries: Sequence[bytes]) -> Iterator[slice]:

@@ -105,6 +105,7 @@ class Binding:
         column = Column(type_.codec(own), stamp, cache, max_bytes)
         column.stored, column.is_behind = unfolded(stored), bool(self.unknown)
         column.marked = unfolded(own) if is_marked else None
+        column.contents = type_.contents
         return column
 
     def _decode_earlier(
@@ -122,7 +123,7 @@ class Binding:
         arguments = rows, self.keys[name], values, self.pending[name]
         loans = loans if name in self.mutable else None
         if field.container is Table:
-            return Table[Any, Any](*arguments, keys[0], *self._orders[name], loans)
+            return Table(*arguments, keys[0], *self._orders[name], loans)
         held: Any
         if field.container is list:
             held = (StateList if loans is None else LendingList)(*arguments)
@@ -131,7 +132,7 @@ class Binding:
             held = kind(*arguments, keys[0], field.types[0].has_own_eq)
         if loans is not None:
             held.loans = loans
-        return StateSet[Any](held) if field.container is set else held
+        return StateSet(held) if field.container is set else held
 
 
 def _orders_of(

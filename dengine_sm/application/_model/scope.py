@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from random import Random
 from typing import Any
 
@@ -30,7 +30,6 @@ class Scope:
 
     def __init__(self, binding: Binding, rows: Overlay, machine: Any = None) -> None:
         self.binding, self.rows = binding, rows
-        self.timers = Timers(rows)
         self.time_ms = self.elapsed_ms = 0
         self.has_read_time = False
         """Whether a method has read `now`."""
@@ -39,15 +38,12 @@ class Scope:
         self._random: tuple[Any, Random | None] = (None, None)
         self.loans = Loans() if binding.mutable else None
         self.machine = object.__new__(binding.cls) if machine is None else machine
-        vars(self.machine).update(
-            {
-                name: binding.container(name, rows, self.loans)
-                for name, field in binding.cls.fields.items()
-                if field.container
-            },
-            __scope__=self,
-            timers=self.timers,
-        )
+        vars(self.machine)["__scope__"] = self
+
+    @cached_property
+    def timers(self) -> Timers:
+        """The scheduled commands."""
+        return Timers(self.rows)
 
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
         """Set the times for the commands that follow."""
@@ -172,6 +168,8 @@ class BareScope(Scope):
         self.own.write(fresh if rows is None else rows)
         if self.own[layout.SCHEMA] != fresh[layout.SCHEMA]:
             binding = Binding(type(machine), self.own)
+        for name in binding.cls.fields:  # the containers of an earlier call of `__init__`
+            vars(machine).pop(name, None)
         super().__init__(binding, Overlay(self.own), machine)
 
     def is_called_from_outside(self) -> bool:

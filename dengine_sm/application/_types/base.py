@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, TypeAlias
 
@@ -19,6 +19,8 @@ TOO_DEEP = f"expected at most {MAX_NESTING} levels of nesting, and no value that
 
 Graph: TypeAlias = "dict[Type, Shape]"
 Codecs: TypeAlias = "dict[tuple[Type, int], Codec]"
+Contents: TypeAlias = Callable[[Any], tuple[Any, ...]]
+"""Lists objects in a value; while it lists the very same ones, the value has not changed."""
 
 
 class NotInForceError(Exception):
@@ -109,6 +111,14 @@ class Type:
         """Whether the type, or a part of it, contains itself."""
         return bool(self.shape()["kind"] == "recursive")
 
+    @cached_property
+    def contents(self) -> Contents | None:
+        """What notices a change in place; None if only encoding the value can."""
+        inner = [one for part in self.parts for one in part.reachable()]
+        # A frozen record is not flat either: its methods may use `object.__setattr__`.
+        is_flat = not any(one._is_mutable or one.kind == "record" for one in inner)
+        return self._contents() if is_flat else None
+
     def shape(self) -> Shape:
         """Describe the type; the order of fields and members does not show."""
         return folded(self.graph({}))
@@ -157,6 +167,9 @@ class Type:
             shape.update(self._merged(stored, place, merge))
         return merge.done[key]
 
+    def _contents(self) -> Contents | None:
+        return None
+
     def _described(self, seen: Graph) -> Shape:
         return {}
 
@@ -194,6 +207,11 @@ class Type:
 
     def __str__(self) -> str:
         return text_of(self.graph({}))
+
+
+def dict_contents(items: dict[Any, Any]) -> tuple[Any, ...]:
+    """Return the keys and the values."""
+    return (*items, *items.values())
 
 
 def added(stored: Any, present: Any, what: str, place: str, merge: Merge) -> dict[str, list[str]]:

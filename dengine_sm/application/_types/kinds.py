@@ -19,11 +19,13 @@ from dengine_sm.application._types.base import (
     TOO_DEEP,
     Change,
     Codecs,
+    Contents,
     Graph,
     Merge,
     NotInForceError,
     Type,
     added,
+    dict_contents,
 )
 from dengine_sm.application._types.scalars import (
     ACCEPTED,
@@ -141,6 +143,9 @@ class Collection(Type):
         self._is_mutable = cls not in (tuple, frozenset)
         self._is_exact = cls is tuple  # a copy of a frozenset may have another order
 
+    def _contents(self) -> Contents:
+        return dict_contents if self.cls is dict else tuple
+
     def _described(self, seen: Graph) -> Shape:
         return {"parts": [part.graph(seen) for part in self.parts]}
 
@@ -205,7 +210,7 @@ class Collection(Type):
 
         return Codec(
             encode,
-            lambda data: cls(one.decode(item) for one, item in paired(array(data))),
+            lambda data: cls([one.decode(item) for one, item in paired(array(data))]),
             identify,
         )
 

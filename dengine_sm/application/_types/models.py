@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime
 from typing import Annotated, Any, get_type_hints
 
@@ -128,26 +128,48 @@ def key_of(cls: Any, name: str) -> str:
 
 def attributes_of(model: Any) -> dict[str, Any]:
     """Return the fields, private attributes and extra fields that a model has."""
-    own = vars(model)
-    values = {name: own[name] for name in type(model).__pydantic_fields__ if name in own}
-    values.update(model.__pydantic_private__ or ())
-    if model.model_config.get("extra") == "allow":
+    own, cls = vars(model), type(model)
+    values = {name: own[name] for name in cls.__pydantic_fields__ if name in own}
+    if private := model.__pydantic_private__:
+        values.update(private)
+    if cls.model_config.get("extra") == "allow":
         values[EXTRA] = model.__pydantic_extra__ or {}
     return values
 
 
-def built(cls: Any, values: dict[str, Any], unset: Any) -> Any:
-    """Return a model with final attributes; `model_construct` would run `model_post_init`."""
-    model, assign = object.__new__(cls), object.__setattr__
-    extra = values.pop(EXTRA, None)
-    private = {name: values.pop(name) for name in cls.__private_attributes__ if name in values}
-    assign(model, "__dict__", values)
-    assign(model, "__pydantic_fields_set__", {*values, *(extra or ())}.difference(unset))
-    if not cls.__pydantic_root_model__:
-        assign(model, "__pydantic_extra__", extra)
-    if cls.__private_attributes__ or not cls.__pydantic_root_model__:
-        assign(model, "__pydantic_private__", private if cls.__private_attributes__ else None)
-    return model
+def has_only_fields(cls: Any) -> bool:
+    """Tell whether a model has neither private attributes nor extra fields."""
+    return not cls.__private_attributes__ and cls.model_config.get("extra") != "allow"
+
+
+def contents_of(model: Any) -> tuple[Any, ...]:
+    """List all that decides the data of a model for which `has_only_fields` holds."""
+    own, is_set = model.__dict__, model.__pydantic_fields_set__
+    return type(model), not model.__pydantic_private__, len(own), *own, *own.values(), *is_set
+
+
+def builder_of(cls: Any) -> Callable[[dict[str, Any], Sequence[str]], Any]:
+    """Return what makes a model of final attributes and the names of the unset fields.
+
+    `model_construct` would run `model_post_init`.
+    """
+    new, assign = object.__new__, object.__setattr__
+    private_names, is_root = [*cls.__private_attributes__], cls.__pydantic_root_model__
+
+    def build(values: dict[str, Any], unset: Sequence[str]) -> Any:
+        model, extra, private = new(cls), values.pop(EXTRA, None), None
+        if private_names:
+            private = {name: values.pop(name) for name in private_names if name in values}
+        is_set = {*values, *extra} if extra else {*values}
+        assign(model, "__dict__", values)
+        assign(model, "__pydantic_fields_set__", is_set.difference(unset) if unset else is_set)
+        if not is_root:
+            assign(model, "__pydantic_extra__", extra)
+        if private_names or not is_root:
+            assign(model, "__pydantic_private__", private)
+        return model
+
+    return build
 
 
 def takes_dicts(cls: Any) -> bool:
@@ -181,11 +203,12 @@ def validate_again(model: Any, values: Mapping[str, Any]) -> None:
 
     As in the constructor, a field that is not set and has its default is not validated.
     """
-    given = {**values.get(EXTRA, {})}
-    if shadowed := given.keys() & type(model).__pydantic_fields__.keys():
+    given, fields = {**values.get(EXTRA, {})}, type(model).__pydantic_fields__
+    if given and (shadowed := given.keys() & fields.keys()):
         raise TypeError(f"{type(model).__name__}.{min(shadowed)}: is a field and an extra field")
-    for name, info in type(model).__pydantic_fields__.items():
-        if name in model.model_fields_set or not _is_default(info, values[name]):
+    is_set = model.__pydantic_fields_set__
+    for name, info in fields.items():
+        if name in is_set or not _is_default(info, values[name]):
             given[name] = values[name]
     validated(type(model), given)
 

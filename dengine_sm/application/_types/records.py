@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from enum import Enum
+from functools import lru_cache
 from typing import Any, get_origin
 
 import attrs
@@ -138,25 +139,45 @@ def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
 
 def validate(value: Any) -> None:
     """Run the validators of all records in a value that a client has sent; change nothing."""
-    cls = type(value)
-    if cls in _LEAVES or isinstance(value, Enum):
-        return
-    if cls in (list, set, frozenset, dict) or isinstance(value, tuple):
-        for item in value.items() if cls is dict else value:
-            validate(item)
-    elif has_fields(cls):
-        fields = {one: getattr(value, one.name) for one in _fields(cls)}
-        validate([*fields.values()])
-        if any(getattr(one, "converter", None) for one in fields):
-            attrs.validate(value)  # converters need not accept their own results
-        else:
-            given = {name: item for one, item in fields.items() if (name := _argument(cls, one))}
-            may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
-            cls(**(_copied(given) if may_change else given))
-    elif models.is_model(cls):
-        given = models.attributes_of(value)
-        validate([*given.values()])
-        models.validate_again(value, _copied(given))
+    cls: Any = type(value)
+    if cls not in _LEAVES and (validator := _validator_of(cls)):
+        validator(value)
+
+
+@lru_cache(1024)
+def _validator_of(cls: type) -> Callable[[Any], None] | None:
+    if issubclass(cls, Enum):
+        return None
+    if cls in (list, set, frozenset, dict) or issubclass(cls, tuple):
+        return _validate_items
+    if has_fields(cls):
+        return _validate_record
+    return _validate_model if models.is_model(cls) else None
+
+
+def _validate_items(items: Any) -> None:
+    for item in items.items() if type(items) is dict else items:
+        validate(item)
+
+
+def _validate_record(record: Any) -> None:
+    cls = type(record)
+    fields = {one: getattr(record, one.name) for one in _fields(cls)}
+    _validate_items(fields.values())
+    if any(getattr(one, "converter", None) for one in fields):
+        attrs.validate(record)  # converters need not accept their own results
+    else:
+        given = {name: item for one, item in fields.items() if (name := _argument(cls, one))}
+        may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
+        cls(**(_copied(given) if may_change else given))
+
+
+def _validate_model(model: Any) -> None:
+    given = models.attributes_of(model)
+    if not _LEAVES.issuperset(map(type, given.values())):
+        _validate_items(given.values())
+        given = _copied(given)
+    models.validate_again(model, given)
 
 
 def _copied(values: dict[str, Any]) -> dict[str, Any]:

@@ -12,11 +12,13 @@ from dengine_sm.application._types import models, records
 from dengine_sm.application._types.base import (
     Change,
     Codecs,
+    Contents,
     Graph,
     Merge,
     NotInForceError,
     Type,
     added,
+    dict_contents,
 )
 from dengine_sm.application._types.hints import hints_of, require_distinct, stored_name, unqualified
 from dengine_sm.application._types.scalars import Codec, checker, identity
@@ -26,6 +28,8 @@ _DERIVES = "+"
 """Key in the data of a record whose post-init method sets attributes that are no fields."""
 UNSET = "-"
 """Key in the data of a model: the fields that are not in its `model_fields_set`."""
+_UNUSUAL = frozenset(["pending", "required", "dropped"])
+"""Marks of a shape that make encoding or decoding look at each key."""
 
 
 class Structure(Type):
@@ -193,8 +197,7 @@ class Structure(Type):
             data = {key: one for key, one in data.items() if key not in shape["dropped"]}
         if extra := data.keys() - shape["fields"].keys():
             extra -= {*marks, *self.dropped, *([UNSET] if self.kind == "record" else [])}
-            unset = data.get(UNSET, [])  # a dataclass may have been a model
-            if type(unset) is not list or any(type(name) is not str for name in unset):
+            if not _is_names(data.get(UNSET, [])):  # a dataclass may have been a model
                 extra.add(UNSET)
             for key in extra.intersection(shape.get("unknown", ())):
                 # Two keys that differ only in such a field would look like one.
@@ -239,6 +242,10 @@ class Structure(Type):
         return identify
 
 
+def _is_names(data: Any) -> bool:
+    return type(data) is list and {str}.issuperset(map(type, data))
+
+
 def _identify_any(value: Any) -> Any:
     """Identify what the `eq` function of an attrs field returns, alike in every process."""
     if isinstance(value, tuple | list):
@@ -278,6 +285,15 @@ class Record(Structure):
 
     def _compared(self) -> dict[str, Callable[[Any], Any] | None]:
         return records.compared(self.cls)
+
+    def _contents(self) -> Contents:
+        names, missing = [*self.attributes], object()
+
+        def contents(record: Any) -> tuple[Any, ...]:
+            values = [getattr(record, name, missing) for name in names]
+            return type(record), *values, *getattr(record, "__dict__", ())
+
+        return contents
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
         cls, check, build = self.cls, checker(self.cls), records.builder_of(self.cls)
@@ -371,24 +387,48 @@ class Model(Structure):
     def _extras(self, names: Mapping[str, Any]) -> dict[str, Any]:
         return models.extras_of(self.cls)
 
+    def _contents(self) -> Contents | None:
+        return models.contents_of if models.has_only_fields(self.cls) else None
+
     def _described(self, seen: Graph) -> Shape:
         return super()._described(seen) | {"unset": True}
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
         cls, check, fields = self.cls, checker(self.cls, *self.classes), self.fields.keys()
         codecs, keeps_unset = self._codecs(shape, made), "unset" in shape
-        keys = self.keys
+        keys, names, build = self.keys, {*fields}, models.builder_of(cls)
+        encoders = [(name, keys[name], codec.encode) for name, codec in codecs.items()]
+        decoders = [(name, keys[name], codec.decode) for name, codec in codecs.items()]
+        # The usual case needs no search for fields that are missing, unknown or not in force.
+        is_usual = models.has_only_fields(cls) and not shape.keys() & _UNUSUAL
+        usual_keys, with_unset = shape["fields"].keys(), {*shape["fields"], UNSET}
 
         def encode(value: Any) -> Any:
-            data = self._encoded(models.attributes_of(check(value)), codecs, shape)
-            if keeps_unset and (unset := fields - value.model_fields_set):
-                data[UNSET] = sorted(keys[name] for name in unset)
+            if (
+                is_usual
+                and type(value) is cls
+                and (own := value.__dict__).keys() == fields
+                and not value.__pydantic_private__
+            ):
+                data = {key: one(own[name]) for name, key, one in encoders}
+            else:
+                data = self._encoded(models.attributes_of(check(value)), codecs, shape)
+            if keeps_unset and (unset := names.difference(value.__pydantic_fields_set__)):
+                data[UNSET] = sorted(map(keys.__getitem__, unset))
             return data
 
         def decode(data: Any) -> Any:
-            values, unset = self._decoded(data, codecs, shape, _DERIVES), data.get(UNSET, [])
-            names = [name for name in fields if keys[name] in unset or keys[name] not in data]
-            return models.built(cls, values, names)
+            found = data.keys() if is_usual and type(data) is dict else None
+            if found == usual_keys:
+                return build({name: one(data[key]) for name, key, one in decoders}, ())
+            if found == with_unset and _is_names(data[UNSET]):
+                values = {name: one(data[key]) for name, key, one in decoders}
+            else:
+                values = self._decoded(data, codecs, shape, _DERIVES)
+            unset = data.get(UNSET, [])
+            return build(
+                values, [name for name in fields if keys[name] in unset or keys[name] not in data]
+            )
 
         return Codec(encode, decode, self._identifier(codecs, shape))
 
@@ -475,6 +515,9 @@ class TypedKeys(Structure):
         if missing := self.fields.keys() - values.keys() - self.optional:
             raise TypeError(f"{self.name} lacks the field {min(missing)!r}")
         return values
+
+    def _contents(self) -> Contents:
+        return dict_contents
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
         check, codecs = checker(dict), self._codecs(shape, made)
