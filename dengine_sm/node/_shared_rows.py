@@ -31,7 +31,7 @@ class SharedRows:
         self, data_dir: Path, reader: CheckedReader, is_in_use: Callable[[], bool]
     ) -> None:
         self.view: Callable[[], View] = reader.view
-        """Pins the present state; raises `StorageError`, also after `close`."""
+        """Pins the present state; may raise the engine's exceptions; `StorageError` once closed."""
         self.close: Callable[[], None] = reader.close
         """Does not wait for views; each releases the rest when it is closed or dropped."""
         self._record = os.fspath(data_dir / "STATE")

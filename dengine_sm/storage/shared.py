@@ -43,16 +43,14 @@ class CheckedReader:
     def view(self) -> View:
         """Pin the present state; any thread may call it.
 
+        The engine's exceptions are not translated: one may be that of a signal handler.
+
         Raises:
-            StorageError: the reader is closed, or the engine cannot read now.
+            StorageError: the reader is closed.
         """
-        try:
-            if (opened := self._open) is None:
-                raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
-            view = opened[0].view()
-        except Exception:
-            with engine_errors(self._directory, "read"):
-                raise
+        if (opened := self._open) is None:
+            raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
+        view = opened[0].view()
         if self._with_catalog is None:
             return _SharedView(view, False, opened[1])
         return _SharedView(self._with_catalog(view), True, opened[1])

@@ -327,14 +327,17 @@ class _StoredView(CheckedView):
     def __init__(self, has_added_checksums: bool, views: _OpenViews) -> None:
         self._has_added_checksums, self._views = has_added_checksums, views
         # No `__del__`: it would also run after `close`, and swallow a signal handler's exception.
-        self._key = ref(self, partial(_release, views))
+        self._key: ref[_StoredView] | None = ref(self, partial(_release, views))
         views[self._key] = None
 
     def pin(self, view: View) -> None:
+        assert self._key is not None
         self._view = self._views[self._key] = view
 
     def close(self) -> None:
-        _release(self._views, self._key)
+        if self._key is not None:
+            _release(self._views, self._key)
+            self._key = None  # cancels the callback
 
 
 def _release(views: _OpenViews, key: ref[_StoredView]) -> None:

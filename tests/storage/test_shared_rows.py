@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import sys
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -212,3 +213,19 @@ async def test_a_dropped_view_does_not_hold_up_close(tmp_path, monkeypatch, is_i
 
     await asyncio.wait_for(asyncio.to_thread(store.close), 60)
     assert unclosed == []
+
+
+def test_dropping_a_closed_view_runs_no_code_that_could_swallow_a_signal(tmp_path, backend):
+    with (
+        closing(opened(engine_of(backend, tmp_path), tmp_path)) as store,
+        closing(CheckedReader(tmp_path, engine_of(backend, tmp_path))) as reader,
+    ):
+        views, events, before = [store.view(), reader.view()], [], sys.getprofile()
+        views[0].close()
+        views[1].close()
+
+        sys.setprofile(lambda frame, event, _: events.append(event))
+        del views
+        sys.setprofile(before)
+
+    assert "call" not in events
