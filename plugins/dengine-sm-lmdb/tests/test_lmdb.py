@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import mmap
 import random
+import subprocess
+import sys
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -111,3 +113,49 @@ async def test_a_key_limit_in_the_log_holds_until_it_is_raised(tmp_path: Path) -
     assert accepted == [False, False, True]
     async with node_with() as node:
         assert (await node.scan(b"k")).entries == ((key, b"1"),)
+
+
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="has no shared readers")
+
+DIES_IN_A_COMMIT = """
+import lmdb, os, sys
+environment = lmdb.open(sys.argv[1])
+locks = os.open(sys.argv[1] + "/lock.mdb", os.O_RDWR)
+header = os.pread(locks, 64, 0)
+with environment.begin(write=True) as transaction:
+    transaction.put(b"key", b"new")
+holds_the_lock = environment.begin(write=True)
+os.pwrite(locks, header, 0)  # the data file has the commit, and the lock file does not yet
+os._exit(0)
+"""
+
+
+def fill(directory: Path) -> LMDBEngine:
+    with closing(LMDBEngine(directory)) as engine:
+        engine.open()
+        engine.write({b"key": b"old", b"large": bytes(50_000)})
+    return engine
+
+
+@on_linux
+def test_a_commit_that_a_killed_writer_did_not_publish_shows_at_open(tmp_path: Path) -> None:
+    engine = fill(tmp_path)
+    with closing(LMDBEngine(tmp_path).open_shared_reader()) as reader:
+        subprocess.run([sys.executable, "-c", DIES_IN_A_COMMIT, tmp_path], check=True)
+        assert reader.view().get(b"key") == b"old"
+
+        engine.open()
+
+        with closing(engine):
+            assert engine.get(b"key") == reader.view().get(b"key") == b"new"
+
+
+@on_linux
+def test_a_shared_reader_refuses_a_file_that_was_cut(tmp_path: Path) -> None:
+    engine, file = fill(tmp_path), tmp_path / "data.mdb"
+    file.write_bytes(file.read_bytes()[:-4096])
+
+    with pytest.raises(CorruptionError, match="was cut"):
+        engine.open_shared_reader()
+
+    assert open_files(tmp_path) == []

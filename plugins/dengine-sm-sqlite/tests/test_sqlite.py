@@ -174,3 +174,38 @@ def test_a_checkpoint_is_marked_before_it_begins(engine: SQLiteEngine, tmp_path:
     engine.open()
 
     assert marks == [["1", "0"], ["1", "1"]]
+
+
+def test_a_reader_that_leaves_during_close_costs_no_log(tmp_path: Path, monkeypatch) -> None:
+    engine = SQLiteEngine(tmp_path)
+    engine.open()
+    reader = SQLiteEngine(tmp_path).open_shared_reader()
+    view, copy_log = reader.view(), engine._copy_log
+    engine.write(ROWS)
+    monkeypatch.setattr(engine, "_copy_log", lambda: (copy_log(), view.close(), reader.close()))
+
+    engine.close()
+
+    with closing(SQLiteEngine(tmp_path)) as reopened:
+        reopened.open()
+        assert reopened.get(b"000") == ROWS[b"000"]
+
+
+def test_a_shared_reader_needs_the_log_of_an_interrupted_checkpoint(killed: Path) -> None:
+    (killed / "state.sqlite-wal").unlink()
+
+    with pytest.raises((CorruptionError, sqlite3.DatabaseError)):
+        SQLiteEngine(killed).open_shared_reader()
+
+    assert open_files(killed) == []
+
+
+def test_a_long_view_costs_one_wait_for_each_doubling_of_the_log(tmp_path: Path) -> None:
+    engine, statements = SQLiteEngine(tmp_path, SQLiteOptions(checkpoint_bytes=64 << 10)), []
+    engine.open()
+    engine._writer.set_trace_callback(statements.append)
+    with closing(engine), closing(engine.view()):
+        while (tmp_path / "state.sqlite-wal").stat().st_size < 900 << 10:
+            engine.write({b"key": os.urandom(10_000)})
+
+    assert statements.count("PRAGMA wal_checkpoint(RESTART)") == 2

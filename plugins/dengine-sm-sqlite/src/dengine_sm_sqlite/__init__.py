@@ -42,6 +42,8 @@ _PUT = "INSERT INTO rows VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = e
 
 _WRITER_WAIT_S, _READER_WAIT_S = 5.0, 1.0
 """For the locks of a connection that recovers the log, or deletes it as the last one."""
+_VIEWS_WAIT_MS = 50
+"""For the views that keep an overgrown log from being reused."""
 
 
 @retired(durability=Retired("on_flush", "the commit log makes every write durable"))
@@ -62,7 +64,8 @@ class _Borrowed:
         self.connection = connection
 
     def __del__(self) -> None:
-        self.connection.close()
+        if hasattr(self, "connection"):  # a signal may have interrupted the constructor
+            self.connection.close()
 
 
 class _Scan(sqlite3.Cursor):
@@ -160,6 +163,8 @@ class SQLiteEngine(Engine):
         self._log = directory / "state.sqlite-wal"
         self._checkpoint = directory / "checkpoint"
         self._skips_check = False
+        self._waits_at = 4 * self._tuning.checkpoint_bytes
+        """Size of the log from which a checkpoint waits for views."""
 
     def skip_next_check(self) -> None:
         """Note that the files are as `close` left them."""
@@ -212,7 +217,7 @@ class SQLiteEngine(Engine):
     def _connect(self, mode: str, timeout_s: float) -> sqlite3.Connection:
         uri = f"{self._path.absolute().as_uri()}?mode={mode}"
         connection = sqlite3.connect(
-            uri, timeout_s, isolation_level=None, check_same_thread=False, uri=True
+            uri, timeout=timeout_s, isolation_level=None, check_same_thread=False, uri=True
         )
         try:
             connection.execute(f"PRAGMA cache_size = -{self._tuning.cache_bytes >> 10}")  # KiB
@@ -221,12 +226,28 @@ class SQLiteEngine(Engine):
             raise
         return connection
 
-    def _copy_log(self) -> None:
+    def _limit_log(self) -> None:
+        """Start the log anew when it is large, which takes a moment when no view reads from it."""
+        size, limit = self._log.stat().st_size, self._tuning.checkpoint_bytes
+        if size <= limit:
+            self._waits_at = 4 * limit
+        elif size <= self._waits_at:
+            self._copy_log()
+        else:
+            # Short views that overlap leave no such moment. A long one costs a wait per doubling.
+            self._waits_at = 2 * size
+            self._writer.execute(f"PRAGMA busy_timeout = {_VIEWS_WAIT_MS}")
+            try:
+                self._copy_log("RESTART")
+            finally:
+                self._writer.execute(f"PRAGMA busy_timeout = {_WRITER_WAIT_S * 1000:.0f}")
+
+    def _copy_log(self, mode: str = "PASSIVE") -> None:
         """Run a checkpoint, as far as no view needs the pages that it replaces."""
         if self._copied == self._writes:
             return
         self._note(0)
-        _, pages, copied = self._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        _, pages, copied = self._writer.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
         if not pages:
             raise CorruptionError(f"{self._log}: missing or damaged since a checkpoint began")
         if copied == pages > 0:  # both are -1 while a reader recovers the log
@@ -279,8 +300,7 @@ class SQLiteEngine(Engine):
         )
         deleted = [(key,) for key, value in rows.items() if value is None]
         with _disk_errors():
-            if self._log.stat().st_size > self._tuning.checkpoint_bytes:
-                self._copy_log()
+            self._limit_log()
             with self._writer:
                 self._writer.execute("BEGIN")
                 self._writer.executemany(_PUT, changed)
