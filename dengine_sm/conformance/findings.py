@@ -17,9 +17,11 @@ import attrs
 from dengine_sm import contract
 from dengine_sm.application.internal import models, records
 from dengine_sm.log import store
+from dengine_sm.storage import engine
 
 _CLAUSE = re.compile(
-    r"^    ((?:START|APPLY|CRASH|SNAP|READ|DET|STORE)-\d+): (.+?)(?=\n    \S|\n\n|\Z)", re.M | re.S
+    r"^    ((?:START|APPLY|CRASH|SNAP|READ|DET|SHARE|STORE)-\d+): (.+?)(?=\n    \S|\n\n|\Z)",
+    re.M | re.S,
 )
 
 
@@ -27,8 +29,8 @@ def _clauses_in(docstring: str | None) -> dict[str, str]:
     return {clause: " ".join(text.split()) for clause, text in _CLAUSE.findall(docstring or "")}
 
 
-CLAUSES: Mapping[str, str] = _clauses_in(contract.__doc__)
-"""Every promise of a state machine, by its id; read from the docstring of `contract`."""
+CLAUSES: Mapping[str, str] = _clauses_in(contract.__doc__) | _clauses_in(engine.__doc__)
+"""Every promise of a state machine, by its id; read from the docstrings of two modules."""
 
 STORE_CLAUSES: Mapping[str, str] = _clauses_in(store.__doc__) | {
     "SIZE": "the clauses hold for thousands of records and chunks, and a backlog of megabytes.",

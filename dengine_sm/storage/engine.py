@@ -3,6 +3,10 @@
 An engine is an ordered map of bytes to bytes. It needs no lock on its directory, no format mark, no
 protection against half-written states and no replacement of everything: the node does that. If an
 engine does not open, or finds damage, the node rebuilds the state from snapshot and log.
+
+Optional:
+    SHARE-1: an engine's shared readers see each write whole and in order, from any process, and
+        never wait for the writer or harm it; see `SupportsSharedReaders`.
 """
 
 from __future__ import annotations
@@ -123,6 +127,7 @@ class SharedReader(Protocol):
         """Release everything but what open views need, without waiting for them.
 
         Those views go on working or raise. Once they are closed, a forked child can open the state.
+        A second call does nothing.
         """
         ...
 
@@ -136,9 +141,9 @@ class SupportsSharedReaders(Protocol):
         1. A view shows the state after one whole write, and every write that had returned before
            the view was opened. It is never older than an earlier view.
         2. A reader does not wait for a write to end, even if the writer is stopped or killed.
-        3. Readers do not make a write, the writer's `close` or the next `open` fail or wait for a
-           view, and destroy no data, whenever they close or are killed. The space that a killed
-           reader's view had pinned is reused.
+        3. Readers never make a write, the writer's `close` or the next `open` fail, or wait until
+           a view is closed. They destroy no data, whenever they close or are killed, and the space
+           that a killed reader's view had pinned is reused.
         4. While no writer runs, a reader shows the last state or raises. It never creates a state.
         5. A view that is dropped without `close` is released with its last reference.
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 import attrs
-from conformance import custom
+from conformance import broken_engines, custom
 from conformance.machines import JournalEngine
 from dengine_sm_rocksdb import RocksDBEngine
 from dengine_sm_sqlite import SQLiteEngine
@@ -397,6 +397,12 @@ class TakesDamagedForAbsent(Machine):
         def get(self, key):
             with suppress(Exception):
                 return super().get(key)
+
+
+class SharesOneOldView(Machine):
+    clause = "SHARE-1"
+    survives = Survives.KILL
+    Engine = broken_engines.SharesAStaleState
 
 
 class SkipsADamagedBlock(Machine):

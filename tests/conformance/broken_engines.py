@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import sqlite3
 import threading
 import time
 import zlib
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from itertools import islice
 from types import MappingProxyType
@@ -16,7 +17,13 @@ from conformance.engines import CreatedInSteps, DictEngine, DictView, OnDisk, Pa
 from conformance.machines import JournalEngine
 
 from dengine_sm import Survives
-from dengine_sm.conformance import engine_faults, engine_holding, engine_runs, neighbours
+from dengine_sm.conformance import (
+    engine_faults,
+    engine_holding,
+    engine_runs,
+    engine_sharing,
+    neighbours,
+)
 from dengine_sm.kv import MemoryEngine, state_id
 
 
@@ -47,6 +54,7 @@ PARTS = {
     "fail_reads": ("READ-4", engine_faults.fail_reads),
     "leak_views": ("START-2", engine_faults.leak_views),
     "neighbours": ("START-2", neighbours.engines),
+    "shared_readers": ("SHARE-1", engine_sharing.shared_readers),
     "held_views": (None, _hold),  # only a test class starts it
 }
 """The parts of the kit that test an engine, each with the clause whose check runs it."""
@@ -582,6 +590,63 @@ class CachesAFailedBulkWrite(OnDisk):
 
     def get(self, key):
         return self.cache[key] if key in self.cache else super().get(key)
+
+
+class Sharing(OnDisk):
+    """Its shared reader has a mistake in `Reader`."""
+
+    class Reader:
+        def __init__(self, engine, reader):
+            self.engine, self.reader = engine, reader
+
+        def view(self):
+            return self.reader.view()
+
+        def close(self):
+            self.reader.close()
+
+    def open_shared_reader(self):
+        return self.Reader(self, super().open_shared_reader())
+
+
+class SharesAStaleState(Sharing):
+    """Found through `SharesOneOldView` of `broken.py`."""
+
+    class Reader(Sharing.Reader):
+        rows = None
+
+        def view(self):
+            if self.rows is None:
+                with closing(super().view()) as view:
+                    self.rows = dict(view.scan(b"", None))
+            return DictView(self)
+
+
+@found_by("shared_readers")
+class SharesTornViews(Sharing):
+    class Reader(Sharing.Reader):
+        def view(self):
+            view = super().view()
+            view.scan = partial(self.in_pages, view.scan)
+            return view
+
+        def in_pages(self, scan, start, stop):
+            yield from (first := [*islice(scan(start, stop), 100)])
+            with closing(super().view()) as later:
+                yield from later.scan(first[-1][0] + b"\0", stop) if first else ()
+
+
+@found_by("shared_readers")
+class DeletesTheLogAsTheLastReader(Sharing):
+    class Reader(Sharing.Reader):
+        def close(self):
+            super().close()
+            with (
+                closing(sqlite3.connect(self.engine._path, timeout=0)) as connection,
+                suppress(sqlite3.OperationalError),  # another connection is open
+            ):
+                connection.executescript("PRAGMA locking_mode = exclusive; BEGIN EXCLUSIVE")
+                self.engine._log.unlink()
 
 
 class OnOneServer(DictEngine):

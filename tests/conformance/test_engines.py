@@ -64,7 +64,7 @@ def test_the_base_of_the_broken_engines_is_sound(trial_of):
     trial = trial_of(engines.DictEngine)
 
     for clause, run in PARTS.values():
-        if clause not in ("CRASH-1", "CRASH-4", "READ-4"):  # it has no files
+        if clause not in ("CRASH-1", "CRASH-4", "READ-4", "SHARE-1"):  # it has no files
             run(trial)
 
     assert trial.findings == {}
@@ -98,6 +98,11 @@ def test_a_machine_must_leave_its_neighbours_alone(engine, findings, trial_of):
     neighbours.engines(trial)
 
     assert findings == [*trial.findings][:1]
+
+
+def test_an_engine_with_views_of_its_own_inherits_no_shared_reader(trial_of):
+    with pytest.raises(pytest.skip.Exception, match=r"^not bound: .* open_shared_reader"):
+        CHECKS["SHARE-1"](None, trial_of(engines.Paged))
 
 
 def test_scans_may_be_paged(trial_of):

@@ -13,6 +13,8 @@ from typing import Any, ClassVar
 from urllib.request import urlopen
 
 import pytest
+from conformance.broken_engines import SharesAStaleState
+from conformance.engines import OnDisk
 from conformance.stores import SqliteStore
 from support.nodes import JournalEngine
 
@@ -308,6 +310,28 @@ def test_a_key_limit_behind_compression_is_found() -> None:
 
     with pytest.raises(PluginError, match=r"max_key_bytes.*too long for the index"):
         check_machine("mine", lambda at: KeyValueStateMachine(at, Compressing(at)), Survives.KILL)
+
+
+class SharesWithAnArgument(OnDisk):
+    def open_shared_reader(self, mode): ...
+
+
+class SharesWithoutClose(OnDisk):
+    def open_shared_reader(self):
+        return SimpleNamespace(view=lambda: None)
+
+
+@pytest.mark.parametrize(
+    ("engine", "finding"),
+    [
+        (SharesWithAnArgument, r"open_shared_reader: expected \(\), observed \(mode\)"),
+        (SharesWithoutClose, "close: missing"),
+        (SharesAStaleState, r"get\(b'a'\) of a shared reader: expected b'shared', observed b'ch"),
+    ],
+)
+def test_a_broken_shared_reader_is_refused(engine, finding) -> None:
+    with pytest.raises(PluginError, match=finding):
+        check_machine("mine", lambda at: KeyValueStateMachine(at, engine(at)), Survives.KILL)
 
 
 def test_a_refused_machine_is_stopped_and_destroyed() -> None:

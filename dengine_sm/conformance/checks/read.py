@@ -9,7 +9,7 @@ from itertools import accumulate, compress, product
 from pathlib import Path
 from typing import Any
 
-from dengine_sm.conformance import engine_faults, engine_runs, optional
+from dengine_sm.conformance import engine_faults, engine_runs, engine_sharing, optional
 from dengine_sm.conformance.case import Case
 from dengine_sm.conformance.engine_runs import run_on_engine
 from dengine_sm.conformance.key_value import KEYS
@@ -24,7 +24,7 @@ from dengine_sm.node.capabilities import Capabilities
 
 
 class ReadChecks:
-    """The checks of READ-1 to READ-4."""
+    """The checks of READ-1 to READ-4, and SHARE-1."""
 
     @check("READ-1")
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
@@ -146,6 +146,11 @@ class ReadChecks:
                         due = dict(case.due.state(last.index)[_SCAN])
                         wrong = [key for key in values if values[key] != due.get(key)]
                         case.expect("keys that get() reads wrongly from damaged files", [], wrong)
+
+    @check("SHARE-1", needs=Survives.KILL)
+    def test_share_1_other_processes_read_whole_writes(self, trial: Trial) -> None:
+        """Read beside writers that are busy, stopped and killed; kill a reader with a view."""
+        engine_sharing.shared_readers(trial)
 
 
 _SCAN = "scan_prefix(b'')"
