@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
@@ -154,9 +155,13 @@ class LoopThread:
             work.close()
 
     def run(
-        self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, writes: bool = False
+        self,
+        work: Coroutine[Any, Any, T],
+        timeout_s: float | None = None,
+        writes: bool = False,
+        began_s: float | None = None,
     ) -> T:
-        """Block until a coroutine has run in the thread.
+        """Block until a coroutine has run in the thread; the time counts from now or `began_s`.
 
         Raises:
             ClientError: the thread does not run, was stopped meanwhile, or the time is over.
@@ -165,9 +170,10 @@ class LoopThread:
         running.acquire()
         call = _Call(work, running.release)
         try:
-            limit_s = timeout_s + _GRACE_S if timeout_s else -1
+            spent_s = 0.0 if began_s is None else time.monotonic() - began_s
+            limit_s = max(0.0, timeout_s - spent_s) + _GRACE_S if timeout_s else -1
             if self.call_soon(call.start) and not running.acquire(timeout=limit_s):
-                raise _too_late(timeout_s, writes)
+                raise too_late(timeout_s, writes)
         except BaseException:  # also Ctrl-C
             self.call_soon(call.cancel)
             raise
@@ -184,7 +190,7 @@ class LoopThread:
         timer = timeout_s and loop.call_later(timeout_s + _GRACE_S, _settle, [in_time], False)
         try:
             if not await in_time:
-                raise _too_late(timeout_s, writes)
+                raise too_late(timeout_s, writes)
         except BaseException:
             self.call_soon(call.cancel)
             raise
@@ -226,7 +232,8 @@ def _settle(futures: list[asyncio.Future[bool]], is_in_time: bool) -> None:
             future.set_result(is_in_time)
 
 
-def _too_late(timeout_s: float | None, writes: bool) -> ClientError:
+def too_late(timeout_s: float | None, writes: bool) -> ClientError:
+    """Return the error of a call whose time is over."""
     doubt = "; the command may or may not have run" if writes else ""
     text = f"no result within {timeout_s:g} s{doubt}"
     return ClientError(text, code="DEADLINE_EXCEEDED", outcome_known=not writes)

@@ -15,6 +15,10 @@ from dengine_sm._base.greenlets import stay_in
 
 T = TypeVar("T")
 
+_USUAL_THREADS, _MOST_THREADS = 4, 256
+_WAIT_S = 0.05
+_QUERY = "dengine-sm-query"
+
 
 async def awaited(result: Awaitable[T] | T) -> T:
     """Return the result of a call of a function that may be async."""
@@ -61,7 +65,7 @@ class Worker:
         self._calls = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._unsettled = 0
-        """Only the event loop's thread counts, so it needs no lock."""
+        """Only decides when to add a thread, so it needs no lock."""
 
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Run a function; it goes on when the caller is cancelled."""
@@ -71,6 +75,11 @@ class Worker:
         self._unsettled += 1
         self._calls.put((future, function))
         return future
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every function has returned."""
+        return not self._unsettled
 
     def unblock(self, most_threads: int) -> None:
         """Add a thread beyond the usual number, if a function is waiting for one."""
@@ -114,3 +123,32 @@ class Worker:
         self._unsettled -= 1
         if not future.done():
             settle(value)
+
+
+class QueryThreads:
+    """Runs users' queries, for any event loop.
+
+    A query may take any time, so it gets no thread of the loop's pool, which others need; and one
+    that has to wait for slow ones gets another thread.
+    """
+
+    def __init__(self) -> None:
+        self._worker = Worker(_QUERY, _USUAL_THREADS)
+        self._lock, self._is_closed = threading.Lock(), False
+
+    async def run(self, query: Callable[[], T]) -> T:
+        """Run a function; it goes on when the caller is cancelled."""
+        with self._lock:
+            result = in_daemon(query, _QUERY) if self._is_closed else self._worker.run(query)
+        timer = result.get_loop().call_later(_WAIT_S, self._worker.unblock, _MOST_THREADS)
+        try:
+            return await result
+        finally:
+            if not result.cancelled():
+                timer.cancel()
+
+    def close(self) -> None:
+        """End the threads; one that is still running is left to itself."""
+        with self._lock:
+            self._is_closed = True
+            self._worker.close(wait=False)

@@ -122,6 +122,10 @@ class Replay(Evaluation):
                 raise unreadable(self.newest, f"call of {call.name}", exc) from exc
         return super().run_call(call, seed)
 
+    def must_move(self, used_ms: int) -> bool:
+        """Keep the sessions in the exact order of their use."""
+        return True
+
     def open_session(self) -> Answer:
         """Open a session, unless there are too many."""
         return (

@@ -1,25 +1,110 @@
-"""The background thread of a connection."""
+"""An open connection: its background thread, and its ways to the node."""
 
 from __future__ import annotations
 
 import asyncio
+import time
+from typing import Any
 
-from dengine_sm._base.bridge import LoopThread
-from dengine_sm._connect.link import Link
+from dengine_sm._base.bridge import LoopThread, too_late
+from dengine_sm._base.codec import encode
+from dengine_sm._connect.lanes import Lane, LaneError
+from dengine_sm._connect.link import FINISH_S, Link
+from dengine_sm._connect.local import LocalReader
+from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import ClientError
+from dengine_sm.kv.results import SESSION_UNKNOWN
+
+_LANES = 32
+"""Each has a socket and a session; further callers at the same time share the link."""
 
 
 class Bridge(LoopThread):
-    """A link with its thread, from opening to closing."""
+    """A link with its thread, from opening to closing.
 
-    def __init__(self, link: Link) -> None:
+    Args:
+        link: not started.
+        local: None if the node answers all queries.
+    """
+
+    def __init__(self, link: Link, local: LocalReader | None) -> None:
         super().__init__("the connection was closed")
-        self.link = link
+        self.link, self.local = link, local
+        path = link.hosting and str(link.hosting.directory.lanes_socket)
+        self._lanes = [Lane(path, link.timeout_s) for _ in range(_LANES)] if path else []
+        self._idle = [*self._lanes]
+        self._is_closing = False
         self.start()
         self.call_soon(link.start)
 
-    def close(self) -> None:
-        """Close the link first, so that the calls under way can finish; then end the thread."""
+    def execute(self, fields: list[Any], key: str, suffix: bytes, *, is_task: bool) -> ApplyResult:
+        """Do what `Link.execute` does, for a caller that blocks; through a lane if possible."""
+        link, began_s = self.link, time.monotonic()
         try:
+            lane = self._idle.pop()
+        except IndexError:
+            lane = None
+        try:
+            if lane and not (is_task or self._is_closing) and link.is_direct() and lane.connect():
+                try:
+                    return self._through(lane, fields, key, suffix, began_s)
+                except LaneError:
+                    pass
+            work = link.execute(fields, key, suffix, is_task=is_task)
+            return self.run(work, link.timeout_s, True, began_s)
+        finally:
+            if lane is not None:
+                self._idle.append(lane)
+
+    def _through(
+        self, lane: Lane, fields: list[Any], key: str, suffix: bytes, began_s: float
+    ) -> ApplyResult:
+        """Raise `LaneError` only if the command has not run."""
+        link = self.link
+        once: list[Any] = [key] if key else []
+        # No connection to this process's own node can break, so it needs no session.
+        if not key and not (link.hosting and link.hosting.node):
+            lane.session = lane.session or self.run(link.open_session(), link.timeout_s)
+            lane.sequence += 1
+            once = [lane.session, lane.sequence]
+        command = encode([*fields, *once]) + suffix
+        try:
+            result = lane.send(command)
+        except LaneError as exc:
+            if exc.is_known:
+                raise
+            if time.monotonic() - began_s >= link.timeout_s:
+                raise too_late(link.timeout_s, True) from None
+            return self._resend(command if once else None, began_s, exc)
+        if result.value == SESSION_UNKNOWN:  # it was idle for an hour, or others have displaced it
+            lane.session = 0
+            raise LaneError(is_known=True)
+        return result
+
+    def _resend(self, command: bytes | None, began_s: float, cause: LaneError) -> ApplyResult:
+        reason = "its session has expired" if command else cause.reason
+        try:
+            if command is not None:
+                result = self.run(self.link.resend(command), self.link.timeout_s, True, began_s)
+                if result.value != SESSION_UNKNOWN:
+                    return result
+        except ClientError as exc:
+            if not exc.outcome_known:
+                raise
+            reason = "the connection was closed"
+        text = f"{reason}; the command may or may not have run"
+        raise ClientError(text, code="UNAVAILABLE", outcome_known=False)
+
+    def close(self) -> None:
+        """Let the calls under way finish; then close the link, and end the thread."""
+        self._is_closing, end_s = True, time.monotonic() + FINISH_S
+        try:
+            while len(self._idle) < len(self._lanes) and time.monotonic() < end_s:
+                time.sleep(0.002)
+            if self.local is not None:
+                self.local.close()
             self.run(self.link.close())
         finally:
             self.stop(asyncio.sleep(0))
+            for lane in self._lanes:
+                lane.close()

@@ -37,20 +37,41 @@ class Code:
     """A digest of the configuration; empty without one."""
     gives_way: int = 0
     """It hosts only if no other code with a lower number can; see `REASONS`."""
+    has_commanded: bool = True
+    """False while its process has only queried."""
+    is_deployed: bool = False
+    """Of a host: its schema is in force, so that other code may be unable to start."""
 
-    def supersedes(self, other: Code) -> bool:
+    def is_edit_of(self, other: Code) -> bool:
+        """Tell whether the two would run calls differently."""
+        # Only modules that both have loaded count: a script imports less than the service.
+        return self.version != other.version or any(
+            other.modules.get(name, own) != own for name, own in self.modules.items()
+        )
+
+    def is_newer_than(self, other: Code) -> bool:
         """Tell whether this is a later version, or differs and was loaded later."""
-        # Never true both ways, or two processes would take the node from each other forever.
-        # Only modules that both have loaded count, and only settings that this process was given:
-        # a script that imports less than the service, or names just the directory, is not newer.
-        is_edited = any(other.modules.get(name, own) != own for name, own in self.modules.items())
         if self.gives_way != other.gives_way:
-            return self.gives_way < other.gives_way and (is_edited or self.version != other.version)
+            return self.gives_way < other.gives_way and self.is_edit_of(other)
         # The version comes next: an old worker that restarts must not displace a new one.
         if self.version != other.version:
             return self.version > other.version
-        differs = is_edited or self.settings not in ("", other.settings)
+        # A script that names just the directory has no settings of its own.
+        differs = self.is_edit_of(other) or self.settings not in ("", other.settings)
         return differs and self.loaded_ns > other.loaded_ns
+
+    def supersedes(self, other: Code) -> bool:
+        """Tell whether this should host in place of the other."""
+        # Never true both ways, or two processes would take the node from each other forever.
+        if not self.has_commanded:
+            return False
+        if not (other.has_commanded or self.gives_way) and self.is_edit_of(other):
+            fits = not other.is_deployed or self._schema() == other._schema()
+            return fits or self.is_newer_than(other)
+        return self.is_newer_than(other)
+
+    def _schema(self) -> str:
+        return self.modules.get(CLASS, "").partition(" ")[0]
 
 
 def has_file(machine: type[Machine]) -> bool:
@@ -76,12 +97,12 @@ def code_of(machine: type[Machine], directory: Directory) -> Code:
         has_file(machine) and (_MAIN[0] if package in _MAIN else machine.__module__) in modules
     )
     modules[CLASS] = offer_of(machine)[machine.version].hex() + (
-        "" if is_known else str(id(machine))
+        "" if is_known else f" {id(machine)}"
     )
     # The token is left out of the configuration's repr.
     settings = repr((directory.config, directory.config.server.root_token)).encode()
     digest = _digest(settings) if directory.is_configured else ""
-    return Code(machine.data_name, machine.version, boot_time_ns(), modules, digest)
+    return Code(machine.data_name, machine.version, boot_time_ns(), modules, digest, 0, False)
 
 
 def _digest(data: bytes) -> str:

@@ -3,32 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import ssl
 import threading
-import time
-from collections.abc import AsyncGenerator, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
 
 from dengine_sm._base.bridge import is_own_thread
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.opener import Opener
-from dengine_sm._connect.where import Directory, Where, resolve
+from dengine_sm._connect.where import Directory, NotLocalError, Where, resolve
 from dengine_sm.application import Command, Machine, Operation, Query, require, result_of
-from dengine_sm.application.internal import CURRENT, check_key, decimals
+from dengine_sm.application.failures import InvalidCallError
+from dengine_sm.application.internal import CURRENT, ReadableState, ReadSet, check_key, decimals
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
     from dengine_sm._connect.bridge import Bridge
+    from dengine_sm._connect.local import LocalReader
     from dengine_sm.client import Client
 
 P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M", bound=Machine)
-
-_POLL_S = 0.05
-_READER = "dengine_sm reader"
 
 
 def connect(
@@ -40,6 +39,7 @@ def connect(
     user: tuple[str, str] | None = None,
     ssl_context: ssl.SSLContext | None = None,
     readonly: bool = False,
+    local_queries: bool | None = None,
 ) -> Connection[M]:
     """Return a blocking connection to a `Machine`; it opens at its first use.
 
@@ -54,6 +54,8 @@ def connect(
         ssl_context: likewise.
         readonly: run queries with this process's code, on a copy of the state in its memory. It
             never hosts, and changes no file. `where` is a directory, in use or not, or a backup.
+        local_queries: whether queries run in the caller's process. By default they do where that
+            takes little memory; True keeps a copy of the state if need be, False asks the host.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
@@ -66,6 +68,7 @@ def connect(
         user=user,
         ssl_context=ssl_context,
         readonly=readonly,
+        local_queries=local_queries,
     )
     return (_Reading if readonly else Connection)(machine, opener, timeout_s)
 
@@ -79,6 +82,7 @@ def connect_async(
     user: tuple[str, str] | None = None,
     ssl_context: ssl.SSLContext | None = None,
     readonly: bool = False,
+    local_queries: bool | None = None,
 ) -> AsyncConnection[M]:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
     opener = _opener(
@@ -89,18 +93,30 @@ def connect_async(
         user=user,
         ssl_context=ssl_context,
         readonly=readonly,
+        local_queries=local_queries,
     )
     return (_AsyncReading if readonly else AsyncConnection)(machine, opener, timeout_s)
 
 
 def _opener(
-    machine: type[Machine], where: Where, timeout_s: float, *, readonly: bool, **settings: Any
+    machine: type[Machine],
+    where: Where,
+    timeout_s: float,
+    *,
+    readonly: bool,
+    local_queries: bool | None,
+    **settings: Any,
 ) -> Opener:
     if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
         raise TypeError(f"expected a subclass of Machine, observed {machine!r:.80}")
     if not 0 < timeout_s < threading.TIMEOUT_MAX:
         raise ConfigError(f"timeout_s: expected a finite, positive number, observed {timeout_s!r}")
     place = resolve(where, may_be_file=readonly)
+    if not isinstance(local_queries, bool | None) or (readonly and local_queries is False):
+        expected = "True or None with readonly=True" if readonly else "True, False or None"
+        raise ConfigError(f"local_queries: expected {expected}, observed {local_queries!r:.80}")
+    if local_queries and not (isinstance(place, Directory) and place.has_own_log):
+        raise ConfigError("local_queries: expected a directory with the log 'embedded'")
     targets = (f"unix:{place.socket}",) if isinstance(place, Directory) else place
 
     def new_client() -> Client:
@@ -117,7 +133,7 @@ def _opener(
         raise ConfigError(
             f"{', '.join(given)}: only for addresses; file permissions protect {str(place.path)!r}"
         )
-    return Opener(machine, place, new_client)
+    return Opener(machine, place, new_client, local_queries)
 
 
 class _Base(Generic[M]):
@@ -129,18 +145,19 @@ class _Base(Generic[M]):
     def _bridge(self) -> Bridge:
         return self._opener.bridge()
 
-    def _command(
-        self, call: Command[Any, Any, Any], args: Any, kwargs: Any, key: str = ""
-    ) -> tuple[Bridge, Coroutine[Any, Any, ApplyResult]]:
+    def _fields(self, call: Command[Any, Any, Any], args: Any, kwargs: Any) -> list[Any]:
         require(Command, call, self._machine)
-        fields, bridge = call.fields(args, kwargs), self._bridge()
-        return bridge, bridge.link.execute(
-            fields, key, decimals.suffix(), is_task=CURRENT.get(None) is not None
-        )
+        return call.fields(args, kwargs)
 
-    def _query(self, call: Query[Any, Any, Any], args: Any, kwargs: Any) -> tuple[bytes, Bridge]:
+    def _local_query(
+        self, call: Query[Any, Any, R], args: Any, kwargs: Any
+    ) -> Callable[[ReadableState], R]:
         require(Query, call, self._machine)
-        return call.to_bytes(args, kwargs), self._bridge()
+        if call.versions.get(call.version) is self._machine.versions.get(call.version):
+            return lambda state: state.call(call, args, kwargs)
+        # A notebook has defined the class again, and with it those of arguments and results.
+        query = call.to_bytes(args, kwargs)
+        return lambda state: self._result(call, _answer(state, query, None))
 
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
         return cast("R", result_of(call, result, self._machine.versions))
@@ -171,10 +188,19 @@ class Connection(_Base[M]):
         _refuse_own_thread()
         return self._opener.bridge()
 
+    def _local(self) -> LocalReader:
+        bridge = self._bridge()
+        if (hosting := bridge.link.hosting) is None or bridge.local is None:
+            raise NotLocalError
+        if not hosting.has_looked.is_set():
+            bridge.run(hosting.has_looked.wait(), self._timeout_s)
+        return bridge.local
+
     def open(self) -> None:
         """Wait until there is a node to call. From now on, this process may host it."""
         bridge = self._bridge()
         bridge.run(bridge.link.wait_ready(), None)
+        _check_newer_code(bridge)
 
     def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
@@ -186,8 +212,9 @@ class Connection(_Base[M]):
         return self._execute(call, args, kwargs)
 
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        bridge, work = self._command(call, args, kwargs, key)
-        return self._result(call, bridge.run(work, self._timeout_s, writes=True))
+        fields, is_task = self._fields(call, args, kwargs), CURRENT.get(None) is not None
+        result = self._bridge().execute(fields, key, decimals.suffix(), is_task=is_task)
+        return self._result(call, result)
 
     def once(self, key: str) -> Keyed[M]:
         """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
@@ -195,18 +222,37 @@ class Connection(_Base[M]):
 
     def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query; it sees every command that has returned, in any process."""
-        query, bridge = self._query(call, args, kwargs)
-        return self._result(call, bridge.run(bridge.link.query(query), self._timeout_s))
+        try:
+            return self._local().run(self._local_query(call, args, kwargs))
+        except NotLocalError as exc:
+            misfit = exc.misfit
+        require(Query, call, self._machine)
+        query, bridge = call.to_bytes(args, kwargs), self._bridge()
+        return self._result(call, bridge.run(bridge.link.query(query, misfit), self._timeout_s))
 
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Generator[R, None, None]:
         """Yield what a query returns, and again whenever that has changed; outlasts a takeover."""
-        query, bridge = self._query(call, args, kwargs)
-        results = bridge.link.watch(query)
+        require(Query, call, self._machine)
+        watch = _Watch(call.to_bytes(args, kwargs))
+        try:
+            local = self._local()
+            while not local.is_closed:
+                commit = local.next_commit()
+                if watch.is_new(result := local.run(watch.rerun)):
+                    yield self._result(call, result)
+                commit.result()
+        except NotLocalError as exc:
+            misfit = exc.misfit
+        else:
+            raise _closed()
+        bridge = self._bridge()
+        results = bridge.link.watch(watch.query, misfit)
         try:
             while True:
-                yield self._result(call, bridge.run(_next(results), None))
+                if watch.is_new(result := bridge.run(_next(results), None)):
+                    yield self._result(call, result)
         finally:
             bridge.forget(results.aclose())
 
@@ -234,6 +280,16 @@ class AsyncConnection(_Base[M]):
         """Wait until there is a node to call. From now on, this process may host it."""
         bridge = self._bridge()
         await bridge.run_async(bridge.link.wait_ready(), None)
+        if bridge.link.hosting and bridge.link.hosting.is_newer:
+            await in_daemon(partial(_check_newer_code, bridge), "dengine_sm check")
+
+    async def _local(self) -> LocalReader:
+        bridge = self._bridge()
+        if (hosting := bridge.link.hosting) is None or bridge.local is None:
+            raise NotLocalError
+        if not hosting.has_looked.is_set():
+            await bridge.run_async(hosting.has_looked.wait(), self._timeout_s)
+        return bridge.local
 
     async def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
@@ -244,7 +300,9 @@ class AsyncConnection(_Base[M]):
         return await self._execute(call, args, kwargs)
 
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        bridge, work = self._command(call, args, kwargs, key)
+        fields, is_task = self._fields(call, args, kwargs), CURRENT.get(None) is not None
+        bridge = self._bridge()
+        work = bridge.link.execute(fields, key, decimals.suffix(), is_task=is_task)
         return self._result(call, await bridge.run_async(work, self._timeout_s, writes=True))
 
     def once(self, key: str) -> AsyncKeyed[M]:
@@ -253,18 +311,39 @@ class AsyncConnection(_Base[M]):
 
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query; it sees every command that has returned, in any process."""
-        query, bridge = self._query(call, args, kwargs)
-        return self._result(call, await bridge.run_async(bridge.link.query(query), self._timeout_s))
+        try:
+            local = await self._local()
+            return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
+        except NotLocalError as exc:
+            misfit = exc.misfit
+        require(Query, call, self._machine)
+        query, bridge = call.to_bytes(args, kwargs), self._bridge()
+        work = bridge.link.query(query, misfit)
+        return self._result(call, await bridge.run_async(work, self._timeout_s))
 
     async def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncGenerator[R]:
         """Yield what a query returns, and again whenever that has changed; outlasts a takeover."""
-        query, bridge = self._query(call, args, kwargs)
-        results = bridge.link.watch(query)
+        require(Query, call, self._machine)
+        watch = _Watch(call.to_bytes(args, kwargs))
+        try:
+            local = await self._local()
+            while not local.is_closed:
+                commit = local.next_commit()
+                if watch.is_new(result := await local.run_async(watch.rerun)):
+                    yield self._result(call, result)
+                await asyncio.wrap_future(commit)
+        except NotLocalError as exc:
+            misfit = exc.misfit
+        else:
+            raise _closed()
+        bridge = self._bridge()
+        results = bridge.link.watch(watch.query, misfit)
         try:
             while True:
-                yield self._result(call, await bridge.run_async(_next(results), None))
+                if watch.is_new(result := await bridge.run_async(_next(results), None)):
+                    yield self._result(call, result)
         finally:
             bridge.forget(results.aclose())
 
@@ -299,51 +378,65 @@ class AsyncKeyed(Generic[M]):
 class _Reading(Connection[M]):
     """A connection with `readonly=True`."""
 
+    def _local(self) -> LocalReader:
+        return self._opener.reader()
+
     def open(self) -> None:
-        self._opener.replica().current()
+        self._local().run(id)
 
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         raise _read_only(call)
 
-    def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        require(Query, call, self._machine)
-        return self._result(call, self._opener.replica().answer(call.to_bytes(args, kwargs)))
-
-    def watch(
-        self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Generator[R, None, None]:
-        require(Query, call, self._machine)
-        for result in self._opener.replica().follow(call.to_bytes(args, kwargs)):
-            if result is None:
-                time.sleep(_POLL_S)
-            else:
-                yield self._result(call, result)
-
 
 class _AsyncReading(AsyncConnection[M]):
-    """The same for event loops. Each step has a thread, so that a slow query blocks no loop."""
+    """The same for event loops."""
+
+    async def _local(self) -> LocalReader:
+        return self._opener.reader()
 
     async def open(self) -> None:
-        await in_daemon(self._opener.replica().current, _READER)
+        await self._opener.reader().run_async(id)
 
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         raise _read_only(call)
 
-    async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        require(Query, call, self._machine)
-        answer = partial(self._opener.replica().answer, call.to_bytes(args, kwargs))
-        return self._result(call, await in_daemon(answer, _READER))
 
-    async def watch(
-        self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R]:
-        require(Query, call, self._machine)
-        results = self._opener.replica().follow(call.to_bytes(args, kwargs))
-        while True:
-            if (result := await in_daemon(results.__next__, _READER)) is None:
-                await asyncio.sleep(_POLL_S)
-            else:
-                yield self._result(call, result)
+class _Watch:
+    """An encoded query, with its last result and what it has read for that."""
+
+    def __init__(self, query: bytes) -> None:
+        self.query, self._read = query, ReadSet()
+        self._last: ApplyResult | None = None
+
+    def rerun(self, state: ReadableState) -> ApplyResult:
+        if self._last is None or state.has_changed(self._read):
+            return _answer(state, self.query, self._read)
+        return self._last
+
+    def is_new(self, result: ApplyResult) -> bool:
+        last, self._last = self._last, result
+        return result != last
+
+
+def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyResult:
+    try:
+        return state.answer(query, read)
+    except TypeError as exc:
+        raise InvalidCallError(str(exc), code="INVALID_ARGUMENT") from exc
+
+
+def _check_newer_code(bridge: Bridge) -> None:
+    """Raise what would keep this process from taking over; it tries only with a command."""
+    if bridge.local is not None and bridge.link.hosting and bridge.link.hosting.is_newer:
+        try:
+            bridge.local.run(lambda state: state.query(id, math.inf))
+        except NotLocalError as exc:
+            if exc.misfit is not None:
+                raise exc.misfit from exc.misfit.__cause__
+
+
+def _closed() -> ClientError:
+    return ClientError("the connection was closed", code="CLOSED")
 
 
 def _read_only(call: object) -> ClientError:

@@ -2,8 +2,8 @@
 
 The directory's lock decides. Each standby stays connected to the host's `peers` socket, and tries
 to take the lock when that connection ends. On it, every line is a `Code` as JSON: the host sends
-its own, and a standby whose code supersedes it answers with that. The host passes the answer on to
-all standbys, and steps down.
+its own, and a standby whose code supersedes it answers with that; one that has only queried never
+does. The host passes the answer on to all standbys, and steps down.
 
 Only the lock keeps two nodes apart. The messages decide who tries first, so a lost one costs time
 and never data: if older code wins the lock, the newer process meets it and asks again.
@@ -19,12 +19,15 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
+from functools import partial
+from pathlib import Path
 
 import attrs
 
 from dengine_sm._base.loops import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._connect.code import CLASS, REASONS, Code
+from dengine_sm._connect.lanes import MOST_BYTES, LaneEnd
 from dengine_sm._connect.presence import Presence
 from dengine_sm._connect.where import Directory
 from dengine_sm.application import Machine
@@ -34,7 +37,7 @@ from dengine_sm.files import storage_errors
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node.builder import ON
 from dengine_sm.node.directory import DataDirectory, stored_by
-from dengine_sm.node.serving import share
+from dengine_sm.node.serving import machine_of, share
 from dengine_sm.rpc import unix
 from dengine_sm.rpc.listener import Listener
 from dengine_sm.server import Access, NodeServer
@@ -45,8 +48,6 @@ _PRECEDENCE_S = 0.5
 """The head start of processes with newer code."""
 _AFTER_FAILURE_S = _LOOK_S = 1.0
 _RETURN_S = 3.0
-_MESSAGE_BYTES = 256 << 20
-"""As much as a client takes: the hosting process has no such limit either."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -71,7 +72,7 @@ class Hosting:
     def __init__(
         self, machine: type[Machine], directory: Directory, code: Code, *, may_host: bool
     ) -> None:
-        self._machine, self._directory, self._code = machine, directory, code
+        self._machine, self.directory, self._code = machine, directory, code
         self._may_host = may_host
         self.node: Node | None = None
         """While this process is the host."""
@@ -86,6 +87,8 @@ class Hosting:
         """Why there is no host to call."""
         self.changed = asyncio.Event()
         """Set, and replaced, when there is a host or a failure."""
+        self.has_looked = asyncio.Event()
+        """Set once this process hosts, has failed to, or has found that another one does."""
         self.presence = Presence(machine, directory.socket.parent)
         self.declarations = self.presence.declarations
         self._1602308_until_s = 0.0
@@ -95,7 +98,8 @@ class Hosting:
         self._gives_way = ""
         self._insists = False
         """A call of this process needs its own code, although that is not deployed."""
-        self._host_version = 0
+        self._host_code = code
+        """Of the host that was met last."""
         self._is_superseded = False
         self._peers: set[asyncio.StreamWriter] = set()
         self._leave = asyncio.Event()
@@ -124,9 +128,10 @@ class Hosting:
                 self.obstacle = str(exc)
             except Exception as exc:
                 if str(exc) != str(self.failure):
-                    logger.error("%s: cannot host the node: %s", self._directory.path, exc)
+                    logger.error("%s: cannot host the node: %s", self.directory.path, exc)
                 self.failure, pause_s = exc, _AFTER_FAILURE_S
                 self._notify()
+            self.has_looked.set()
             await sleep(pause_s, self._closing)
 
     def close(self) -> None:
@@ -164,19 +169,51 @@ class Hosting:
         self.failure = error
         self._leave.set()
 
+    def note_command(self) -> None:
+        """Note that this process does more than read, which lets it take over from older code."""
+        self.presence.note_command()
+        if not self._code.has_commanded:
+            self._claim(attrs.evolve(self._code, has_commanded=True))
+
     def insist(self, *, only_if_newer: bool = False) -> bool:
-        """Take the node back after giving way, to deploy; return whether there is a change."""
-        if self._gives_way != "pending" or not self.has_other_host:
+        """Ask for the node, because a call needs this code; return whether there is a change."""
+        if not self.has_other_host or (self._code.has_commanded and not self.is_pending):
             return False
-        if only_if_newer and self._code.version <= self._host_version:
+        if only_if_newer and self._code.version <= self._host_code.version:
             return False
-        self._gives_way, self._insists, self.has_other_host = "", True, False
-        self._code = attrs.evolve(self._code, gives_way=0)
+        code = attrs.evolve(self._code, has_commanded=True)
+        if self.is_pending:
+            self._gives_way, self._insists, code = "", True, attrs.evolve(code, gives_way=0)
+        return self._claim(code)
+
+    def _claim(self, code: Code) -> bool:
+        self._code = code
+        if not self.has_other_host or not (self.is_edited or code.supersedes(self._host_code)):
+            return False
+        self.has_other_host = self._is_superseded = False
         self._hang_up()  # meets the host anew
         return True
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether this process has given way, because its code awaits a deploy."""
+        return self._gives_way == "pending"
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether another process hosts, with other code."""
+        return self.has_other_host and self._code.is_edit_of(self._host_code)
+
+    @property
+    def is_newer(self) -> bool:
+        """Whether another process hosts, with older code."""
+        return self.is_edited and attrs.evolve(self._code, gives_way=0).is_newer_than(
+            self._host_code
+        )
+
     def _notify(self) -> None:
         # A new event, not `clear`: a call that took the old one must still find it set.
+        self.has_looked.set()
         self.changed.set()
         self.changed = asyncio.Event()
 
@@ -189,14 +226,15 @@ class Hosting:
     async def _stand_by(self) -> bool:
         """Return when the host has gone; False if there was none."""
         try:
-            connection = unix.connect(str(self._directory.peers_socket))
+            connection = unix.connect(str(self.directory.peers_socket))
         except (FileNotFoundError, NotADirectoryError, ConnectionError, BlockingIOError):
             return False
         except OSError:
-            with storage_errors(self._directory.peers_socket, "connect"):
+            with storage_errors(self.directory.peers_socket, "connect"):
                 raise
-        reader, writer = await asyncio.open_connection(sock=connection, limit=_MESSAGE_BYTES)
+        reader, writer = await asyncio.open_connection(sock=connection, limit=MOST_BYTES)
         self._peers.add(writer)
+        self.has_looked.set()  # before the greeting: the host may be stopped, or busy
         try:
             # A `close` during the connect could not hang up on this writer yet.
             if not self._closing.is_set() and (host := await _receive(reader)):
@@ -214,10 +252,10 @@ class Hosting:
     def _meet(self, host: Code, writer: asyncio.StreamWriter) -> None:
         if host.data_name != self._code.data_name:
             raise ConfigError(
-                f"{self._directory.path}: holds {host.data_name}, not {self._code.data_name}"
+                f"{self.directory.path}: holds {host.data_name}, not {self._code.data_name}"
             )
         self.presence.enter()
-        self._host_version, self._had_data = host.version, True
+        self._host_code, self._had_data = host, True
         self._1602308_until_s = 0.0 if CLASS in host.modules else math.inf
         self._is_superseded = host.supersedes(self._code)
         if not self._code.supersedes(host):
@@ -243,7 +281,7 @@ class Hosting:
             node = await self._start(stack)
             if not self._leave.is_set():
                 self.node, self.failure, self._is_superseded = node, None, False
-                logger.info("%s: process %d hosts the node", self._directory.path, os.getpid())
+                logger.info("%s: process %d hosts the node", self.directory.path, os.getpid())
                 self._notify()
             waits = self._leave.wait(), node.wait_stopped(), self._until_sockets_go()
             ends = [asyncio.create_task(one) for one in waits]
@@ -263,11 +301,14 @@ class Hosting:
             await asyncio.sleep(_LOOK_S)
             if not own or self._sockets() != own:
                 break
-        logger.warning("%s: its sockets were replaced; the node starts again", self._directory.path)
+        logger.warning("%s: its sockets were replaced; the node starts again", self.directory.path)
+
+    def _socket_paths(self) -> tuple[Path, Path, Path]:
+        return self.directory.socket, self.directory.lanes_socket, self.directory.peers_socket
 
     def _sockets(self) -> list[tuple[int, int]]:
         try:
-            found = [path.stat() for path in (self._directory.socket, self._directory.peers_socket)]
+            found = [path.stat() for path in self._socket_paths()]
         except OSError:
             return []
         return [(one.st_ino, one.st_ctime_ns) for one in found]  # numbers are used again
@@ -278,6 +319,8 @@ class Hosting:
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free
+        lanes = set[asyncio.Transport]()
+        stack.callback(_close_all, lanes)
         stack.push_async_callback(self._stop, node, servers)
         # Before the start: another thread may fork while the storage opens.
         self.is_starting, self.has_plugin_open = True, ON in node.status().backend
@@ -290,7 +333,7 @@ class Hosting:
         if self._leave.is_set():  # it gives way, and must answer no call
             return node
         # The node holds the lock now, so any socket file is that of a dead host.
-        sockets = self._directory.socket, self._directory.peers_socket
+        sockets = self._socket_paths()
         with storage_errors(sockets[0].parent, "create a socket"):
             sockets[0].parent.mkdir(mode=0o700, exist_ok=True)
             sockets[0].parent.chmod(0o700)
@@ -304,31 +347,36 @@ class Hosting:
                 servers.append(server)
             if not node.config.server.enabled:
                 node.announce("")  # other hosts cannot reach the private socket
-            # Last: a standby that is greeted sends calls at once, so the servers must listen.
-            listener = Listener(self._new_peer, None, 0)
-            stack.callback(listener.close)
-            listener.listen_unix(str(sockets[1]))
+            # Peers last: a standby that is greeted sends calls at once.
+            protocols: list[Callable[[], asyncio.Protocol]] = [
+                partial(LaneEnd, node, lanes),
+                self._new_peer,
+            ]
+            for socket, protocol in zip(sockets[1:], protocols, strict=True):
+                listener = Listener(protocol, None, 0)
+                stack.callback(listener.close)
+                listener.listen_unix(str(socket))
         return node
 
     def _build(self) -> Node:
-        config = self._directory.config
-        if self._had_data and DataDirectory(self._directory.path).is_empty():
+        config = self.directory.config
+        if self._had_data and DataDirectory(self.directory.path).is_empty():
             raise DataLossError(
-                f"{self._directory.path}: was deleted or emptied while this process had it open; "
+                f"{self.directory.path}: was deleted or emptied while this process had it open; "
                 "put the data back, or start the process again to begin with none",
-                path=self._directory.path,
+                path=self.directory.path,
             )
-        if not self._directory.is_configured:
-            storage = stored_by(self._directory.path).partition(ON)[2]
+        if not self.directory.is_configured:
+            storage = stored_by(self.directory.path).partition(ON)[2]
             config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
         return NodeBuilder(config).state_machine(self._machine).build()
 
     def _servers_of(self, node: Node) -> list[NodeServer]:
         private = NodeServer(
             node,
-            listen=f"unix:{self._directory.socket}",
-            max_request_bytes=_MESSAGE_BYTES,
-            max_answer_bytes=_MESSAGE_BYTES,
+            listen=f"unix:{self.directory.socket}",
+            max_request_bytes=MOST_BYTES,
+            max_answer_bytes=MOST_BYTES,
             access=_OwnerAccess(ServerSection(), node),
         )
         return [private, configured_server(node)] if node.config.server.enabled else [private]
@@ -339,16 +387,19 @@ class Hosting:
         self.has_plugin_open = False
 
     def _new_peer(self) -> asyncio.Protocol:
-        return asyncio.StreamReaderProtocol(asyncio.StreamReader(_MESSAGE_BYTES), self._greet)
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(MOST_BYTES), self._greet)
 
     async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._peers.add(writer)
         try:
             if self.node is None:  # accepted just before the node stopped, maybe after `_hang_up`
                 return
-            _send(writer, self._code)
+            host = machine_of(self.node)
+            _send(
+                writer, attrs.evolve(self._code, is_deployed=bool(host and host.state.is_deployed))
+            )
             while successor := await _receive(reader):
-                logger.info("%s: a process with newer code takes over", self._directory.path)
+                logger.info("%s: a process with newer code takes over", self.directory.path)
                 # Before stepping down: standbys must know of the successor when the lock is free.
                 for peer in self._peers:
                     _send(peer, successor)
@@ -357,6 +408,11 @@ class Hosting:
         finally:
             self._peers.discard(writer)
             writer.close()
+
+
+def _close_all(transports: set[asyncio.Transport]) -> None:
+    for transport in [*transports]:
+        transport.close()
 
 
 def _remove_while_running(node: Node, remove: Callable[[], None]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ from dengine_sm.client.client import (
     apply_result,
     execute_encoded,
     query_encoded,
+    reserve_session,
     send_keyed,
 )
 from dengine_sm.client.servers import NOTHING_DONE
@@ -31,9 +33,11 @@ from dengine_sm.server.server import refusal_for
 T = TypeVar("T")
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.2
-_FINISH_S = 5.0
+FINISH_S = 5.0
 _TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
 _OTHER_CODE = partial(ClientError, "the host runs other code", code="UNAVAILABLE")
+
+logger = logging.getLogger("dengine_sm.connect")
 
 
 class Link:
@@ -47,9 +51,9 @@ class Link:
     def __init__(self, client: Client, hosting: Hosting | None) -> None:
         self.hosting = hosting
         self._client = client
-        self._timeout_s = client.servers.timeout_s
+        self.timeout_s = client.servers.timeout_s
         self._calls = 0
-        self._is_closing = False
+        self._is_closing = self._has_warned = False
         self._watches: set[Any] = set()
         self._hosting_task: asyncio.Task[None] | None = None
 
@@ -62,7 +66,7 @@ class Link:
     async def close(self) -> None:
         """Let the calls finish that are under way, and hand the node over."""
         self._is_closing = True
-        finishing = Backoff(_FIRST_PAUSE_S, timeout_s=_FINISH_S)
+        finishing = Backoff(_FIRST_PAUSE_S, timeout_s=FINISH_S)
         while self._calls and finishing.left_s() > 0:  # an event would cost every call
             await finishing.pause()
         try:
@@ -89,13 +93,39 @@ class Link:
                 if self._is_closing or not (self.hosting and self.hosting.is_starting):
                     raise
 
+    def is_direct(self) -> bool:
+        """Tell whether a command could go to the host without more ado; for any thread."""
+        hosting = self.hosting
+        if hosting is None or not hosting.presence.has_commanded or hosting.is_pending:
+            return False
+        return hosting.has_other_host or hosting.node is not None
+
+    async def open_session(self) -> int:
+        """Return the id of a new session."""
+
+        async def open_one(_: Node | None) -> int:
+            try:
+                return await reserve_session(self._client)
+            except ProposalOutcomeUnknown as exc:
+                raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
+
+        return await self._persist(open_one)
+
+    async def resend(self, command: bytes) -> ApplyResult:
+        """Return the result of a command that may have run; it has a session or a key."""
+
+        def send(node: Node | None) -> Awaitable[ApplyResult]:
+            return send_keyed(self._client, command) if node is None else _submit(node, command)
+
+        return await self._persist(send, is_known=False)
+
     async def execute(
         self, fields: list[Any], key: str, suffix: bytes, *, is_task: bool
     ) -> ApplyResult:
         """Run a command once, given the fields of its call, its key if any, and what follows."""
         hosting = self.hosting
         if hosting is not None and not is_task:
-            hosting.presence.note_command()
+            hosting.note_command()
 
         async def send(node: Node | None) -> ApplyResult:
             call = [*fields, key] if key else [*fields]
@@ -117,12 +147,12 @@ class Link:
 
         return await self._persist(send, may_repeat=bool(key))
 
-    async def query(self, query: bytes) -> ApplyResult:
-        """Run a query."""
+    async def query(self, query: bytes, misfit: Exception | None = None) -> ApplyResult:
+        """Have the node run a query; `misfit` is why this process's code cannot read the state."""
 
         async def ask(node: Node | None) -> ApplyResult:
             if node is None:
-                return await self._forward(partial(query_encoded, self._client, query))
+                return await self._forward(partial(query_encoded, self._client, query), misfit)
             try:
                 return await run_query(node, query)
             except DEngineError as exc:
@@ -130,25 +160,38 @@ class Link:
 
         return await self._persist(ask)
 
-    async def _forward(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Send a query to the host, unless this process has given way to one that lacks it."""
-        if self.hosting is not None and self.hosting.insist(only_if_newer=True):
+    async def _forward(self, ask: Callable[[], Awaitable[T]], misfit: Exception | None) -> T:
+        """Send a query to the host; only one that the host lacks is a reason to take over."""
+        if (hosting := self.hosting) is None:
+            return await ask()
+        if misfit is not None and hosting.is_newer:  # older code is served; newer code is told
+            raise misfit
+        if hosting.insist(only_if_newer=True):
             raise _OTHER_CODE()
         try:
-            return await ask()
+            result = await ask()
         except ClientError as exc:
-            if exc.code == "INVALID_ARGUMENT" and self.hosting and self.hosting.insist():
+            is_lacking = exc.code == "INVALID_ARGUMENT" and "the validators of" not in str(exc)
+            if is_lacking and hosting.is_edited and hosting.insist():
                 raise _OTHER_CODE() from exc
             raise
+        if not (self._has_warned or hosting.presence.has_commanded) and hosting.is_edited:
+            self._has_warned = True
+            logger.warning(
+                "%s: the host runs this process's queries, and has other code; to run them here, "
+                "connect with local_queries=True or readonly=True",
+                hosting.directory.path,
+            )
+        return result
 
-    async def watch(self, query: bytes) -> AsyncGenerator[ApplyResult]:
+    async def watch(self, query: bytes, misfit: Exception | None) -> AsyncGenerator[ApplyResult]:
         """Yield the results of a query; through the socket, to follow the node to another host."""
         results = None
 
         async def begin(_: Node | None) -> ApplyResult:
             nonlocal results
             results = watch_query(self._client.servers, query, apply_result)
-            return await self._forward(results.__anext__)
+            return await self._forward(results.__anext__, misfit)
 
         first = await self._persist(begin)
         assert results is not None
@@ -163,11 +206,14 @@ class Link:
             await results.aclose()
 
     async def _persist(
-        self, attempt: Callable[[Node | None], Awaitable[T]], *, may_repeat: bool = True
+        self,
+        attempt: Callable[[Node | None], Awaitable[T]],
+        *,
+        may_repeat: bool = True,
+        is_known: bool = True,
     ) -> T:
         """Try until the timeout; `attempt` gets the node if this process hosts it."""
-        backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, timeout_s=self._timeout_s)
-        is_known = True
+        backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, timeout_s=self.timeout_s)
         self._calls += 1
         try:
             while not self._is_closing:
@@ -179,7 +225,7 @@ class Link:
                         exc.outcome_known = is_known
                         raise as_wrong_call(exc) from exc.__cause__
                     if backoff.left_s() <= 0:
-                        text = f"no result within {self._timeout_s:g} s: {exc}"
+                        text = f"no result within {self.timeout_s:g} s: {exc}"
                         raise _ended(text, exc.code, is_known) from exc
                 changed = self.hosting.changed if self.hosting else None
                 await backoff.pause(backoff.left_s(), changed)

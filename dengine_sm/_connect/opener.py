@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
@@ -21,11 +22,13 @@ from dengine_sm.application import Machine
 
 if TYPE_CHECKING:
     from dengine_sm._connect.bridge import Bridge
-    from dengine_sm._connect.replica import Replica
+    from dengine_sm._connect.local import LocalReader
     from dengine_sm.client import Client
 
 _FORK_LOCKS: dict[int, threading.Lock] = {}
 """By process id: a child must not use a lock that its parent may have held."""
+_INHERITED: set[Path] = set()
+"""The directories whose storage library was open when this process was forked."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -37,17 +40,23 @@ class Opener:
         machine: what the node runs.
         directory: None for servers.
         new_client: returns a client of the servers, or of the directory's host.
+        local_queries: as for `connect`.
     """
 
     def __init__(
-        self, machine: type[Machine], directory: Directory | None, new_client: Callable[[], Client]
+        self,
+        machine: type[Machine],
+        directory: Directory | None,
+        new_client: Callable[[], Client],
+        local_queries: bool | None = None,
     ) -> None:
         self._machine, self._directory, self._new_client = machine, directory, new_client
+        self._local_queries = local_queries
         # Now, because the files may be edited before the first call.
         self._code = None if directory is None else code_of(machine, directory)
         self._may_host, self._has_greenlet_host = True, False
         self._bridge: Bridge | None = None
-        self._replica: Replica | None = None
+        self._reader: LocalReader | None = None
         self._closing: set[Bridge] = set()
         self._blocks, self._pid = 0, os.getpid()
         self._lock = threading.RLock()
@@ -66,16 +75,16 @@ class Opener:
                 _close_at_exit(self.close)
             return self._bridge
 
-    def replica(self) -> Replica:
-        """Return the copy of the state that a read-only connection has in place of a bridge."""
+    def reader(self) -> LocalReader:
+        """Return what a read-only connection has in place of a bridge."""
         self._notice_fork()
         with self._lock:
-            if self._replica is None:
-                from dengine_sm._connect.replica import Replica
+            if self._reader is None:
+                from dengine_sm._connect.local import LocalReader
 
                 assert self._directory is not None
-                self._replica = Replica(self._machine, self._directory.path)
-            return self._replica
+                self._reader = LocalReader(self._machine, self._directory)
+            return self._reader
 
     def _notice_fork(self) -> None:
         """Do what the hooks of a fork would have done; uWSGI forks without them."""
@@ -89,8 +98,9 @@ class Opener:
         from dengine_sm._connect.bridge import Bridge
         from dengine_sm._connect.hosting import Hosting
         from dengine_sm._connect.link import Link
+        from dengine_sm._connect.local import LocalReader
 
-        hosting = None
+        hosting = local = None
         if self._directory and self._code:
             self._close_earlier_cells()
             if self._has_greenlet_host:
@@ -99,7 +109,15 @@ class Opener:
                     "time out unless the parent yields; close the connection before forking"
                 )
             hosting = Hosting(self._machine, self._directory, self._code, may_host=self._may_host)
-        return Bridge(Link(self._new_client(), hosting))
+            if self._local_queries is not False and self._directory.has_own_log:
+                local = LocalReader(
+                    self._machine,
+                    self._directory,
+                    hosting,
+                    is_forced=bool(self._local_queries),
+                    may_share=self._directory.path not in _INHERITED,
+                )
+        return Bridge(Link(self._new_client(), hosting), local)
 
     def _close_earlier_cells(self) -> None:
         """Close what earlier runs of a notebook's cell have left open; a call opens one again."""
@@ -136,8 +154,9 @@ class Opener:
         """Close the bridge, if there is one, and wait for that."""
         self._notice_fork()
         with self._lock:
-            if self._replica is not None:
-                self._replica.is_closed, self._replica = True, None
+            reader, self._reader = self._reader, None
+            if reader is not None:
+                reader.close()
             bridge, self._bridge = self._bridge, None
             if bridge is None:
                 return
@@ -149,23 +168,36 @@ class Opener:
         finally:
             self._closing.discard(bridge)
 
+    def prepare_fork(self) -> None:
+        """Close the shared reader, so that the child can open the storage."""
+        if (bridge := self._bridge) and bridge.local and bridge.local.shared:
+            bridge.local.release()
+
     def disown(self) -> None:
         """In a forked child, leave the parent's bridge alone."""
         for bridge in filter(None, (self._bridge, *self._closing)):
             never_finalize(bridge)  # a storage library would close the parent's database
-            if bridge.link.hosting is not None and bridge.link.hosting.has_plugin_open:
+            if (hosting := bridge.link.hosting) is None:
+                continue
+            if hosting.has_plugin_open or (bridge.local and bridge.local.shared):
                 self._may_host = False
-            if bridge.link.hosting is not None and bridge.link.hosting.node is not None:
+                _INHERITED.add(hosting.directory.path)
+            if hosting.node is not None:
                 self._has_greenlet_host = is_patched()
         # A new lock: a thread that the child does not have may have held the old one.
         self._bridge, self._closing, self._lock = None, set(), threading.RLock()
-        self._replica, self._pid = None, os.getpid()
+        self._reader, self._pid = None, os.getpid()
 
 
 @cache
 def _openers() -> WeakSet[Opener]:
-    os.register_at_fork(after_in_child=_disown_all)
+    os.register_at_fork(before=_prepare_all, after_in_child=_disown_all)
     return WeakSet[Opener]()
+
+
+def _prepare_all() -> None:
+    for opener in [*_openers()]:
+        opener.prepare_fork()
 
 
 def _disown_all() -> None:

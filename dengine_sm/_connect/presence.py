@@ -45,7 +45,7 @@ class Presence:
         self._code = [machine.version, offer]
         self._text = json.dumps([self._code, sorted(declarations_of(machine))]).encode()
         self._file: _File | None = None
-        self._has_commanded = False
+        self.has_commanded = False
 
     def enter(self) -> None:
         """Become visible, unless that has happened; the folder exists."""
@@ -56,7 +56,7 @@ class Presence:
         with storage_errors(self._path, "write"):
             self._file = uninherited(lambda: _File(aside, "w"))
             lock(self._file.fileno(), is_shared=False)
-            self._file.write(self._text + _HAS_COMMANDED * self._has_commanded)
+            self._file.write(self._text + _HAS_COMMANDED * self.has_commanded)
             aside.rename(self._path)  # only now, or a host would take it for a dead process's
 
     def leave(self) -> None:
@@ -69,15 +69,15 @@ class Presence:
 
     def note_command(self) -> None:
         """Tell the host, before a command is sent, that this process does more than read."""
-        if not self._has_commanded:
+        if not self.has_commanded:
             if self._file is not None:
                 with storage_errors(self._path, "write"):
                     self._file.write(_HAS_COMMANDED)
-            self._has_commanded = True
+            self.has_commanded = True
 
     def is_commanded(self) -> bool:
         """Tell whether a live process with this one's schema has sent a command."""
-        return self._has_commanded or any(
+        return self.has_commanded or any(
             sent for code, _, sent in self._live() if code == self._code
         )
 

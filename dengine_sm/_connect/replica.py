@@ -5,93 +5,111 @@ It reads the files of a directory, whichever backend stores the state there, and
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import math
 import tempfile
 import threading
-import time
-from collections.abc import Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
+from collections.abc import Coroutine, Mapping
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 from dengine_sm._admin.backup import unpack_backup
-from dengine_sm._base.clock import PRESENT
+from dengine_sm._base.bridge import run_in_new_loop
 from dengine_sm._base.greenlets import separate_loops
+from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application import Application, Machine
-from dengine_sm.application.failures import InvalidCallError
-from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import ClientError, ConfigError, SnapshotError, StorageError
+from dengine_sm.application.internal import ReadableState
+from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.files import segment_paths
 from dengine_sm.log.tail import Tail
 from dengine_sm.node.formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+from dengine_sm.storage.memory import MemoryEngine
 
 _LOADS = 3
 """A host may delete a snapshot or purge the log while they are read."""
+_RACES = (PurgedError, SnapshotError, StorageError)
 
 logger = logging.getLogger("dengine_sm.connect")
 
 
+class TooLargeError(DEngineError):
+    """The state needs more memory than a replica may take."""
+
+
+class _LimitedEngine(MemoryEngine):
+    def __init__(self, directory: Path, max_bytes: float) -> None:
+        super().__init__(directory)
+        self._max_bytes = max_bytes
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        super().write(rows)
+        if self.size_bytes > self._max_bytes:
+            raise TooLargeError(f"the state has more than {self._max_bytes} bytes")
+
+
 class Replica:
-    """Answers queries with this process's code, in the caller's thread; for any thread.
+    """For any thread.
 
     Args:
         machine: the class.
         path: of a data directory, in use or not, or of a backup.
+        max_bytes: of memory.
     """
 
-    def __init__(self, machine: type[Machine], path: Path) -> None:
-        self._machine, self._path = machine, path
-        self._lock = threading.Lock()
+    def __init__(self, machine: type[Machine], path: Path, max_bytes: float = math.inf) -> None:
+        self._machine, self._path, self._max_bytes = machine, path, max_bytes
+        self._lock = threading.RLock()
         self._loaded: tuple[Application, Tail | None] | None = None
-        self.is_closed = False
-        """Ends the watches."""
+        self._loading: Future[tuple[Application, Tail | None]] | None = None
 
-    def current(self) -> Application:
-        """Return the state, with every command that was acknowledged before this call."""
+    def current(self) -> ReadableState:
+        """Return the state, with every entry that was synced before this call.
+
+        Raises:
+            TooLargeError, StorageError, SnapshotError, ConfigError: it cannot be loaded.
+        """
+        attempts = _LOADS
         with self._lock:
-            # Taken, so that a state is loaded anew after an interrupt has left it half written.
-            loaded, self._loaded = self._loaded, None
-            for attempt in range(1, _LOADS + 1):
+            while True:
                 try:
-                    application, tail = loaded = loaded or self._load()
-                    for block in tail.read() if tail else ():
-                        _finish(application.apply_chunk(block))
-                    break
-                except (PurgedError, SnapshotError, StorageError) as exc:
-                    if attempt == _LOADS and isinstance(exc, PurgedError):
-                        raise StorageError(f"{self._path}: {exc}", path=self._path) from None
-                    if attempt == _LOADS:
+                    application, tail = loaded = self._loaded or self._wait_for_load()
+                    if tail is not None and tail.has_news():
+                        self._loaded = None  # an interrupt may leave it half written
+                        _catch_up(application, tail)
+                    self._loaded = loaded
+                    return application.state
+                except _RACES as exc:
+                    raise_interruption(exc)
+                    if not (attempts := attempts - 1):
+                        if isinstance(exc, PurgedError):
+                            raise StorageError(f"{self._path}: {exc}", path=self._path) from None
                         raise
-                    loaded = None
-            self._loaded = loaded
-            return application
 
-    def answer(self, query: bytes) -> ApplyResult:
-        """Run an encoded query."""
-        application, context = self.current(), copy_context()
-        context.run(PRESENT.set, (time.time_ns() // 10**6, 0))
+    def _wait_for_load(self) -> tuple[Application, Tail | None]:
+        """Load in a thread, which goes on if the caller is interrupted, as by a timeout."""
+        if (loading := self._loading) is None:
+            loading = Future()
+            separate_loops()
+            threading.Thread(
+                target=self._load_into, args=[loading], name="dengine_sm replica", daemon=True
+            ).start()
+            self._loading = loading
+        loading.exception()
+        self._loading = None
+        return loading.result()
+
+    def _load_into(self, loading: Future[tuple[Application, Tail | None]]) -> None:
         try:
-            return context.run(application.answer_query, query)
-        except TypeError as exc:
-            raise InvalidCallError(str(exc), code="INVALID_ARGUMENT") from exc
-
-    def follow(self, query: bytes) -> Iterator[ApplyResult | None]:
-        """Yield the answer to a query whenever it has changed; None when it is time to pause."""
-        seen = last = None
-        while not self.is_closed:
-            application = self.current()
-            if seen != (seen := (application, application.last_applied())) and last != (
-                last := self.answer(query)
-            ):
-                yield last
-            else:
-                yield None
-        raise ClientError("the connection was closed", code="CLOSED")
+            application, tail = self._load()
+            if tail is not None:
+                _catch_up(application, tail)
+            loading.set_result((application, tail))
+        except Exception as exc:
+            loading.set_exception(exc)
 
     def _load(self) -> tuple[Application, Tail | None]:
         path = self._path
@@ -112,8 +130,6 @@ class Replica:
                 f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
                 "cluster, read a backup"
             )
-        for name in stored_formats(path).values():
-            self._require_format(name)
         for snapshot in SnapshotStore(path / "snapshots").list():
             try:
                 application = self._installed(snapshot)
@@ -122,24 +138,29 @@ class Replica:
                 logger.warning("trying an older snapshot: %s", exc)
         return self._installed(None), Tail(path / "log")
 
-    def _require_format(self, name: str) -> None:
-        application = Application(self._machine, self._path)
-        if name and name not in (application.snapshot_format, *application.readable_formats):
-            expected = application.snapshot_format
-            raise ConfigError(f"{self._path}: has the format {name!r}, expected {expected!r}")
-
     def _installed(self, snapshot: PublishedSnapshot | None) -> Application:
-        application = Application(self._machine, self._path)  # in memory, so it writes no file
+        path = self._path
+        application = Application(self._machine, path, _LimitedEngine(path, self._max_bytes))
+        names = [*stored_formats(path).values()] if path.is_dir() else []
+        for name in (*names, snapshot.metadata.format if snapshot else ""):
+            if name and name not in (application.snapshot_format, *application.readable_formats):
+                expected = application.snapshot_format
+                raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
         application.state.is_private = True
         application.start()
         if snapshot is not None:
-            self._require_format(snapshot.metadata.format)
+            if snapshot.size_bytes > self._max_bytes:
+                raise TooLargeError(f"the snapshot has {snapshot.size_bytes} bytes")
             snapshot.verify()
-            installing = application.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
-            separate_loops()
-            with ThreadPoolExecutor(1) as pool:  # the caller may have an event loop running
-                pool.submit(asyncio.run, installing).result()
+            run_in_new_loop(
+                application.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
+            )
         return application
+
+
+def _catch_up(application: Application, tail: Tail) -> None:
+    for block in tail.read():
+        _finish(application.apply_chunk(block))
 
 
 def _finish(work: Coroutine[Any, Any, Any]) -> None:

@@ -23,6 +23,14 @@ _PRIVATE = ".connect"
 """Nodes ignore names with a dot in their directory."""
 
 
+class NotLocalError(Exception):
+    """The host has to answer."""
+
+    def __init__(self, misfit: Exception | None = None) -> None:
+        self.misfit = misfit
+        """Why this process's code cannot read the state, if that is the reason."""
+
+
 @attrs.frozen
 class Directory:
     """A data directory, and how to run a node in it."""
@@ -37,9 +45,19 @@ class Directory:
         return self.config.node.data_dir
 
     @property
+    def has_own_log(self) -> bool:
+        """Whether other processes can read the log in its files."""
+        return self.config.log.engine.lower() == "embedded"
+
+    @property
     def socket(self) -> Path:
         """Where the host serves the node."""
         return socket_of(self.path)
+
+    @property
+    def lanes_socket(self) -> Path:
+        """Where the host takes the commands of blocking callers."""
+        return self.path / _PRIVATE / "lanes"
 
     @property
     def peers_socket(self) -> Path:

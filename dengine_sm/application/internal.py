@@ -19,7 +19,9 @@ from dengine_sm.application._runtime.effects import Effect, notes_of
 from dengine_sm.application._runtime.evaluation import Answer, Evaluation
 from dengine_sm.application._runtime.host import logger
 from dengine_sm.application._runtime.plan import Plan, plan_of
+from dengine_sm.application._runtime.reading import PatchedView, ReadableState
 from dengine_sm.application._runtime.watchdog import Watchdog
+from dengine_sm.application._runtime.watching import ReadSet
 from dengine_sm.application._types import models, records
 from dengine_sm.application._types.hints import is_alias, unqualified
 from dengine_sm.application._types.models import is_model

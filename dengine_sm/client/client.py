@@ -486,6 +486,13 @@ async def send_keyed(client: Client, command: bytes) -> ApplyResult:
     return (await client._session_commands.ask([command]))[0]
 
 
+async def reserve_session(client: Client) -> int:
+    """Open a session that the caller numbers itself, and that is closed with the client."""
+    session_id = (await client.open_session()).session_id
+    client._opened.add(session_id)
+    return session_id
+
+
 def _items(text: str) -> list[str]:
     return [text] if path_in(text) else inputs.items(text)
 

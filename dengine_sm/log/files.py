@@ -29,10 +29,11 @@ import struct
 import time
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
+from operator import call
 from pathlib import Path
 
 import attrs
@@ -74,6 +75,8 @@ _BLOCK_BYTES = 1 << 20
 _CHECKED_BYTES = 256 << 20
 """So much of the log's end is checked before a start, and the rest in the background."""
 _PIECE_BYTES = 1 << 19
+_BRIEF_BYTES, _BRIEF_S = 1 << 16, 0.001
+"""A frame and a sync for which an event loop may wait."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -148,6 +151,9 @@ class FileLog:
         self._queue: deque[Coming | Committed] = deque()
         self._arrived: asyncio.Future[None] | None = None
         self.syncs = Durations()
+        self.may_block = False
+        """Whether the event loop does brief syncs itself: a thread costs as much as a fast disk."""
+        self._sync_s = 0.0
 
     # Life
 
@@ -237,6 +243,11 @@ class FileLog:
         """Id of the newest entry that was handed to `follow`, or will be read by it."""
         return self._last_id
 
+    @property
+    def synced_index(self) -> int:
+        """Index of the newest entry that another process can see; `last_log_id` follows it."""
+        return self._segments[-1].next_index - 1 if self._segments else 0
+
     def bytes_since(self, index: int) -> int:
         """Return about how many bytes the entries after an index take."""
         return sum(
@@ -270,7 +281,11 @@ class FileLog:
             parts = await self._write_ahead(worker, batch.commands) if is_large else batch.commands
             times = self._clock.stamp()
             frame = encode((*times, tuple(parts)))  # faster than lists
-            await worker.run(lambda: self._write(frame, batch, times))
+            is_brief = len(frame) < _BRIEF_BYTES and self._sync_s < _BRIEF_S
+            if self.may_block and is_brief and worker.is_idle:
+                self._write(frame, batch, times, call)
+            else:
+                await worker.run(partial(self._write, frame, batch, times, self._tell))
         except StorageError as exc:
             if exc is self._broken:
                 self._wake_follower()
@@ -299,6 +314,7 @@ class FileLog:
         payload: bytes | memoryview,
         batch: Batch | None = None,
         times: tuple[int, int] = (0, 0),
+        tell: Callable[..., object] = call,
     ) -> int:
         """Write a frame, sync it, and note its end, the order that recovery relies on.
 
@@ -306,6 +322,7 @@ class FileLog:
             payload: content of the frame.
             batch: whose entries it has; None for a piece of a large command.
             times: of the entries.
+            tell: calls a function in the event loop.
 
         Returns:
             Its offset.
@@ -336,11 +353,11 @@ class FileLog:
             with storage_errors(segment.path, "append"):
                 raise
         if batch:
-            self._tell(self._announce, batch, segment.next_index, segment.term, times)
+            tell(self._announce, batch, segment.next_index, segment.term, times)
         self._sync_frame(segment, offset, end, count)
         if batch:
             segment.times = times
-            self._tell(self._commit)
+            tell(self._commit)
         return offset
 
     def _sync_frame(self, segment: _Segment, offset: int, end: int, count: int) -> None:
@@ -349,7 +366,8 @@ class FileLog:
         try:
             began_s = time.perf_counter()
             sync_data(self._fd)
-            self.syncs.add(time.perf_counter() - began_s)
+            self._sync_s = time.perf_counter() - began_s
+            self.syncs.add(self._sync_s)
             segment.note_frame(offset, end, count)
             os.pwrite(self._synced_fd, synced, 0)
             self._synced = synced
@@ -670,19 +688,23 @@ def _join(data: bytes, segment: _Segment, offsets: list[int]) -> bytes:
     return b"".join(piece[2] for piece in pieces if piece)
 
 
-def _frames(data: bytes, segment: _Segment, offset: int) -> Iterator[tuple[int, int, memoryview]]:
-    """Yield offset, entries and payload of each frame, up to the first that is not valid."""
+def _frames(
+    data: bytes, segment: _Segment, offset: int, base: int = 0
+) -> Iterator[tuple[int, int, memoryview]]:
+    """Yield offset, entries and payload of each frame, up to the first that is not valid.
+
+    `base` is the offset in the file at which the data begins.
+    """
     view = memoryview(data)
-    while offset + _FRAME.size < len(data):
-        size, count, crc = _FRAME.unpack_from(data, offset)
-        start = offset + _FRAME.size
+    while (start := offset - base + _FRAME.size) < len(data):
+        size, count, crc = _FRAME.unpack_from(data, offset - base)
         payload = view[start : start + size]
         if not size or len(payload) < size:
             return
         if crc != _checksum(payload, segment.salt, offset, count):
             return
         yield offset, count, payload
-        offset = start + size
+        offset += _FRAME.size + size
 
 
 def _checksum(payload: bytes | memoryview, salt: int, offset: int, count: int) -> int:

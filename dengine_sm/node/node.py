@@ -125,7 +125,7 @@ class Node:
         self._follower = Follower(
             self._host, self._log, self._proposer, self._directory.path, self._spawn
         )
-        self._reads = Reads(self._host, self._follower, self._shared, self._running, self._clock)
+        self._reads = Reads(self._host, self._follower, self._log, self._running, self._clock)
         self._snapshotter = Snapshotter(
             self._host,
             self._log,
@@ -522,11 +522,20 @@ class Node:
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncGenerator[R]:
         """Yield what a query returns, and again whenever that has changed."""
-        last = _NOTHING
+        last, read = _NOTHING, dict[Any, Any]()
+
+        def rerun(can: Capabilities) -> Any:
+            machine: Any = self._operations(can)
+            if not hasattr(machine, "has_changed"):
+                return machine.run_query(call, args, kwargs)
+            return (
+                machine.run_query(call, args, kwargs, read) if machine.has_changed(read) else last
+            )
+
         while True:
             index = self._follower.applied.index
-            value: Any = await self.query(call, *args, **kwargs)
-            if value != last:
+            value = await self._reads.run(_LINEARIZABLE, rerun, is_query=True)
+            if value is not last and value != last:
                 yield value
                 last = value
             await self._follower.wait_applied(index + 1)

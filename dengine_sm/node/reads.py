@@ -7,22 +7,21 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loops import require_loop, running_loop, settle
-from dengine_sm._base.threads import Worker
+from dengine_sm._base.threads import QueryThreads
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import CorruptionError, NotRunningError
-from dengine_sm.log.contract import SharedCommitLog
+from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node.capabilities import Capabilities
 from dengine_sm.node.follower import Follower
 from dengine_sm.node.host import MachineHost
 
 T = TypeVar("T")
 
-_USUAL_THREADS, _MOST_THREADS = 4, 256
-_WAIT_S = 0.05
+_APPLY_S = 1.0
 
 
 class Reads:
@@ -31,7 +30,7 @@ class Reads:
     Args:
         host: has the machine.
         follower: applies to it.
-        shared: the log, if other nodes write to it.
+        log: of the node.
         running: returns what the machine offers, or raises `NotRunningError`.
         clock: of the log.
     """
@@ -40,19 +39,22 @@ class Reads:
         self,
         host: MachineHost,
         follower: Follower,
-        shared: SharedCommitLog | None,
+        log: CommitLog,
         running: Callable[[], Capabilities],
         clock: LogClock,
     ) -> None:
         self._clock = clock
-        self._queries = Worker("dengine-sm-query", _USUAL_THREADS)
-        self._host, self._follower, self._shared, self._running = host, follower, shared, running
+        self._queries = QueryThreads()
+        self._host, self._follower, self._log, self._running = host, follower, log, running
+        self._shared = cast("SharedCommitLog", log) if log.is_shared else None
+        self._unapplied = 0
+        """An index that queries no longer wait for, as while the disk is full."""
         self._rounds = ReadRounds(self._reach_barrier)
         self._loop = running_loop()
 
     def close(self) -> None:
         """End the threads of queries; one that is still running is left to itself."""
-        self._queries.close(wait=False)
+        self._queries.close()
 
     async def _reach_barrier(self) -> None:
         assert self._shared is not None
@@ -86,6 +88,8 @@ class Reads:
         """Read in a thread; damage starts a rebuild, and the read is repeated."""
         if consistency is ReadConsistency.LINEARIZABLE:
             await self.barrier()
+        if is_query:
+            await self._reach_synced()
         damage: CorruptionError | None = None
         while True:
             can = self._running()
@@ -101,21 +105,21 @@ class Reads:
                 damage = exc
                 await self._follower.repair(exc, can.machine)
 
-    async def _query(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
-        """Run a user's query at the present time.
+    async def _reach_synced(self) -> None:
+        """Wait for the entries that other processes can already read in the log's files."""
+        synced, applied = getattr(self._log, "synced_index", 0), self._follower.applied.index
+        if synced > max(applied, self._unapplied) and not self._host.is_rebuilding:
+            try:
+                async with asyncio.timeout(_APPLY_S):
+                    await self._follower.wait_applied(synced)
+            except TimeoutError:
+                self._unapplied = synced
 
-        It may take any time, so it has no thread of the loop's pool, which the status and snapshots
-        need; and a query that has to wait for others gets another thread.
-        """
+    async def _query(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
+        """Run a user's query at the present time."""
         context = copy_context()
         context.run(PRESENT.set, self._clock.stamp())
-        result = self._queries.run(partial(context.run, read, can))
-        timer = result.get_loop().call_later(_WAIT_S, self._queries.unblock, _MOST_THREADS)
-        try:
-            return await result
-        finally:
-            if not result.cancelled():
-                timer.cancel()
+        return await self._queries.run(partial(context.run, read, can))
 
     async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
         """Read what was applied here, without a thread if that is short."""

@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from dengine_sm.contract import ReadConsistency
+from dengine_sm.node._shared_rows import SharedRows as SharedRows
+from dengine_sm.node._shared_rows import open_shared_rows as open_shared_rows
 from dengine_sm.node.node import Node
 from dengine_sm.node.status import CutOffError
 
@@ -15,6 +17,13 @@ T = TypeVar("T")
 def share(node: Node, processes: object) -> None:
     """Tell the evaluator, before the start, of the processes that call the node."""
     node._processes = processes
+    if hasattr(node._log, "may_block"):  # only a public server has other work for the event loop
+        node._log.may_block = not node.config.server.enabled
+
+
+def machine_of(node: Node) -> Any:
+    """Return the state machine that answers reads, or None; for any thread."""
+    return node._host.machine
 
 
 def only_follow(node: Node) -> None:

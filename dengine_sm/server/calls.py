@@ -22,7 +22,7 @@ from dengine_sm.api import cluster_pb2 as cluster_pb
 from dengine_sm.api import encode_long
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import CommandFailed, Query, Rejected
-from dengine_sm.application.internal import Parsed
+from dengine_sm.application.internal import Parsed, ReadSet
 from dengine_sm.application.text import describe, parse_arguments, to_json
 from dengine_sm.contract import ApplyResult, LogId, ReadConsistency, ScanResult, SnapshotMetadata
 from dengine_sm.errors import (
@@ -360,13 +360,16 @@ class Calls:
 
     async def WatchQuery(self, call: Any) -> None:
         """Send what an encoded query returns, and again whenever that has changed."""
-        query, sent = (await anext(call)).query, None
+        query, sent, read = (await anext(call)).query, None, ReadSet()
         try:
             while True:
                 index = self._node.last_applied.index
-                result = await run_query(self._node, query)
-                if result != sent:
-                    await call.send(_command_result(sent := result))
+                if sent is None or await read_machine(
+                    self._node, lambda one: one.has_changed(read)
+                ):
+                    result = await run_query(self._node, query, read)
+                    if result != sent:
+                        await call.send(_command_result(sent := result))
                 await wait_applied(self._node, index + 1)
         except (NotRunningError, CommitLogError) as exc:
             raise RpcError(Status.UNAVAILABLE, str(exc)) from exc
@@ -418,11 +421,11 @@ class Calls:
             await call.send(node_pb.BackupPiece(data=piece))
 
 
-async def run_query(node: Node, data: bytes) -> ApplyResult:
+async def run_query(node: Node, data: bytes, read: ReadSet | None = None) -> ApplyResult:
     """Run an encoded query; return what it returned or raised, encoded as for a command."""
     node.machine_class  # noqa: B018 - refuses another kind of state machine
     try:
-        return await read_machine(node, lambda application: application.answer_query(data))
+        return await read_machine(node, lambda application: application.answer_query(data, read))
     except TypeError as exc:
         raise InvalidRequestError(str(exc)) from exc
 

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
+from weakref import ref
 
 from sortedcontainers import SortedList
 
@@ -31,7 +32,7 @@ class MemoryView:
         self._rows = rows
         self.overwritten: dict[bytes, bytes | None] = {}
         """Value at the time of the view of every key that was written since."""
-        self.deleted: SortedList[bytes] = SortedList()
+        self.deleted: SortedList[bytes] | None = None
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value that the key had."""
@@ -42,7 +43,7 @@ class MemoryView:
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range, in key order."""
         while True:
-            keys, is_last = self._engine.page(start, stop, self.deleted)
+            keys, is_last = self._engine.page(start, stop, self)
             for key in keys:
                 value = self.get(key)
                 if value is not None:
@@ -90,7 +91,8 @@ class MemoryEngine(Engine):
         """Begin empty."""
         self._rows: dict[bytes, bytes | None] = {}
         self._value_bytes = 0
-        self._views: tuple[MemoryView, ...] = ()
+        self._views: dict[ref[MemoryView], None] = {}
+        """Weak, because a signal handler may keep a reader from closing its view."""
         self._bookkeeping: SortedList[bytes] = SortedList()
         """The keys before `DATA`. Applying reads them, and cannot wait for `_order`."""
         self._order: SortedList[bytes] | None = None
@@ -131,12 +133,16 @@ class MemoryEngine(Engine):
         live = self._rows
         with self._lock:
             absent = () if all(rows.values()) else [key for key in rows if rows[key] is None]
-            for view in self._views:
+            for weak in [*self._views]:
+                if (view := weak()) is None:
+                    continue
                 overwritten = view.overwritten
                 for key in rows:
                     if key not in overwritten:
                         overwritten[key] = live.get(key)
-                view.deleted.update([key for key in absent if key in live])
+                if gone := [key for key in absent if key in live]:
+                    view.deleted = view.deleted or SortedList()
+                    view.deleted.update(gone)
             for key in rows:
                 if key >= DATA:
                     continue
@@ -181,13 +187,12 @@ class MemoryEngine(Engine):
         with self._lock:
             rows, written = self._rows, self._in_steps
             view = MemoryView(self, rows) if written is None else _ViewInSteps(self, rows, written)
-            self._views = (*self._views, view)
+            self._views[ref(view, self._views.pop)] = None
             return view
 
     def forget(self, view: MemoryView) -> None:
         """Drop a view."""
-        with self._lock:
-            self._views = tuple(other for other in self._views if other is not view)
+        self._views.pop(ref(view), None)
 
     def unsorted_keys(self, stop: bytes | None) -> int:
         """Return how many keys a scan up to `stop` has to sort first."""
@@ -197,9 +202,7 @@ class MemoryEngine(Engine):
             return len(self._rows)
         return len(self._unordered or ())
 
-    def page(
-        self, start: bytes, stop: bytes | None, deleted: SortedList[bytes]
-    ) -> tuple[list[bytes], bool]:
+    def page(self, start: bytes, stop: bytes | None, view: MemoryView) -> tuple[list[bytes], bool]:
         """Return the next keys of a range, also deleted ones, and whether they are the last."""
         if stop is not None and stop <= DATA:
             with self._lock:
@@ -209,7 +212,8 @@ class MemoryEngine(Engine):
                 keys = list(islice(self._update_order().irange(start, stop, (True, False)), _PAGE))
         is_last = len(keys) < _PAGE
         with self._lock:
-            gone = list(deleted.irange(start, stop if is_last else keys[-1], (True, False)))
+            end, deleted = stop if is_last else keys[-1], view.deleted
+            gone = list(deleted.irange(start, end, (True, False))) if deleted else []
         return (sorted({*keys, *gone}) if gone else keys), is_last
 
     def _update_order(self) -> SortedList[bytes]:

@@ -300,7 +300,7 @@ def test_no_command_is_lost_or_repeated_when_hosts_are_killed(start: Start, data
         assert next(totals) == 0
         selling = [pool.submit(sell, thread) for thread in range(8)]
         try:
-            while (host := tickets.query(Tickets.host)) != os.getpid():
+            while (host := tickets.execute(Tickets.host)) != os.getpid():
                 next(totals)
                 next(worker for worker in workers if worker.pid == host).kill()
         finally:
@@ -381,7 +381,7 @@ def test_the_exit_of_a_child_leaves_the_host_running(start: Start, data: Path) -
 
     with connect(Tickets, data) as tickets:
         assert tickets.execute(Tickets.sell, 1) == 2
-        assert tickets.query(Tickets.host) == host.pid
+        assert tickets.execute(Tickets.host) == host.pid
 
 
 def test_a_child_calls_its_parent_and_then_takes_over(data: Path) -> None:
@@ -390,7 +390,7 @@ def test_a_child_calls_its_parent_and_then_takes_over(data: Path) -> None:
 
     def work() -> None:
         for _ in range(2):
-            theirs.send((tickets.execute(Tickets.sell, 1), tickets.query(Tickets.host)))
+            theirs.send((tickets.execute(Tickets.sell, 1), tickets.execute(Tickets.host)))
             theirs.recv()
 
     with ours, theirs:

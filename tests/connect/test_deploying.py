@@ -13,6 +13,7 @@ from support.site import site, version_2
 
 from dengine_sm import IdempotencyKeyReused, Rejected, UniqueViolation, UnreadableResult, connect
 from dengine_sm.application import SchemaError
+from dengine_sm.config import NodeConfig, NodeSection, ServerSection
 
 UNIQUE = "table()", "table(unique=['name'])"
 
@@ -124,11 +125,16 @@ def report_back() -> None:
 
 
 def test_the_tasks_that_a_script_runs_deploy_nothing(data):
-    edited = site(more=version_2() + REPORT)
+    old, edited = site(more=REPORT), site(more=version_2())
 
-    with connect(site(more=REPORT), data) as service, connect(edited, data) as script:
-        sys.modules[edited.__module__].connection = script
+    config = NodeConfig(
+        NodeSection(data_dir=data, run_tasks=False), server=ServerSection(enabled=False)
+    )
+    with connect(old, config) as service:
         do(service, "after_commit(report_back)")
+    script = sys.modules[old.__module__].connection = connect(edited, data)
+
+    with script, connect(old, data) as service:
         while show(service, "self.users[1].age") != "9":
             time.sleep(0.01)
 
@@ -151,9 +157,10 @@ def test_older_code_hosts_only_when_no_newer_process_is_left(data):
         do(new, "self.users[1].nick = 'a'")
 
         with connect(site(), data) as old:
-            assert show(old, "self.users[1].nick") == show(new, "self.users[1].nick") == "'a'"
-            new.close()
+            do(old, "assert self.users[1].nick == 'a'")
             assert show(old, "hasattr(self.users[1], 'nick')") == "False"
+            new.close()
+            do(old, "assert not hasattr(self.users[1], 'nick')")
 
 
 def test_the_command_of_any_worker_with_the_new_code_deploys(data):
@@ -255,12 +262,13 @@ def test_an_old_caller_and_its_retry_understand_a_new_host(tmp_path, edits):
 def test_a_result_that_does_not_fit_says_that_the_command_has_committed(tmp_path):
     old, new = till(), till(("-> Payment", "-> str"), ("return payment", "return 'paid'"))
 
-    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path):
+    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as host:
+        host.execute(new.Till.pay, new.Payment(5))
         with pytest.raises(UnreadableResult, match="the command pay has committed") as raised:
             caller.execute(old.Till.pay, old.Payment(5))
 
         assert not isinstance(raised.value, TypeError)
-        assert caller.query(old.Till.paid) == 1
+        assert caller.query(old.Till.paid) == 2
 
 
 @pytest.mark.parametrize(
@@ -281,11 +289,9 @@ def test_an_old_caller_catches_the_rejections_of_a_new_host(tmp_path, monkeypatc
     monkeypatch.setattr("dengine_sm.application.failures._REJECTIONS", {})
     monkeypatch.setattr(Rejected, "kinds", {})
 
-    with (
-        connect(old.Till, tmp_path) as caller,
-        connect(new.Till, tmp_path),
-        pytest.raises(old.Declined) as raised,
-    ):
-        caller.execute(old.Till.pay, old.Payment(-1))
+    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as host:
+        host.execute(new.Till.pay, new.Payment(1))
+        with pytest.raises(old.Declined) as raised:
+            caller.execute(old.Till.pay, old.Payment(-1))
 
     assert raised.value.cents == 1

@@ -53,7 +53,7 @@ class Tickets(Machine):
     def share(self, people: int) -> int:
         return self.sold // people
 
-    @query
+    @command
     def host(self) -> int:
         return os.getpid()
 

@@ -199,6 +199,7 @@ class Deployer:
         state = self._state()
         if self._outline(Target(state.newest.version)).is_empty and not self._has_unready():
             self._settled, state.rehearsal, state.deploy_error = state.schema_row, None, ""
+            state.is_deployed = True
             return None
         if (version := offers.agreed(state.rows, self._offer)) is None:
             return None
@@ -251,9 +252,10 @@ class Deployer:
         await self._commit(switch)
         state = self._state()
         state.rehearsal, state.deploy_error = None, ""
+        state.is_deployed = self._outline(target).is_empty
         if self._processes is not None and not state.bind(state.rows).unknown:
             self._processes.give_way("")
-        if changes and self._outline(target).is_empty:
+        if changes and state.is_deployed:
             logger.info("deployed: %s", "; ".join(map(str, changes)))
 
 

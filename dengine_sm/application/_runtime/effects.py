@@ -20,7 +20,8 @@ ended too early costs an evaluation, and clocks need not agree.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from operator import attrgetter
 from typing import Any
 
@@ -29,6 +30,7 @@ import attrs
 from dengine_sm._base.codec import decode, decode_any, decode_prefix, encode
 from dengine_sm.application._containers.layout import PART
 from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
 from dengine_sm.storage.overlay import Patched
 from dengine_sm.storage.rows import STATE, Rows
 
@@ -247,3 +249,25 @@ class Applying:
         self._changes.update(dict.fromkeys(keys))
         self._progress.staged, self._progress.parts = b"", 0
         return parts
+
+
+def changes_after(
+    rows: Rows, progress: Progress, blocks: Iterable[EntryBlock]
+) -> dict[bytes, bytes | None]:
+    """Return what the entries that follow some rows change; they come after the switch."""
+    progress, changes = progress.copy(), dict[bytes, bytes | None]()
+    applying = Applying(rows, progress, changes)
+    for entry in chain.from_iterable(blocks):
+        if entry.index > progress.index:
+            progress.advance(entry.index, (entry.time_ms, entry.elapsed_ms))
+            applying.apply(read_entry(entry.data))
+    changes[STATE] = progress.pack()
+    return changes
+
+
+def keys_in(data: bytes) -> Iterable[bytes] | None:
+    """Return the keys of the rows that an entry may change; None if it does not tell."""
+    fields = read_entry(data)
+    if fields is None or fields[0] != _EFFECT:
+        return ()
+    return [*fields[6][0]] if type(fields[6]) is list else None

@@ -220,15 +220,25 @@ class Evaluation:
     def run_once(self, call: Call, seed: tuple[int, ...]) -> Answer:
         """Run a call unless its session has; a repetition gets the same answer."""
         session, sequence = call.once
-        used = self.sessions.pop(session, None)
+        used = self.sessions.get(session)
         if used is None:
             return False, SESSION_UNKNOWN
+        if self.must_move(used[0]):
+            del self.sessions[session]
         if sequence >= used[1]:
             used[0] = self.elapsed_ms
         if sequence > used[1]:
             used[1:] = sequence, *self.run_call(call, seed)
         self.sessions[session] = used  # the last one used comes last
         return (False, SEQUENCE_PASSED) if sequence < used[1] else (used[2], used[3])
+
+    def must_move(self, used_ms: int) -> bool:
+        """Tell whether a session goes to the end, which costs several rows more than an update.
+
+        Until sessions are scarce, their order need only be right to the second.
+        """
+        is_scarce = 2 * len(self.sessions) > self.scope.binding.limits.max_sessions
+        return is_scarce or used_ms // 1000 != self.elapsed_ms // 1000
 
     def open_session(self) -> Answer:
         """Open a session; beyond the limit, it replaces the one that was idle longest."""

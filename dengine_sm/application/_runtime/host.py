@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_prefix
 from dengine_sm._base.deprecation import adapter
@@ -28,10 +27,11 @@ from dengine_sm.application._runtime.effects import Applying, Progress
 from dengine_sm.application._runtime.evaluation import SESSION_MS
 from dengine_sm.application._runtime.evaluator import Evaluator
 from dengine_sm.application._runtime.state import ApplicationState, complete_rows
-from dengine_sm.application.failures import Rejected, SchemaError, answer_of, outdated
-from dengine_sm.contract import ApplyResult, Entry, EvaluationHost, LogId, Outcome, SnapshotMetadata
+from dengine_sm.application._runtime.watching import ReadSet
+from dengine_sm.application.failures import SchemaError
+from dengine_sm.contract import ApplyResult, Entry, EvaluationHost, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock, Results
-from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.errors import ConfigError
 from dengine_sm.kv import KeyValueOptions
 from dengine_sm.kv.commands import NO_USERS
 from dengine_sm.storage.engine import Engine
@@ -41,8 +41,6 @@ from dengine_sm.storage.overlay import Overlay
 from dengine_sm.storage.rows import SNAPSHOT_FILE
 
 logger = logging.getLogger("dengine_sm.application")
-
-T = TypeVar("T")
 
 _Plan: TypeAlias = tuple[
     dict[bytes, bytes | None], Progress, Sequence[ApplyResult], Sequence[tuple[int, bytes]]
@@ -228,62 +226,33 @@ class Application(MachineOnEngine):
             decimals.own_context(),
         )
 
-    def run_query(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run a query on one state, in any thread."""
+    def run_query(
+        self,
+        call: Any,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        read: ReadSet | None = None,
+    ) -> Any:
+        """Run a query on one state, in any thread; `read` is for `has_changed`."""
+        query = self.operation(Query, call)
 
-        def run(operation: Any, scope: Scope) -> Any:
+        def run(scope: Scope) -> Any:
+            # The version in force may have changed since the query was looked up.
+            in_force = scope.binding.cls.operations.get(query.name, query)
             try:
-                return operation.run_in(scope, operation.received(args, kwargs))
+                return in_force.run_in(scope, in_force.received(args, kwargs))
             except StopIteration as exc:  # no future can carry it
-                raise operation.failure_of(exc) from exc
+                raise in_force.failure_of(exc) from exc
 
-        return self._query(self.operation(Query, call), run)
+        return self.state.query(run, 0, read)
 
-    def answer_query(self, data: bytes) -> ApplyResult:
-        """Run an encoded query; return what it returned or raised, encoded as for a command.
+    def answer_query(self, data: bytes, read: ReadSet | None = None) -> ApplyResult:
+        """Run an encoded query; see `ReadableState.answer`."""
+        return self.state.answer(data, read)
 
-        Raises:
-            TypeError: it does not fit the class in force.
-        """
-        machine, previews = self.machine_class(), False
-        if machine is not self._newest:
-            sent = calls.call_in(calls.decoded(data))
-            if previews := sent is not None and sent.version > machine.version:
-                machine = self._query(None, lambda _, scope: scope.binding.cls, previews=True)
-        call, args = calls.query_in(machine, data)
-
-        def run(query: Any, scope: Scope) -> ApplyResult:
-            try:
-                finish = partial(query.answer, codec_of=call.codec_of)
-                answer = decimals.run_in(
-                    call.context, scope.run, query.function, args, {}, True, finish
-                )
-            except Exception as exc:
-                if isinstance(exc, DEngineError) and not isinstance(exc, Rejected):
-                    raise  # of the node or its storage
-                return ApplyResult(
-                    0, Outcome.REJECTED, answer_of(exc, query.function, call.codec_of)
-                )
-            return ApplyResult(0, Outcome.APPLIED, answer)
-
-        return self._query(machine.operations[call.name], run, previews=previews)
-
-    def _query(self, query: Any, run: Callable[[Any, Scope], T], *, previews: bool = False) -> T:
-        """Pin the state, and run a query; on a preview of the deploy if it needs a new index."""
-        try:
-            with self.state.reading(previews=previews) as scope:
-                # The version in force may have changed since the query was looked up.
-                in_force = query and scope.binding.cls.operations.get(query.name, query)
-                try:
-                    result = run(in_force, scope)
-                    if previews or not scope.rows.has_missed_index:
-                        return result
-                except Exception:
-                    if previews or not scope.rows.has_missed_index:
-                        raise
-        except SchemaError as exc:
-            raise (exc if previews or self.state.is_private else outdated(exc)) from exc.__cause__
-        return self._query(query, run, previews=True)
+    def has_changed(self, read: ReadSet) -> bool:
+        """Tell whether the query that has filled a read set could return something else now."""
+        return self.state.has_changed(read)
 
     def describe_machine(self) -> dict[str, Any]:
         """Return the version in force, the oldest one in use, and what is unfinished."""

@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from functools import cached_property
+from contextlib import AbstractContextManager, closing, contextmanager
 from typing import Any, TypeAlias
 
-from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._containers.containers import Changes, length_in
+from dengine_sm.application._containers.containers import length_in
 from dengine_sm.application._containers.layout import (
     CONVERTING,
     FAILING_TASKS,
@@ -22,20 +20,19 @@ from dengine_sm.application._containers.layout import (
     SCHEMA,
     USERS,
 )
-from dengine_sm.application._model import offers, schema
-from dengine_sm.application._model.binding import Binding, Limits
+from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
-from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
+from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Effect, Progress
 from dengine_sm.application._runtime.evaluation import Answer, Evaluation
-from dengine_sm.application._runtime.rehearsal import Rehearsal, Report
+from dengine_sm.application._runtime.reading import ReadableState
+from dengine_sm.application._runtime.rehearsal import Report
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage.engine import View
 from dengine_sm.storage.machine import Storage
-from dengine_sm.storage.overlay import Overlay, Patched
 from dengine_sm.storage.rows import DATA, STATE, Rows
 from dengine_sm.storage.store import refuse
 
@@ -85,7 +82,7 @@ class _PinnedRows:
                 view.close()
 
 
-class ApplicationState:
+class ApplicationState(ReadableState):
     """An engine with the rows of `layout.py`.
 
     Args:
@@ -98,34 +95,23 @@ class ApplicationState:
     def __init__(
         self, machine: object, newest: MachineClass, storage: Storage, limits: Limits
     ) -> None:
-        self.machine, self.newest, self.directory = machine, newest, storage.directory
+        super().__init__(newest, limits)
+        self.machine, self.directory = machine, storage.directory
         self.store, self._storage = storage.store, storage
         self.rows: Rows = OwnRows()
         self.progress = Progress()
         self.version = 0
         """In force; 0 before the first."""
         self.schema_row: bytes | None = None
-        self.limits = limits
-        self.rehearsal: Rehearsal | None = None
-        """Of this program's deploy, until that has taken force."""
         self.deploy_error = ""
-        self.is_private = False
-        """It is a reader's own copy, so no other node has a say in its preview."""
+        self.is_deployed = False
+        """Whether this program's schema is known to be the one in force."""
         self.waiting_tasks: dict[Any, str] = {}
         self.watched: dict[bytes, bytes | None] = {}
         """The rows that a node asks for after every chunk."""
         self.on_tasks: Callable[[], None] = lambda: None
         """Told when a chunk has added or removed new tasks."""
         self.watchdog = Watchdog()
-        self._known: tuple[bytes | None, Progress] = (None, self.progress)
-        self._bound: tuple[bytes | None, Binding] | None = None
-
-    def bind(self, rows: Rows) -> Binding:
-        """Return the binding for the schema in some rows, or raise `SchemaError`."""
-        row, bound = rows.get(SCHEMA), self._bound
-        if bound is None or bound[0] != row:
-            self._bound = bound = row, Binding(self.newest, rows, self.limits)
-        return bound[1]
 
     def open(self) -> None:
         """Read the engine, which was just opened."""
@@ -151,60 +137,29 @@ class ApplicationState:
     def present(self) -> Progress:
         """Return the progress that the engine shows to this thread."""
         try:
-            row = self.store.get(STATE) if self._storage.is_open else refuse()
-            known, progress = self._known
-            if row != known:
-                self._known = row, (progress := Progress.unpack(row))
+            return self.progress_in(self.store.get(STATE) if self._storage.is_open else refuse())
         except Exception:
-            with self._storage.errors("read"):
+            with self.errors("read"):
                 raise
-        return progress
+
+    def view(self) -> View:
+        """Pin the present rows."""
+        try:
+            view: View = self.store.view() if self._storage.is_open else refuse()
+        except Exception:
+            with self.errors("read"):
+                raise
+        return view
+
+    def errors(self, action: str) -> AbstractContextManager[None]:
+        """Return what translates the engine's exceptions."""
+        return self._storage.errors(action)
 
     @contextmanager
     def pinned(self) -> Iterator[Rows]:
-        """Pin the present rows."""
-        self.present()
-        with self._storage.errors("read"):
-            rows = _PinnedRows(self.store.view())
-        with closing(rows):
+        """Pin the present rows for another thread, which may outlast the block."""
+        with closing(_PinnedRows(self.view())) as rows:
             yield rows
-
-    @contextmanager
-    def reading(self, *, previews: bool = False) -> Iterator[Scope]:
-        """Return a machine that shows the present state, in any thread.
-
-        With `previews`, it is the state as it will be after this program's deploy, if that only
-        waits for a command.
-
-        Raises:
-            StorageError: a read failed, even if user code caught that.
-        """
-        with ExitStack() as stack:
-            rows = Overlay(
-                self._previewed(stack) if previews else stack.enter_context(self.pinned())
-            )
-            try:
-                yield self.scope_on(rows)
-            finally:
-                if rows.failure is not None:
-                    with self._storage.errors("read"):
-                        raise rows.failure
-
-    def _previewed(self, stack: ExitStack) -> Rows:
-        with self._rehearsal().lock, self._storage.errors("read"):
-            rows = stack.enter_context(self.pinned())
-            version = self.newest.version if self.is_private else offers.agreed(rows, self.offer)
-            if version is None or (len(offers.live(rows)) > 1 and not self.is_private):
-                return rows
-            return Patched(rows, self.rehearsed(rows, Target(version)))
-
-    def scope_on(self, rows: Overlay) -> Scope:
-        """Return a machine on some rows; before the first entry, one of the oldest version."""
-        if rows.get(SCHEMA) is None:
-            rows.update(first_rows(schema.version_of(self.newest, min(self.newest.versions))))
-        scope, progress = Scope(self.bind(rows), rows), Progress.unpack(rows.get(STATE))
-        scope.set_times(*map(max, (progress.time_ms, progress.elapsed_ms), PRESENT.get()))
-        return scope
 
     def has_tasks(self) -> bool:
         """Tell whether any task is pending."""
@@ -216,19 +171,6 @@ class ApplicationState:
         return bool((garbage and length_in(garbage)) or (converts and self.watched[CONVERTING]))
 
     # Deploying
-
-    @cached_property
-    def offer(self) -> dict[int, bytes]:
-        """The fingerprint of each version of this program."""
-        return offers.offer_of(self.newest)
-
-    def _rehearsal(self) -> Rehearsal:
-        rehearsal = self.rehearsal = self.rehearsal or Rehearsal(self.newest, self.limits)
-        return rehearsal
-
-    def rehearsed(self, rows: Rows, target: Target) -> Changes:
-        """Return the changes that deploy this program on some rows of this state."""
-        return self._rehearsal().changes(rows, target)
 
     @contextmanager
     def rehearsing(self) -> Iterator[Callable[[Target, Report], None]]:

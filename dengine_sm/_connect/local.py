@@ -1,0 +1,223 @@
+"""Runs queries in the caller's thread and with its code, on the nearest form of the state.
+
+    the host                          its own engine, and the log after it
+    an engine with shared readers     the host's files, and the log after them
+    `file`, up to a size; read-only   a replica in memory
+
+Otherwise, and whenever that fails, the host answers; it also has the say on errors and repairs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from dengine_sm._base.bridge import too_late
+from dengine_sm._base.clock import PRESENT
+from dengine_sm._base.signals import raise_interruption
+from dengine_sm._base.threads import QueryThreads
+from dengine_sm._connect.replica import Replica, TooLargeError
+from dengine_sm._connect.tailed import TailedState
+from dengine_sm._connect.where import Directory, NotLocalError
+from dengine_sm.application import Machine
+from dengine_sm.application.failures import ConversionFailed, SchemaError
+from dengine_sm.application.internal import ReadableState
+from dengine_sm.errors import (
+    ClientError,
+    ConfigError,
+    DEngineError,
+    NotRunningError,
+    PluginError,
+    SnapshotError,
+    StorageError,
+)
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.tail import SyncedEnd
+from dengine_sm.node.builder import ON
+from dengine_sm.node.directory import stored_by
+from dengine_sm.node.serving import SharedRows, machine_of, open_shared_rows
+
+if TYPE_CHECKING:
+    from dengine_sm._connect.hosting import Hosting
+
+T = TypeVar("T")
+
+REPLICA_BYTES = 64 << 20
+_ATTEMPTS = 3
+"""The host, or the state that it uses, may change during a query."""
+_RETRY_S = 1.0
+_POLL_S = 0.005
+_UNREADABLE = (NotRunningError, PurgedError, SnapshotError, StorageError)
+
+logger = logging.getLogger("dengine_sm.connect")
+
+
+class LocalReader:
+    """The queries of one connection; for any thread.
+
+    Args:
+        machine: the class.
+        directory: with the log `embedded`; without `hosting`, it may be a backup.
+        hosting: None for a read-only connection.
+        is_forced: keep a replica of any size where there is no other way.
+        may_share: False if this process cannot open the storage.
+    """
+
+    def __init__(
+        self,
+        machine: type[Machine],
+        directory: Directory,
+        hosting: Hosting | None = None,
+        *,
+        is_forced: bool = True,
+        may_share: bool = False,
+    ) -> None:
+        self._machine, self._directory, self._hosting = machine, directory, hosting
+        self._is_forced, self._may_share = is_forced, may_share
+        self._lock = threading.RLock()
+        self._source: tuple[object, Callable[[], ReadableState]] | None = None
+        """The application of the node if this process hosts it, and what returns the state."""
+        self.shared: SharedRows | None = None
+        self._retry_s = 0.0
+        self._commit: Future[None] | None = None
+        self.is_closed = False
+        self._threads = QueryThreads()
+
+    def run(self, query: Callable[[ReadableState], T]) -> T:
+        """Call a function with the present state.
+
+        Raises:
+            NotLocalError: never for a read-only connection.
+        """
+        hosting, attempts = self._hosting, _ATTEMPTS
+        present = PRESENT.set((time.time_ns() // 1_000_000, 0))
+        try:
+            while True:
+                source, own = self._source, hosting and hosting.node and machine_of(hosting.node)
+                try:
+                    if hosting and hosting.failure:
+                        raise NotLocalError
+                    if source is None or (own and own is not source[0]):
+                        source = self._open(own)
+                    return query(source[1]())
+                except Exception as exc:
+                    raise_interruption(exc)
+                    if hosting is None:
+                        raise
+                    attempts -= 1
+                    self._recover(exc, source, attempts)
+        finally:
+            PRESENT.reset(present)
+
+    async def run_async(
+        self, query: Callable[[ReadableState], T], timeout_s: float | None = None
+    ) -> T:
+        """Do the same in a thread, with the caller's context: a slow query blocks no loop."""
+        try:
+            async with asyncio.timeout(timeout_s if self._hosting else None):
+                return await self._threads.run(partial(copy_context().run, self.run, query))
+        except TimeoutError:
+            raise too_late(timeout_s, False) from None
+
+    def _recover(self, error: Exception, source: object, attempts: int) -> None:
+        """Return if another attempt may succeed."""
+        if isinstance(error, SchemaError | ConversionFailed):
+            raise NotLocalError(error)
+        if not isinstance(error, (*_UNREADABLE, ConfigError, PluginError, TooLargeError)):
+            raise error
+        with self._lock:
+            if self._source is source:
+                self.release()
+            if attempts and isinstance(error, _UNREADABLE):
+                return
+            logger.debug("%s: queries go to the host: %s", self._directory.path, error)
+            is_final = isinstance(error, TooLargeError)
+            self._retry_s = math.inf if is_final else time.monotonic() + _RETRY_S
+        raise NotLocalError
+
+    def _open(self, own: Any) -> tuple[object, Callable[[], ReadableState]]:
+        with self._lock:
+            if (source := self._source) is not None and (not own or own is source[0]):
+                return source
+            if self._hosting and self.is_closed:
+                raise ClientError("the connection was closed", code="CLOSED")
+            if not own and time.monotonic() < self._retry_s:
+                raise NotLocalError
+            self.release()
+            source = self._source = own, self._choose(own)
+            return source
+
+    def _choose(self, own: Any) -> Callable[[], ReadableState]:
+        machine, path = self._machine, self._directory.path
+        if own:
+            state = TailedState(machine, path, own.state.view, lambda: own.state.is_open)
+            return lambda: state
+        if self._hosting is None:
+            return Replica(machine, path).current
+        if not (backend := stored_by(path)):
+            raise NotLocalError  # the first host is starting
+        if ON in backend and self._may_share:
+            config = self._directory.config if self._directory.is_configured else None
+            if shared := open_shared_rows(path, config):
+                self.shared, state = (
+                    shared,
+                    TailedState(machine, path, shared.view, shared.is_current),
+                )
+                return lambda: state
+        if ON in backend and not self._is_forced:
+            raise ConfigError(f"this process has no shared reader for {backend!r}")
+        return Replica(machine, path, math.inf if self._is_forced else REPLICA_BYTES).current
+
+    def release(self) -> None:
+        """Let go of the state; the next query opens it again."""
+        with self._lock:
+            shared, self.shared, self._source = self.shared, None, None
+            if shared is not None:
+                shared.close()
+
+    def close(self) -> None:
+        """Release the state, and end the watches."""
+        self.is_closed = True
+        self._threads.close()
+        self.release()
+
+    def next_commit(self) -> Future[None]:
+        """Return what is done soon after the next commit or the close, and at times before."""
+        with self._lock:
+            if self._commit is None or self._commit.done():
+                commit: Future[None] = Future()
+                commit.set_running_or_notify_cancel()  # all watches share it, so none may cancel it
+                read = self._synced_reader()
+                threading.Thread(
+                    target=self._poll,
+                    args=(commit, read, read()),
+                    name="dengine_sm watch",
+                    daemon=True,
+                ).start()
+                self._commit = commit
+            return self._commit
+
+    def _synced_reader(self) -> Callable[[], bytes]:
+        try:
+            return SyncedEnd(self._directory.path / "log").read
+        except DEngineError as exc:  # a backup, or a directory that is being replaced
+            raise_interruption(exc)
+            return bytes
+
+    def _poll(self, commit: Future[None], read: Callable[[], bytes], seen: bytes) -> None:
+        end_s = time.monotonic() + _RETRY_S
+        with suppress(OSError):
+            while not self.is_closed and time.monotonic() < end_s:
+                time.sleep(_POLL_S)
+                if read() != seen:
+                    break
+        commit.set_result(None)

@@ -1,0 +1,106 @@
+"""The state that a host keeps, with the log's entries that it has not applied yet on top."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from dengine_sm.application import Machine
+from dengine_sm.application.internal import Changes, Limits, PatchedView, ReadableState, effects
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import NotRunningError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.tail import Tail
+from dengine_sm.storage.engine import View
+from dengine_sm.storage.rows import STATE
+from dengine_sm.storage.store import engine_errors
+
+_MOST_ENTRIES = 256
+"""A state that is further behind the log is no longer the one that a host writes."""
+
+
+class TailedState(ReadableState):
+    """Shows the log up to its synced end, so no reader sees less than an earlier one did.
+
+    Args:
+        machine: the class of this process.
+        path: of the data directory.
+        base: pins the host's rows.
+        is_current: tells whether the host still uses these.
+    """
+
+    def __init__(
+        self,
+        machine: type[Machine],
+        path: Path,
+        base: Callable[[], View],
+        is_current: Callable[[], bool],
+    ) -> None:
+        super().__init__(machine, Limits())
+        self.is_private = True
+        self._path, self._base, self._is_current = path, base, is_current
+        self._lock = threading.RLock()
+        self._tail: Tail | None = None
+        self._ahead: list[EntryBlock] = []
+        self._patch: tuple[int, int, Changes] = (0, 0, {})
+        """What leads from one index to another."""
+
+    def errors(self, action: str) -> AbstractContextManager[None]:
+        """Return what translates the engine's exceptions."""
+        return engine_errors(self._path, action)
+
+    def view(self) -> View:
+        """Pin the host's rows, and only then read how far the log reaches."""
+        view = None
+        try:
+            with self._lock:
+                view = self._base()
+                progress = self.progress_in(view.get(STATE))
+                tail = self._tail
+                if tail is None or tail.has_news() or tail.index < progress.index:
+                    tail = self._follow(progress)
+                if tail.index == progress.index:
+                    self._ahead = []
+                    return view
+                return PatchedView(view, self._changes(view, progress, tail.index))
+        except BaseException:
+            if view is not None:
+                view.close()
+            with self.errors("read"):
+                raise
+
+    def _follow(self, progress: effects.Progress) -> Tail:
+        # Taken, so that no tail is used again after an interrupt.
+        tail, self._tail = self._tail, None
+        if tail is None:
+            if not progress.base:
+                raise NotRunningError("the node has not begun its state yet")
+            tail = Tail(self._path / "log", LogId(progress.term, progress.index))
+            self._ahead = []
+        # A rehearsal checks only the rows that it is told of again.
+        rehearsal = self.rehearsal
+        for block in tail.read(0 if rehearsal else progress.index):
+            for entry in block if rehearsal else ():
+                if rehearsal and (keys := effects.keys_in(entry.data)) is not None:
+                    rehearsal.note(entry.index - 1, entry.index, keys)
+            if block.last_id.index > progress.index:
+                self._ahead.append(block)
+                if block.last_id.index > progress.index + _MOST_ENTRIES:
+                    raise PurgedError("the state is far behind the log")
+        if tail.index < progress.index:
+            raise PurgedError("the state is ahead of the log")
+        self._tail = tail
+        return tail
+
+    def _changes(self, view: View, progress: effects.Progress, index: int) -> Changes:
+        if self._patch[:2] != (progress.index, index):
+            if not self._is_current():
+                raise NotRunningError("another state has taken the place of this one")
+            self._ahead = [one for one in self._ahead if one.last_id.index > progress.index]
+            if not self._ahead or self._ahead[0].first_index > progress.index + 1:
+                raise PurgedError("the state has gone back")
+            self._patch = progress.index, index, effects.changes_after(view, progress, self._ahead)
+        return self._patch[2]

@@ -1,0 +1,262 @@
+"""Runs a program's queries on the rows of a state, in any thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+from dengine_sm._base.clock import PRESENT
+from dengine_sm._base.signals import raise_interruption
+from dengine_sm.application._containers.containers import Changes
+from dengine_sm.application._containers.layout import SCHEMA
+from dengine_sm.application._model import decimals, offers, schema
+from dengine_sm.application._model.binding import Binding, Limits
+from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.migration import Target
+from dengine_sm.application._model.operations import Operation, Query
+from dengine_sm.application._model.scope import Scope, first_rows
+from dengine_sm.application._runtime import calls
+from dengine_sm.application._runtime.effects import Progress
+from dengine_sm.application._runtime.rehearsal import Rehearsal
+from dengine_sm.application._runtime.watching import ReadSet, Recording, has_changed
+from dengine_sm.application.failures import (
+    InvalidCallError,
+    Rejected,
+    SchemaError,
+    answer_of,
+    outdated,
+)
+from dengine_sm.contract import ApplyResult, Outcome
+from dengine_sm.errors import DEngineError
+from dengine_sm.storage.engine import View
+from dengine_sm.storage.overlay import Overlay, Patched
+from dengine_sm.storage.rows import STATE, Rows
+
+T = TypeVar("T")
+
+_BINDINGS = 4
+"""A program that awaits its deploy reads by two schemas."""
+
+
+class ReadableState:
+    """A node's own state, or what another process sees of it; a subclass has the rows.
+
+    Args:
+        newest: the newest class of this program.
+        limits: for what is written.
+    """
+
+    def __init__(self, newest: MachineClass, limits: Limits) -> None:
+        self.newest, self.limits = newest, limits
+        self.rehearsal: Rehearsal | None = None
+        """Of this program's deploy, until that has taken force."""
+        self.is_private = False
+        """It is a reader's own, so no other node has a say in its preview."""
+        self._rehearsed_on: Binding | None = None
+        self._bindings: dict[bytes | None, Binding] = {}
+        self._known: tuple[bytes | None, Progress] = (None, Progress())
+
+    def view(self) -> View:
+        """Pin the present rows."""
+        raise NotImplementedError
+
+    def errors(self, action: str) -> AbstractContextManager[None]:
+        """Return what translates the exceptions of the storage."""
+        raise NotImplementedError
+
+    def progress_in(self, row: bytes | None) -> Progress:
+        """Decode the row `STATE`; the caller must not change the result."""
+        known, progress = self._known
+        if row != known:
+            self._known = row, (progress := Progress.unpack(row))
+        return progress
+
+    def bind(self, rows: Rows) -> Binding:
+        """Return the binding for the schema in some rows, or raise `SchemaError`."""
+        if (binding := self._bindings.get(row := rows.get(SCHEMA))) is None:
+            binding = Binding(self.newest, rows, self.limits)
+            self._bindings = dict([*self._bindings.items(), (row, binding)][-_BINDINGS:])
+        return binding
+
+    def scope_on(self, rows: Overlay) -> Scope:
+        """Return a machine on some rows; before the first entry, one of the oldest version."""
+        if rows.get(SCHEMA) is None:
+            rows.update(first_rows(schema.version_of(self.newest, min(self.newest.versions))))
+        scope, (time_ms, elapsed_ms) = Scope(self.bind(rows), rows), PRESENT.get()
+        progress = self.progress_in(Overlay.get(rows, STATE))  # no part of a read set
+        scope.set_times(max(progress.time_ms, time_ms), max(progress.elapsed_ms, elapsed_ms))
+        return scope
+
+    @contextmanager
+    def reading(self) -> Iterator[Scope]:
+        """Return a machine that shows the present state.
+
+        Raises:
+            StorageError: a read failed, even if user code caught that.
+        """
+        with closing(self.view()) as view:
+            rows = Overlay(view)
+            try:
+                yield self.scope_on(rows)
+            finally:
+                self._require_sound(rows)
+
+    def _require_sound(self, rows: Overlay) -> None:
+        if rows.failure is not None:
+            with self.errors("read"):
+                raise rows.failure
+
+    # A deploy that waits for a command
+
+    @cached_property
+    def offer(self) -> dict[int, bytes]:
+        """The fingerprint of each version of this program."""
+        return offers.offer_of(self.newest)
+
+    def _rehearsal(self) -> Rehearsal:
+        rehearsal = self.rehearsal = self.rehearsal or Rehearsal(self.newest, self.limits)
+        return rehearsal
+
+    def rehearsed(self, rows: Rows, target: Target) -> Changes:
+        """Return the changes that deploy this program on some rows of this state."""
+        return self._rehearsal().changes(rows, target)
+
+    def _forget_rehearsal(self, binding: Binding) -> None:
+        """Free its memory when the schema has changed, as by the deploy."""
+        if self._rehearsed_on is not binding:
+            self.rehearsal = None
+
+    def _preview(self) -> View:
+        """Pin the rows as they will be after this program's deploy, unless others hold that up."""
+        with self._rehearsal().lock, self.errors("read"):
+            view = self.view()
+            try:
+                version = (
+                    self.newest.version if self.is_private else offers.agreed(view, self.offer)
+                )
+                if version is None or (len(offers.live(view)) > 1 and not self.is_private):
+                    return view
+                return PatchedView(view, self.rehearsed(view, Target(version)))
+            except BaseException:
+                view.close()
+                raise
+
+    # Queries
+
+    def query(
+        self, run: Callable[[Scope], T], version: float = 0, read: ReadSet | None = None
+    ) -> T:
+        """Call a function with a machine on one state.
+
+        That is a preview of this program's deploy if the function needs a new index or version.
+
+        Args:
+            run: may be called twice.
+            version: of the caller's class.
+            read: is filled anew with what the function reads.
+        """
+        previews = False
+        while True:
+            view = self._preview() if previews else self.view()
+            rows = Overlay(view) if read is None or previews else Recording(view, read)
+            try:
+                if read:
+                    read.clear()
+                scope = self._scope_or_outdated(rows, previews)
+                if self.rehearsal is not None and self.is_private and not previews:
+                    self._forget_rehearsal(scope.binding)
+                if previews or version <= scope.binding.cls.version:
+                    try:
+                        result = run(scope)
+                    except Exception as exc:
+                        raise_interruption(exc)
+                        if previews or not rows.has_missed_index:
+                            raise
+                    if read and scope.has_read_time:
+                        read.clear()
+                    if previews or not rows.has_missed_index:
+                        self._require_sound(rows)
+                        return result
+            except BaseException as exc:
+                if read:
+                    read.clear()
+                if isinstance(exc, Exception):
+                    raise_interruption(exc)
+                    self._require_sound(rows)
+                raise
+            finally:
+                view.close()
+            previews, self._rehearsed_on = True, scope.binding
+
+    def _scope_or_outdated(self, rows: Overlay, previews: bool) -> Scope:
+        try:
+            return self.scope_on(rows)
+        except SchemaError as exc:
+            raise (exc if previews or self.is_private else outdated(exc)) from exc.__cause__
+
+    def has_changed(self, read: ReadSet) -> bool:
+        """Tell whether the query that has filled a read set could return something else now."""
+        with closing(self.view()) as view, self.errors("read"):
+            return has_changed(read, view)
+
+    def answer(self, data: bytes, read: ReadSet | None = None) -> ApplyResult:
+        """Run an encoded query; return what it returned or raised, encoded as for a command.
+
+        Raises:
+            TypeError: it does not fit the class in force.
+        """
+
+        def run(scope: Scope) -> ApplyResult:
+            call, args = calls.query_in(scope.binding.cls, data)
+            query = scope.binding.cls.operations[call.name]
+            try:
+                finish = partial(query.answer, codec_of=call.codec_of)
+                answer = decimals.run_in(
+                    call.context, scope.run, query.function, args, {}, True, finish
+                )
+            except Exception as exc:
+                _raise_if_foreign(exc)
+                failure = answer_of(exc, query.function, call.codec_of)
+                return ApplyResult(0, Outcome.REJECTED, failure)
+            return ApplyResult(0, Outcome.APPLIED, answer)
+
+        sent = calls.call_in(calls.decoded(data))
+        return self.query(run, min(sent.version, self.newest.version) if sent else 0, read)
+
+    def call(
+        self, call: Operation[Any, Any, T], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> T:
+        """Run a query of this program; return and raise what a server's client would."""
+
+        def run(scope: Scope) -> T:
+            query = scope.binding.cls.operations.get(call.name)
+            if not isinstance(query, Query):
+                text = "expected a query that this version of the machine has"
+                raise InvalidCallError(text, code="INVALID_ARGUMENT")
+            copies = call.received(args, kwargs)
+            try:
+                result: T = scope.run(query.function, copies, {}, True, query.copy_of)
+            except Exception as exc:
+                _raise_if_foreign(exc)
+                error = query.failure_of(exc)
+                raise error from error.__cause__
+            return result
+
+        return self.query(run, call.version)
+
+
+class PatchedView(Patched):
+    """A view with changes on top."""
+
+    def __init__(self, view: View, changes: Changes) -> None:
+        super().__init__(view, changes)
+        self.close = view.close
+
+
+def _raise_if_foreign(error: Exception) -> None:
+    """Raise an error that is not the query's own, but that of a signal or of the storage."""
+    raise_interruption(error)
+    if isinstance(error, DEngineError) and not isinstance(error, Rejected):
+        raise error

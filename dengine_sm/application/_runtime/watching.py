@@ -1,0 +1,40 @@
+"""What a watched query has read, so that it runs again only when that has changed."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage.rows import Rows
+
+ReadSet: TypeAlias = dict[tuple[bytes, int], int]
+"""A hash of each row that was read, by its key and the offset from which it was read.
+
+Empty before the first run, and for a result that depends on more than rows, such as the time.
+"""
+
+
+class Recording(Overlay):
+    """Notes all reads in a read set."""
+
+    def __init__(self, rows: Rows, read: ReadSet) -> None:
+        super().__init__(rows)
+        self._read = read
+
+    def get(self, key: bytes) -> bytes | None:
+        row = super().get(key)
+        self._read[key, 0] = hash(row)
+        return row
+
+    def get_from(self, key: bytes, start: int) -> bytes | None:
+        part = super().get_from(key, start)
+        self._read[key, start] = hash(part)
+        return part
+
+
+def has_changed(read: ReadSet, rows: Rows) -> bool:
+    """Tell whether a query that has filled a read set could return something else on some rows."""
+    get = rows.get
+    return not read or any(
+        hash((row := get(key)) and row[start:]) != known for (key, start), known in read.items()
+    )

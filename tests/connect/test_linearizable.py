@@ -1,0 +1,152 @@
+"""Four workers write and query, with kills, pauses, signals, snapshots, purges and `defrag`.
+
+For a longer run: `LINEARIZABLE_ROUNDS=50 pytest tests/connect/test_linearizable.py`.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import math
+import multiprocessing
+import os
+import random
+import signal
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import attrs
+import pytest
+from cluster.linearizability import Operation, first_contradiction
+
+from dengine_sm import ClientError, Machine, NodeConfig, command, connect, query
+from dengine_sm.client import BlockingClient
+from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+
+ROUNDS = int(os.environ.get("LINEARIZABLE_ROUNDS", "1"))
+
+
+class Registers(Machine):
+    values: dict[int, str]
+
+    @command
+    def swap(self, key: int, expected: str | None, new: str) -> bool:
+        """Fails if it runs twice."""
+        if matched := self.values.get(key) == expected:
+            self.values[key] = new
+        return matched
+
+    @query
+    def read(self, key: int) -> str | None:
+        return self.values.get(key)
+
+
+class Interrupted(TimeoutError):
+    pass
+
+
+def work(directory, backend, name):
+    """Log each call before and after it is made; a kill leaves it unanswered."""
+
+    def interrupt(*_):
+        if is_armed:
+            raise Interrupted
+
+    def note(*fields):
+        os.write(history, f"{json.dumps([*fields, time.monotonic()])}\n".encode())
+
+    is_armed, rng = False, random.Random(name)
+    signal.signal(signal.SIGUSR1, interrupt)
+    config = NodeConfig(
+        node=NodeSection(data_dir=Path(directory, "data")),
+        log=LogSection(options={"segment_bytes": 8192}),
+        state_machine=StateMachineSection(storage=backend),
+        server=ServerSection(enabled=False),
+    )
+    # One worker asks the host, which must not show less than the others have seen.
+    registers = connect(Registers, config, local_queries=[False, True, None, None][int(name[0])])
+    registers.open()
+    history, seen = os.open(f"{directory}/{name}.history", os.O_WRONLY | os.O_CREAT), {}
+    for number in itertools.count():
+        key = rng.randrange(2)
+        arguments = [key, seen.get(key), f"{name}.{number}"] if rng.random() < 0.3 else [key]
+        note("call", arguments)
+        with suppress(Interrupted):
+            try:
+                is_armed = True
+                if len(arguments) == 1:
+                    result = seen[key] = registers.query(Registers.read, key)
+                else:
+                    result = registers.execute(Registers.swap, *arguments)
+            finally:
+                is_armed = False
+            note("result", result)
+        time.sleep(rng.choice([0, 0, 0.005]))
+
+
+def operations_in(file):
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
+    for (kind, arguments, began), (after, result, ended) in itertools.pairwise([*lines, [""] * 3]):
+        if kind == "call" and len(arguments) > 1:
+            key, expected, new = arguments
+            swap = Operation("cas", key, began, math.inf, new, expected)
+            yield attrs.evolve(swap, returned=ended, matched=result) if after == "result" else swap
+        elif (kind, after) == ("call", "result"):
+            yield Operation("read", arguments[0], began, ended, result)
+
+
+@pytest.mark.parametrize("backend", ["file", "sqlite", "lmdb", "rocksdb"])
+def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
+    rng, starts = random.Random(backend), itertools.count()
+
+    def start(slot):
+        name = f"{slot}-{next(starts)}"
+        process = multiprocessing.get_context("fork").Process(
+            target=work, args=(tmp_path, backend, name)
+        )
+        process.start()
+        stack.callback(process.join)
+        stack.callback(process.kill)
+        return process, tmp_path / f"{name}.history"
+
+    def progress():
+        for process, file in workers:
+            size = file.stat().st_size if file.exists() else 0
+            while not file.exists() or file.stat().st_size < size + 1000:
+                assert process.is_alive()
+                time.sleep(0.01)
+
+    def administer(action):
+        with suppress(ClientError), BlockingClient(f"unix:{tmp_path}/data/.connect/node") as client:
+            getattr(client, action)()
+
+    with ExitStack() as stack:
+        workers = [start(slot) for slot in range(4)]
+        for _ in range(ROUNDS):
+            progress()
+            for process, _ in workers:
+                os.kill(process.pid, signal.SIGSTOP)  # it falls behind a purge, unless it hosts
+                time.sleep(0.05)
+                if str(process.pid) not in (tmp_path / "data/LOCK").read_text():
+                    for action in ("take_snapshot", rng.choice(["defragment", "take_snapshot"])):
+                        administer(action)
+                os.kill(process.pid, signal.SIGCONT)
+            administer("defragment")
+            for _ in range(60):
+                os.kill(rng.choice(workers)[0].pid, signal.SIGUSR1)
+                time.sleep(0.002)
+            progress()
+            lock = (tmp_path / "data/LOCK").read_text()
+            host = next(at for at, (one, _) in enumerate(workers) if str(one.pid) in lock)
+            for slot in {host, rng.randrange(4)}:
+                workers[slot][0].kill()
+                workers[slot] = start(slot)
+        progress()
+
+    history = [one for file in tmp_path.glob("*.history") for one in operations_in(file)]
+    assert not (tmp_path / "data/log" / f"{1:020}.log").exists()
+    assert sum(one.kind == "cas" and one.matched for one in history) > 10
+    assert first_contradiction(history) is None
