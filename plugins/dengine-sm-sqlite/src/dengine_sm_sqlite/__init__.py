@@ -113,8 +113,8 @@ class SQLiteView:
 class SQLiteReader:
     """Read-only connections: one that may write deletes the log if it is the last to close."""
 
-    def __init__(self, connect: Callable[[], sqlite3.Connection]) -> None:
-        self._connect = connect
+    def __init__(self, connect: Callable[[], sqlite3.Connection], setup: str) -> None:
+        self._connect, self._setup = connect, setup
         self._idle: list[_Borrowed] | None = []
 
     def _borrow(self) -> tuple[_Borrowed, list[_Borrowed]]:
@@ -124,7 +124,9 @@ class SQLiteReader:
             return idle.pop(), idle
         except IndexError:
             pass
-        return _Borrowed(self._connect()), idle
+        borrowed = _Borrowed(self._connect())
+        borrowed.connection.execute(self._setup)  # takes a lock, so only now that it has an owner
+        return borrowed, idle
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
@@ -159,6 +161,7 @@ class SQLiteEngine(Engine):
             text = f"backend 'sqlite' needs SQLite 3.32 or newer, found {sqlite3.sqlite_version}"
             raise PluginError(text, name="sqlite")
         self._tuning = options or SQLiteOptions()
+        self._setup = f"PRAGMA cache_size = -{self._tuning.cache_bytes >> 10}"  # KiB
         self._path = directory / "state.sqlite"
         self._log = directory / "state.sqlite-wal"
         self._checkpoint = directory / "checkpoint"
@@ -178,6 +181,7 @@ class SQLiteEngine(Engine):
         with _disk_errors():
             self._writer = self._connect("rwc", _WRITER_WAIT_S)
             try:
+                self._writer.execute(self._setup)
                 self._writer.executescript(_CREATE.format(self._tuning.checkpoint_bytes))
                 self._writes = int.from_bytes(_get(self._writer, _WRITES) or b"", "big")
                 if self._writes < copied:
@@ -193,12 +197,12 @@ class SQLiteEngine(Engine):
             except BaseException:
                 self._writer.close()
                 raise
-        self._reader = SQLiteReader(lambda: self._connect("ro", _WRITER_WAIT_S))
+        self._reader = SQLiteReader(lambda: self._connect("ro", _WRITER_WAIT_S), self._setup)
 
     def open_shared_reader(self) -> SQLiteReader:
         """Open the state for reading, beside a writer in any process."""
         copied, has_ended = self._read_note()  # before the view, which cannot be older then
-        reader = SQLiteReader(lambda: self._connect("ro", _READER_WAIT_S))
+        reader = SQLiteReader(lambda: self._connect("ro", _READER_WAIT_S), self._setup)
         with _disk_errors(), ExitStack() as on_failure:
             on_failure.callback(reader.close)
             with closing(reader.view()) as view:
@@ -216,15 +220,9 @@ class SQLiteEngine(Engine):
 
     def _connect(self, mode: str, timeout_s: float) -> sqlite3.Connection:
         uri = f"{self._path.absolute().as_uri()}?mode={mode}"
-        connection = sqlite3.connect(
+        return sqlite3.connect(
             uri, timeout=timeout_s, isolation_level=None, check_same_thread=False, uri=True
         )
-        try:
-            connection.execute(f"PRAGMA cache_size = -{self._tuning.cache_bytes >> 10}")  # KiB
-        except BaseException:
-            connection.close()
-            raise
-        return connection
 
     def _limit_log(self) -> None:
         """Start the log anew when it is large, which takes a moment when no view reads from it."""
