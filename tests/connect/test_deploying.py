@@ -116,10 +116,14 @@ def test_a_query_that_catches_errors_reads_a_new_index(data):
 
 
 REPORT = """
+import threading
 from dengine_sm import after_commit, task
+
+has_service = threading.Event()
 
 @task
 def report_back() -> None:
+    has_service.wait()
     connection.execute(Site.do, "self.users[1].age = 9")
 """
 
@@ -135,6 +139,7 @@ def test_the_tasks_that_a_script_runs_deploy_nothing(data):
     script = sys.modules[old.__module__].connection = connect(edited, data)
 
     with script, connect(old, data) as service:
+        sys.modules[old.__module__].has_service.set()
         while show(service, "self.users[1].age") != "9":
             time.sleep(0.01)
 

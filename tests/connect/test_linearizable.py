@@ -44,7 +44,7 @@ class Registers(Machine):
         return self.values.get(key)
 
 
-class Interrupted(TimeoutError):
+class SignalError(TimeoutError):
     pass
 
 
@@ -53,7 +53,7 @@ def work(directory, backend, name):
 
     def interrupt(*_):
         if is_armed:
-            raise Interrupted
+            raise SignalError
 
     def note(*fields):
         os.write(history, f"{json.dumps([*fields, time.monotonic()])}\n".encode())
@@ -74,7 +74,7 @@ def work(directory, backend, name):
         key = rng.randrange(2)
         arguments = [key, seen.get(key), f"{name}.{number}"] if rng.random() < 0.3 else [key]
         note("call", arguments)
-        with suppress(Interrupted):
+        with suppress(SignalError):
             try:
                 is_armed = True
                 if len(arguments) == 1:

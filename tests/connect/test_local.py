@@ -124,7 +124,7 @@ def test_a_slow_command_or_query_delays_no_query(tmp_path, backend):
 
 
 async def test_a_slow_query_leaves_the_event_loop_and_other_queries_alone(tmp_path):
-    NAMES["released"] = released = threading.Event()
+    NAMES["released"] = threading.Event()
     async with connect_async(SITE, tmp_path) as connection:
         slow = [asyncio.create_task(show(connection, "released.wait()")) for _ in range(6)]
         await asyncio.sleep(0)
@@ -209,10 +209,13 @@ async def test_a_watch_runs_again_only_when_what_it_has_read_changes(tmp_path, d
         async with connect_async(SITE, tmp_path) as connection:
             await check(connection.execute, connection.watch(SITE.show, RUNS))
         return
-    async with node_of(SITE, tmp_path) as node, NodeServer(node) as server:
-        async with Client(server.address) as client:
-            watch = node.watch if door == "node" else client.watch_query
-            await check(node.execute, watch(SITE.show, RUNS))
+    async with (
+        node_of(SITE, tmp_path) as node,
+        NodeServer(node) as server,
+        Client(server.address) as client,
+    ):
+        watch = node.watch if door == "node" else client.watch_query
+        await check(node.execute, watch(SITE.show, RUNS))
 
 
 @pytest.mark.parametrize("code", ["len(self.users)", "[*self.users.range(5).keys()]", "self.now"])
@@ -228,7 +231,7 @@ def test_a_watch_notices_new_rows_and_the_time(tmp_path, code):
 # Signals
 
 
-class Timeout(TimeoutError):
+class SignalError(TimeoutError):
     pass
 
 
@@ -238,7 +241,7 @@ def timeouts():
 
     def interrupt(*_):
         if is_armed:
-            raised.append(Timeout())
+            raised.append(SignalError())
             raise raised[-1]
 
     def attempt(call, delay_us):
@@ -249,9 +252,9 @@ def timeouts():
             signal.setitimer(signal.ITIMER_REAL, delay_us / 1e6)
             call()
             is_armed = False
-        except Timeout as exc:
+        except SignalError as exc:
             is_armed = False
-            assert exc is raised[-1] and type(exc) is Timeout
+            assert exc is raised[-1] and type(exc) is SignalError
             return True
         assert len(raised) == before or raised[-1] in ignored, "it was swallowed"
         return False
