@@ -67,13 +67,10 @@ class Tree:
     ) -> None:
         self._prefix, self._get, self._changes, self._fail = prefix + b"o", get, changes, fail
 
-    def _row(self, number: int) -> bytes | None:
-        key = self._prefix + _number(number)
-        return self._changes[key] if key in self._changes else self._get(key)
-
     def _page(self, number: int) -> tuple[bytes, _Page]:
         """Return the row of a page, and the page."""
-        if row := self._row(number):
+        key = self._prefix + _number(number)
+        if row := self._changes[key] if key in self._changes else self._get(key):
             return row, _pages.get(row) or _cached(row, decode_prefix(row))
         if number == _ROOT:
             return b"", ([], [])
@@ -82,14 +79,19 @@ class Tree:
     def _set(self, number: int, row: bytes | None) -> None:
         self._changes[self._prefix + _number(number)] = row
 
+    def _store(self, number: int, page: _Page) -> None:
+        self._set(number, row := encode(page))
+        _cached(row, page)
+
     def span(self) -> tuple[int, int]:
         """Return the range of the numbers in the keys of its rows."""
-        return _COUNT, decode_prefix(self._row(_COUNT) or b"\1")
+        key = self._prefix + _number(_COUNT)
+        return _COUNT, decode_prefix(self._changes.get(key) or self._get(key) or b"\1")
 
     def _new_page(self, page: _Page) -> int:
         _, number = self.span()
         self._set(_COUNT, encode(number + 1))
-        self._set(number, encode(page))
+        self._store(number, page)
         return number
 
     def _descend(self, entry: bytes) -> tuple[list[_Step], int, bytes, list[bytes]]:
@@ -115,7 +117,7 @@ class Tree:
         while len(row) > _PAGE_BYTES and len(entries) >= _LEAST_ENTRIES:
             left, bound, right = _halves(entries, children)
             if path:
-                self._set(number, encode(left))
+                self._store(number, left)
                 number, entries, children, at = path.pop()
                 entries = _with(entries, at, bound)
                 children = _with(children, at + 1, self._new_page(right))
@@ -156,7 +158,7 @@ class Tree:
             number, entries, children, at = path.pop()
             entries, children = [*entries], [*children]
             del children[at], entries[max(at - 1, 0) : max(at, 1)]
-        self._set(number, encode((entries, children)))
+        self._store(number, (entries, children))
 
     def walk(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
         """Return an iterator of the entries with `start <= entry < stop`."""

@@ -191,28 +191,36 @@ class Collection(Type):
                 lambda data: {key.decode(k): value.decode(v) for k, v in map(array, array(data))},
             )
 
-        def paired(items: Any) -> Any:
-            codecs = parts * len(items) if self.is_open else parts
-            if len(codecs) != len(items):
-                raise TypeError(f"expected {len(codecs)} items, observed {items!r:.80}")
-            return zip(codecs, items, strict=True)
+        is_open, numbered, is_ordered = self.is_open, [*enumerate(parts)], cls in (list, tuple)
+
+        def counted(items: Any) -> Any:
+            if len(items) != len(parts):
+                raise TypeError(f"expected {len(parts)} items, observed {items!r:.80}")
+            return items
 
         def encode(given: Any) -> Any:
-            items = [codec.encode(item) for codec, item in paired(check(given))]
-            return items if cls in (list, tuple) else sorted(items, key=repr)
+            if not is_open:
+                counted(check(given))
+                return [one.encode(given[at]) for at, one in numbered]
+            items = [parts[0].encode(item) for item in check(given)]
+            return items if is_ordered else sorted(items, key=repr)
+
+        def decode(data: Any) -> Any:
+            if is_open:
+                return cls([parts[0].decode(item) for item in array(data)])
+            counted(array(data))
+            return cls([one.decode(data[at]) for at, one in numbered])
 
         def identify(given: Any) -> Any:
             if cls is frozenset:
                 items = given if isinstance(given, set | frozenset) else check(given)
                 return {"f": sorted(map(parts[0].identify, items), key=repr)}
             items = given if isinstance(given, tuple) else check(given)
-            return [codec.identify(item) for codec, item in paired(items)]
+            if is_open:
+                return [parts[0].identify(item) for item in items]
+            return [one.identify(item) for one, item in zip(parts, counted(items), strict=True)]
 
-        return Codec(
-            encode,
-            lambda data: cls([one.decode(item) for one, item in paired(array(data))]),
-            identify,
-        )
+        return Codec(encode, decode, identify)
 
 
 class Document(Type):
