@@ -11,6 +11,8 @@ from typing import Any
 
 import cbor2
 
+_MALFORMED = (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError)
+
 encode = cbor2.dumps
 """Encode arrays, integers, bytes, text and None."""
 
@@ -25,6 +27,15 @@ def decode_pair(data: bytes) -> tuple[Any, Any]:
     return first, cbor2.load(stream) if stream.tell() < len(data) else None
 
 
+def split_first(data: bytes) -> tuple[Any, bytes]:
+    """Do what `decode_any` does, and also return the bytes after the item."""
+    stream = io.BytesIO(data)
+    try:
+        return cbor2.load(stream), data[stream.tell() :]
+    except _MALFORMED as exc:
+        raise ValueError(f"not CBOR: {exc}") from exc
+
+
 def decode_any(data: bytes) -> Any:
     """Decode the first item of bytes that anybody may have written.
 
@@ -33,7 +44,7 @@ def decode_any(data: bytes) -> Any:
     """
     try:
         return cbor2.loads(data)
-    except (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError) as exc:
+    except _MALFORMED as exc:
         raise ValueError(f"not CBOR: {exc}") from exc
 
 

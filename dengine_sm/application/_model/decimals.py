@@ -11,7 +11,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, TypeVar
 
-from dengine_sm._base.codec import decode_pair, encode
+from dengine_sm._base.codec import decode_any, encode
 
 T = TypeVar("T")
 
@@ -41,10 +41,10 @@ def suffix() -> bytes:
     return b"" if (context := own_context()) is None else encode(_described(context))
 
 
-def context_in(call: bytes) -> decimal.Context | None:
-    """Return the context that follows an encoded call, if any; raise TypeError for a wrong one."""
+def context_in(suffix: bytes) -> decimal.Context | None:
+    """Return the context in what follows a call, if any; raise TypeError for a wrong one."""
     try:
-        if type(described := decode_pair(call)[1]) is not list:
+        if not suffix or type(described := decode_any(suffix)) is not list:
             return None
         precision, rounding, least, greatest, capitals, clamp, traps = described
         signals = [_SIGNALS[name] for name in traps]

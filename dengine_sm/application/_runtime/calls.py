@@ -13,13 +13,12 @@ Anything else is rejected. Nothing that a client sends becomes a log entry by it
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from decimal import Context
 from typing import Any
 
 import attrs
 
-from dengine_sm._base.codec import decode_any, encode
+from dengine_sm._base.codec import encode, split_first
 from dengine_sm._base.deprecation import adapter
 from dengine_sm.application._model import decimals
 from dengine_sm.application._model.definition import MachineClass
@@ -62,6 +61,8 @@ class Call:
     """The caller's idempotency key."""
     context: Context | None = None
     """The caller's `decimal` context, unless it is the default one."""
+    spare: Sequence[Any] | None = None
+    """The arguments as they were decoded to be checked, until an evaluation takes them."""
 
     @property
     def codec_of(self) -> Callable[[Type], Codec]:
@@ -83,9 +84,14 @@ class Call:
 
 def decoded(data: bytes) -> Any:
     """Return the CBOR item of a command; None if it is none."""
-    with suppress(ValueError):
-        return decode_any(data) if data else None
-    return None
+    return _split(data)[0]
+
+
+def _split(data: bytes) -> tuple[Any, bytes]:
+    try:
+        return split_first(data) if data else (None, b"")
+    except ValueError:
+        return None, b""
 
 
 def call_in(item: Any) -> Call | None:
@@ -141,7 +147,7 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
     Raises:
         TypeError: it is one of the nodes' own entries, or a call that does not fit the class.
     """
-    item = decoded(data)
+    item, suffix = _split(data)
     is_announcement = type(item) is list and item[:1] == ["node"]
     if (
         is_announcement
@@ -154,8 +160,8 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
         return data
     try:
         if call.version <= newest.version or call.data_name not in (None, newest.data_name):
-            arguments_of(newest, call)
-            call.context = decimals.context_in(data)
+            call.spare = arguments_of(newest, call)
+            call.context = decimals.context_in(suffix)
         else:
             call.values = []  # not checked, so not logged; it is rejected
     except TypeError as exc:
@@ -165,14 +171,15 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
 
 def query_in(machine: MachineClass, data: bytes) -> tuple[Call, list[Any]]:
     """Return a client's query of the class in force, and its arguments; or raise TypeError."""
-    call = call_in(decoded(data))
+    item, suffix = _split(data)
+    call = call_in(item)
     if call is not None and call.data_name not in (None, machine.data_name):
         raise TypeError(f"this node runs {machine.data_name}, not {call.data_name!r:.80}")
     if call is None or not isinstance(machine.operations.get(call.name), Query):
         raise TypeError("expected a query that this version of the machine has")
     if call.name not in getattr(machine.versions.get(call.version), "operations", ()):
         call.version = machine.version
-    call.context = decimals.context_in(data)
+    call.context = decimals.context_in(suffix)
     return call, arguments_of(machine, call)
 
 

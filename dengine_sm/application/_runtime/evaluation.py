@@ -193,6 +193,9 @@ class Evaluation:
 
     def arguments_of(self, call: Call) -> Sequence[Any]:
         """Decode the arguments, by the version that encoded them."""
+        spare, call.spare = call.spare, None
+        if spare is not None:
+            return spare
         caller = calls.caller_of(self.newest, call.version, call.name)
         return caller.decode(call.values, call.codec_of)
 
