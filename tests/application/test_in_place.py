@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel
 from support.applications import node_of, program
+from support.site import site
 
 from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query, table
 from dengine_sm.application._model.scope import Scope
@@ -347,3 +348,20 @@ def test_a_lookup_reads_nothing_that_an_insert_of_another_key_changes(box):
     box.lists["b"], box.people[3] = [], Person(email="three")
 
     assert before == rows_read() != []
+
+
+def test_a_query_keeps_only_the_flat_values_that_it_holds_or_has_changed():
+    machine = site(
+        ("visited: list[Address] = dataclasses.field(default_factory=list)", ""),
+        ("home: Address | None = None", ""),
+        more="import weakref",
+    )()
+    machine.do("for key in range(300): self.users[key] = User('')")
+    alive = "sum(bool(one()) for one in [*map(weakref.ref, self.users.values())])"
+    held = "(first := self.users[0], sum(one.age for one in self.users.values()))"
+
+    assert int(machine.show(alive)) < 100
+    assert machine.show(f"{held}[0] is self.users[0]") == "True"
+    for change in (f"setattr({held}[0], 'age', 1)", f"setattr(self.users[1], 'age', 1), {held}"):
+        with pytest.raises(TypeError, match="a query changed the state"):
+            machine.show(change)

@@ -11,16 +11,19 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import copy
 from operator import is_
+from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm.application._containers.containers import COPIES, Changes, StateDict, StateList
-from dengine_sm.application._containers.layout import Column
+from dengine_sm.application._containers.layout import PLAIN, Column
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 Slot: TypeAlias = tuple[bytes, Any]
 """The key of a field's row, and a place in the field."""
+
+_SWEPT = 64
 
 
 class Loan:
@@ -61,6 +64,8 @@ class Loans:
         """For each inner call: the loans that it has reached, and their values then."""
         self._stale: list[Loan] = []
         """Values that a failed inner call has changed; their slots have the earlier ones."""
+        self.recent: list[Slot] | None = None
+        """In a query: the slots that were lent since the last `_sweep`."""
 
     def _note(self, slot: Slot) -> Loan | None:
         loan = self._held.get(slot)
@@ -75,7 +80,21 @@ class Loans:
         loan = self._note(slot) if self._undo else self._held.get(slot)
         if loan is None:
             loan = self._held[slot] = Loan(column.unpack(row), row, column, save)
+            if (recent := self.recent) is not None and loan.contents is not None:
+                if len(recent) == _SWEPT:
+                    self._sweep(recent)
+                recent.append(slot)
         return loan.value
+
+    def _sweep(self, recent: list[Slot]) -> None:
+        """Forget the flat values that a query has let go of, so that a scan needs no memory."""
+        held, unused = self._held, Loan([], b"", PLAIN, PLAIN.replacing)
+        references = getrefcount(unused.value)
+        for slot in recent:
+            loan = held.get(slot)
+            if loan and getrefcount(loan.value) == references and not loan.has_changed():
+                del held[slot]
+        recent.clear()
 
     def put(self, slot: Slot, loan: Loan) -> None:
         """Note a value that was stored, and that the command still has."""
@@ -95,7 +114,7 @@ class Loans:
     def settle(self) -> None:
         """Store the values that have changed, and forget all."""
         held, stale = self._held, self._stale
-        self._held, self._stale = {}, []
+        self._held, self._stale, self.recent = {}, [], None
         for loan in stale:
             if loan.has_changed():
                 raise TypeError(

@@ -108,6 +108,8 @@ class Scope:
         if loans is not None:
             # Outside of a call, a test may have changed values in place.
             (loans.begin if rows.has_savepoint else loans.settle)()
+            if not rows.has_savepoint:
+                loans.recent = [] if read_only else None
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
         is_traced = self.binding.lacks_fields and savepoint == 1 and not read_only
         untraced = ORIGINS.set(Origins()) if is_traced else None
