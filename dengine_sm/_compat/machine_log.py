@@ -11,6 +11,7 @@ Seeds, the order of timers and which entries are rejected are part of that forma
 
 from __future__ import annotations
 
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
@@ -21,6 +22,7 @@ from dengine_sm.application._model import migration, offers, schema
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Operation
+from dengine_sm.application._model.timers import ROUNDS_DOWN
 from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Progress
@@ -147,7 +149,9 @@ class Replay(Evaluation):
 
 def replay(state: ApplicationState, *chunk: Any) -> int:
     """Implement `EarlierLog`."""
-    return Replay(state).apply(*chunk)
+    context = copy_context()
+    context.run(ROUNDS_DOWN.set, True)
+    return context.run(Replay(state).apply, *chunk)
 
 
 def unreadable(machine: MachineClass, what: str, error: Exception) -> DEngineError:

@@ -203,14 +203,14 @@ class Machine:
         self: M, delay: timedelta, call: Command[M, P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> Timer:
         """Run a command once, after so much time of the log has passed."""
-        due_ms = self.__scope__.elapsed_ms + delay // _MILLISECOND
+        due_ms = self.__scope__.elapsed_ms + self.__scope__.timers.in_ms(delay)
         return _schedule(self, 0, due_ms, call, args, kwargs)
 
     def call_at(
         self: M, when: datetime, call: Command[M, P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> Timer:
         """Run a command once, when the wall clock shows a time, or soon after."""
-        return _schedule(self, 1, (when - EPOCH) // _MILLISECOND, call, args, kwargs)
+        return _schedule(self, 1, self.__scope__.timers.in_ms(when - EPOCH), call, args, kwargs)
 
     if TYPE_CHECKING:
         cancel: Any  # so that a command of this name may have any signature

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from datetime import timedelta
 from functools import lru_cache
 from hashlib import sha256
 from types import CodeType
@@ -39,6 +41,9 @@ _ZERO = 1 << 63
 """Added to times, which may be negative."""
 _NOTHING_DUE = [[NEVER, b""], [NEVER, b""]]
 _VALUES = Column(Codec(list, tuple))
+MILLISECOND = timedelta(milliseconds=1)
+ROUNDS_DOWN = ContextVar("rounds_down", default=False)
+"""Set while calls of release 6286cdb are replayed: their timers have to run where they did."""
 
 
 def next_deadline(row: bytes | None, time_ms: int, elapsed_ms: int) -> int | None:
@@ -138,6 +143,11 @@ class Timers(StateDict[int, Scheduled]):
         """Cancel all timers."""
         for number in self:
             del self[number]
+
+    @staticmethod
+    def in_ms(time: timedelta) -> int:
+        """Round a due time up, so that no timer runs early."""
+        return time // MILLISECOND if ROUNDS_DOWN.get() else -(-time // MILLISECOND)
 
     def call_of(self, operation: Operation[Any, Any, Any], args: Sequence[Any]) -> bytes:
         """Return a call for a timer, and store the types of its arguments."""
