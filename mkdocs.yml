@@ -64,6 +64,7 @@ nav:
       - howto/web-service.md
       - howto/choose-an-interface.md
       - howto/choose-a-backend.md
+      - howto/split-a-machine.md
       - howto/test-an-application.md
       - howto/deploy.md
   - Call a server:

@@ -96,7 +96,9 @@ def code_of(machine: type[Machine], directory: Directory) -> Code:
     is_known = (
         has_file(machine) and (_MAIN[0] if package in _MAIN else machine.__module__) in modules
     )
-    modules[CLASS] = offer_of(machine)[machine.version].hex() + (
+    # A script's subclass may add commands, in a module that the host has not loaded.
+    methods = _digest(" ".join(sorted(machine.operations)).encode())
+    modules[CLASS] = f"{offer_of(machine)[machine.version].hex()} {methods}" + (
         "" if is_known else f" {id(machine)}"
     )
     # The token is left out of the configuration's repr.

@@ -14,9 +14,16 @@ from dengine_sm._base.bridge import is_own_thread
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.where import Directory, NotLocalError, Where, resolve
-from dengine_sm.application import Command, Machine, Operation, Query, require, result_of
+from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application.failures import InvalidCallError
-from dengine_sm.application.internal import CURRENT, ReadableState, ReadSet, check_key, decimals
+from dengine_sm.application.internal import (
+    CURRENT,
+    ReadableState,
+    ReadSet,
+    check_key,
+    decimals,
+    own_method,
+)
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ConfigError
 
@@ -146,13 +153,13 @@ class _Base(Generic[M]):
         return self._opener.bridge()
 
     def _fields(self, call: Command[Any, Any, Any], args: Any, kwargs: Any) -> list[Any]:
-        require(Command, call, self._machine)
+        call = own_method(Command, call, self._machine)
         return call.fields(args, kwargs)
 
     def _local_query(
         self, call: Query[Any, Any, R], args: Any, kwargs: Any
     ) -> Callable[[ReadableState], R]:
-        require(Query, call, self._machine)
+        call = own_method(Query, call, self._machine)
         if call.versions.get(call.version) is self._machine.versions.get(call.version):
             return lambda state: state.call(call, args, kwargs)
         # A notebook has defined the class again, and with it those of arguments and results.
@@ -226,7 +233,7 @@ class Connection(_Base[M]):
             return self._local().run(self._local_query(call, args, kwargs))
         except NotLocalError as exc:
             misfit = exc.misfit
-        require(Query, call, self._machine)
+        call = own_method(Query, call, self._machine)
         query, bridge = call.to_bytes(args, kwargs), self._bridge()
         return self._result(call, bridge.run(bridge.link.query(query, misfit), self._timeout_s))
 
@@ -234,7 +241,7 @@ class Connection(_Base[M]):
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Generator[R, None, None]:
         """Yield what a query returns, and again whenever that has changed; outlasts a takeover."""
-        require(Query, call, self._machine)
+        call = own_method(Query, call, self._machine)
         watch = _Watch(call.to_bytes(args, kwargs))
         try:
             local = self._local()
@@ -316,7 +323,7 @@ class AsyncConnection(_Base[M]):
             return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
         except NotLocalError as exc:
             misfit = exc.misfit
-        require(Query, call, self._machine)
+        call = own_method(Query, call, self._machine)
         query, bridge = call.to_bytes(args, kwargs), self._bridge()
         work = bridge.link.query(query, misfit)
         return self._result(call, await bridge.run_async(work, self._timeout_s))
@@ -325,7 +332,7 @@ class AsyncConnection(_Base[M]):
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncGenerator[R]:
         """Yield what a query returns, and again whenever that has changed; outlasts a takeover."""
-        require(Query, call, self._machine)
+        call = own_method(Query, call, self._machine)
         watch = _Watch(call.to_bytes(args, kwargs))
         try:
             local = await self._local()

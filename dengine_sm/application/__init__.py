@@ -38,7 +38,7 @@ from dengine_sm.application._runtime.host import Application
 from dengine_sm.application._runtime.idempotency import IdempotencyKeyReused
 from dengine_sm.application._types.hints import StoredAs
 from dengine_sm.application.failures import CommandFailed, Rejected, SchemaError, UnreadableResult
-from dengine_sm.application.machine import Machine, Timer
+from dengine_sm.application.machine import Machine, Part, Timer
 
 __all__ = [
     "Application",
@@ -50,6 +50,7 @@ __all__ = [
     "Machine",
     "Operation",
     "Page",
+    "Part",
     "PendingTask",
     "Query",
     "Rejected",

@@ -9,7 +9,7 @@ from dengine_sm.application._model import decimals, migration
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.migration import Declarations, declarations_of
 from dengine_sm.application._model.offers import offer_of
-from dengine_sm.application._model.operations import Parsed
+from dengine_sm.application._model.operations import Parsed, own_method
 from dengine_sm.application._model.scope import OwnRows, Scope
 from dengine_sm.application._model.tasks import CURRENT
 from dengine_sm.application._model.timers import Reader, Scheduled

@@ -1,7 +1,8 @@
 """`Machine`: a replicated state machine as an ordinary, typed class.
 
 The annotated fields are the state, methods marked with `command` change it, methods marked with
-`query` read it. A machine works without a node, too: in a test, call its methods.
+`query` read it. A machine works without a node, too: in a test, call its methods. A large
+one inherits from several classes of `Part`.
 """
 
 from __future__ import annotations
@@ -13,19 +14,20 @@ from datetime import datetime, timedelta
 from functools import partial
 from pkgutil import resolve_name
 from random import Random
+from types import FrameType
 from typing import TYPE_CHECKING, Any, ClassVar, NewType, ParamSpec, Self, TypeVar, cast
 
 from dengine_sm.application._containers import layout
-from dengine_sm.application._model import definition
+from dengine_sm.application._model import definition, unstored
 from dengine_sm.application._model.definition import Field
-from dengine_sm.application._model.operations import Command, Operation, require
+from dengine_sm.application._model.operations import Command, Operation, of_part, require
 from dengine_sm.application._model.scope import BareScope, Scope
 from dengine_sm.application._runtime.host import Application
 from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.plugins import Backend, hookimpl
 
 P = ParamSpec("P")
-M = TypeVar("M", bound="Machine")
+M = TypeVar("M", bound="Part")
 
 Timer = NewType("Timer", int)
 """What `call_later` and `call_at` return: store it, and `cancel` with it."""
@@ -46,7 +48,7 @@ class _PlainField:
     def __init__(self, name: str, default: Any) -> None:
         self._name, self._default = name, default
 
-    def __get__(self, machine: Machine | None, owner: type) -> Any:
+    def __get__(self, machine: Part | None, owner: type) -> Any:
         return self._default if machine is None else machine.__scope__.read(self._name)
 
 
@@ -56,7 +58,7 @@ class _ContainerField:
     def __init__(self, name: str, declared: Any) -> None:
         self._name, self._declared = name, declared
 
-    def __get__(self, machine: Machine | None, owner: type) -> Any:
+    def __get__(self, machine: Part | None, owner: type) -> Any:
         name = self._name
         if machine is not None:
             scope = machine.__scope__
@@ -70,7 +72,7 @@ class _ContainerField:
 class _Now:
     """Reads the time of the scope; on the class, it is the epoch."""
 
-    def __get__(self, machine: Machine | None, owner: type) -> datetime:
+    def __get__(self, machine: Part | None, owner: type) -> datetime:
         if machine is None:
             return EPOCH
         scope = machine.__scope__
@@ -78,20 +80,17 @@ class _Now:
         return EPOCH + scope.time_ms * _MILLISECOND
 
 
-class Machine:
-    """Base of application state machines.
+class Part:
+    """Some fields and methods of a `Machine`, which inherits them: `class Site(Users, Machine)`.
 
-    `class Inventory(Machine, version=1)` declares fields and methods. A field is a `dict`, `set`,
-    `list` or `Table`, which begins empty, or a single value with a default.
-
-    Stored data is identified by the name of the root class; `data_name` keeps that of a class that
-    was renamed or deleted. `dropped` names fields that were removed, so that their data is deleted.
-    `key_retention` is how long idempotency keys are remembered, 24 hours unless given.
+    A part inherits from the parts that it uses. It has no version and its name is not stored, so
+    fields and methods can move between parts. In a test, an instance of a part works by itself.
+    `dropped` names fields that were removed, so that their data is deleted.
     """
 
     fields: ClassVar[Mapping[str, Field]] = {}
     operations: ClassVar[Mapping[str, Operation[Any, Any, Any]]] = {}
-    versions: ClassVar[Mapping[int, type[Machine]]] = {}
+    versions: ClassVar[Mapping[int, type[Self]]] = {}
     """The class of each version that this code knows."""
     version: ClassVar[int] = 0
     data_name: ClassVar[str] = ""
@@ -101,49 +100,21 @@ class Machine:
     """For fields whose type differs from that in the version before: what converts a value."""
     __dropped__: ClassVar[frozenset[str]] = frozenset()
     __key_retention_ms__: ClassVar[int] = timedelta(hours=24) // _MILLISECOND
+    __parts__: ClassVar[frozenset[str]] = frozenset()
+    __body__: ClassVar[definition.Body]
 
     now: datetime = cast("datetime", _Now())
     """When the command runs; never before the time of an earlier one."""
     __scope__: Scope
 
-    def __init_subclass__(
-        cls,
-        *,
-        version: int = 1,
-        data_name: str = "",
-        dropped: Iterable[str] = (),
-        key_retention: timedelta | None = None,
-    ) -> None:
+    def __init_subclass__(cls, *, dropped: Iterable[str] = (), **others: object) -> None:
         """Read the types of fields and methods; raise TypeError for what cannot work."""
-        frame = sys._getframe(1)
-        definition.check_body(cls, Machine, _RESERVED)
-        if version <= cls.version:
-            raise TypeError(
-                f"{cls.__name__}: inherits the data of {cls.data_name}, whose version "
-                f"{cls.version} has to stay as it is: expected version={cls.version + 1} or more"
-            )
-        if key_retention is not None:
-            if not isinstance(key_retention, timedelta) or key_retention < _MILLISECOND:
-                raise TypeError(f"{cls.__name__}: expected a positive timedelta as key_retention")
-            cls.__key_retention_ms__ = key_retention // _MILLISECOND
-        cls.version = version
-        cls.defined_at = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        cls.data_name = data_name or cls.data_name or cls.__name__
-        cls.versions = {**cls.versions, version: cls}
-        own = definition.fields_of(cls, cls.fields, frame.f_locals)
-        cls.converters = definition.converters_of(cls, cls.fields, own)
-        cls.fields = {**cls.fields, **own}
-        cls.__dropped__ |= {dropped} if isinstance(dropped, str) else {*dropped}
-        if declared := cls.__dropped__ & {one.stored_as for one in cls.fields.values()}:
-            raise TypeError(f"{cls.__name__}.{min(declared)}: is dropped, and still declared")
-        cls.operations = definition.operations_of(cls, frame.f_locals)
-        for name, operation in cls.operations.items():
-            setattr(cls, name, operation)
-        for name, field in cls.fields.items():
-            if field.container is None:
-                setattr(cls, name, _PlainField(name, field.default))
-            else:
-                setattr(cls, name, _ContainerField(name, getattr(cls, name, None)))
+        if others:
+            raise TypeError(f"{cls.__name__}: a part has no {min(others)}: give it to the Machine")
+        if cls.__module__ != __name__:
+            _read(cls, sys._getframe(1))
+            cls.data_name, cls.versions = cls.__name__, cast("Any", {0: cls})
+            _define(cls, Machine, dropped)
 
     def __init__(self) -> None:
         BareScope(self)
@@ -151,7 +122,7 @@ class Machine:
     def __setattr__(self, name: str, value: Any) -> None:
         field = self.fields.get(name)
         if field is None:
-            raise AttributeError(f"{type(self).__name__} declares no field {name!r}")
+            raise AttributeError(unstored.no_field(type(self), name))
         if field.container is None:
             self.__scope__.write(name, value)
         elif value is not getattr(self, name):  # it is after `+=` or `|=`, which change it in place
@@ -166,20 +137,6 @@ class Machine:
         scope = BareScope(copy, dict(self.__scope__.rows.scan(b"", None)))
         scope.set_times(self.__scope__.time_ms, self.__scope__.elapsed_ms)
         return copy
-
-    @classmethod
-    @hookimpl
-    def dengine_sm_backends(cls) -> list[Backend]:
-        """Return the backend that an entry point gets when it names this class."""
-
-        def workload() -> Any:
-            return resolve_name("dengine_sm.conformance.machine:machine_workload")(cls)
-
-        summary = inspect.cleandoc(cls.__doc__ or "").partition("\n")[0]
-        create = partial(Application, cls)
-        return [
-            Backend(cls.__qualname__, create, summary=summary, workload=workload, on_engine=create)
-        ]
 
     # What commands use
 
@@ -224,11 +181,127 @@ class Machine:
             return self.timers.pop(timer, None) is not None
 
 
+class Machine(Part):
+    """Base of application state machines.
+
+    `class Inventory(Machine, version=1)` declares fields and methods. A field is a `dict`, `set`,
+    `list` or `Table`, which begins empty, or a single value with a default. A subclass needs a
+    higher version, unless it only adds or overrides methods.
+
+    Stored data is identified by the name of the first class that inherits from `Machine`;
+    `data_name` keeps that of a class that was renamed or deleted. `dropped` names fields that were
+    removed, so that their data is deleted. `key_retention` is how long idempotency keys are
+    remembered, 24 hours unless given.
+    """
+
+    def __init_subclass__(
+        cls,
+        *,
+        version: int | None = None,
+        data_name: str = "",
+        dropped: Iterable[str] = (),
+        key_retention: timedelta | None = None,
+    ) -> None:
+        """Read the types of fields and methods; raise TypeError for what cannot work."""
+        _read(cls, sys._getframe(1))
+        base = _extended_by(cls)
+        if key_retention is not None:
+            if not isinstance(key_retention, timedelta) or key_retention < _MILLISECOND:
+                raise TypeError(f"{cls.__name__}: expected a positive timedelta as key_retention")
+            cls.__key_retention_ms__ = key_retention // _MILLISECOND
+        if version is not None and version <= base.version:
+            raise _needs_version(cls, base)
+        cls.version = version or base.version or 1
+        others = [one for one in cls.__mro__ if vars(one).get("versions") != {0: one}]  # no parts
+        inherited = next(vars(one)["data_name"] for one in others if "data_name" in vars(one))
+        cls.data_name = data_name or inherited or cls.__name__
+        cls.versions = cast("Any", {**base.versions, cls.version: cls})
+        _define(cls, base, dropped)
+
+    @classmethod
+    @hookimpl
+    def dengine_sm_backends(cls) -> list[Backend]:
+        """Return the backend that an entry point gets when it names this class."""
+
+        def workload() -> Any:
+            return resolve_name("dengine_sm.conformance.machine:machine_workload")(cls)
+
+        summary = inspect.cleandoc(cls.__doc__ or "").partition("\n")[0]
+        create = partial(Application, cls)
+        return [
+            Backend(cls.__qualname__, create, summary=summary, workload=workload, on_engine=create)
+        ]
+
+
+def _extended_by(cls: type[Machine]) -> type[Machine]:
+    """Return the machine whose data a class inherits; `Machine` itself if there is none."""
+    bases = [one for one in cls.__bases__ if issubclass(one, Machine) and one is not Machine]
+    # Subclasses without a version share the very mapping of the class that declares it.
+    if any(one.fields is not bases[0].fields for one in bases):
+        raise TypeError(
+            f"{cls.__name__}: expected one Machine among its bases: to combine "
+            f"{' and '.join(one.__name__ for one in bases)}, let them inherit from Part instead, "
+            f"and add Machine to the bases of {cls.__name__}"
+        )
+    return bases[0] if bases else Machine
+
+
+def _needs_version(cls: type, base: type[Machine]) -> TypeError:
+    return TypeError(
+        f"{cls.__name__}: inherits the data of {base.data_name}, whose version {base.version} has "
+        f"to stay as it is: expected version={base.version + 1} or more. To split one machine "
+        "into several classes, let them inherit from Part"
+    )
+
+
+def _read(cls: type[Part], frame: FrameType) -> None:
+    """Note the body of a class, before anything is added to it."""
+    cls.__body__ = definition.body_of(cls, _RESERVED, frame.f_locals)
+    cls.defined_at = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+def _define(cls: type[Part], base: type[Machine], dropped: Iterable[str]) -> None:
+    """Combine a class with its parts and the machine that it extends."""
+    bodies = definition.bodies_of(cls)
+    added = [body for body in bodies if body.cls not in base.__mro__]
+    cls.__parts__ = frozenset(
+        body.cls.__name__ for body in bodies if not issubclass(body.cls, Machine)
+    )
+    cls.__dropped__ = frozenset([dropped] if isinstance(dropped, str) else dropped).union(
+        *(vars(one).get("__dropped__", ()) for one in cls.__mro__)
+    )
+    is_new_version = cls.version > base.version
+    if base.version and not is_new_version:
+        is_same = (cls.data_name, cls.__dropped__) == (base.data_name, base.__dropped__)
+        if not is_same or any(body.fields for body in added):
+            raise _needs_version(cls, base)
+        cls.fields, cls.converters = base.fields, base.converters
+    else:
+        cls.fields = definition.fields_of(cls, base.fields, added)
+        cls.converters = definition.converters_of(base.fields, added)
+    if not (base.version and is_new_version):  # there, releases have ignored such an attribute
+        definition.require_unhidden(bodies, added)
+    if declared := cls.__dropped__ & {one.stored_as for one in cls.fields.values()}:
+        raise TypeError(f"{cls.__name__}.{min(declared)}: is dropped, and still declared")
+    cls.operations = definition.operations_of(cls, bodies)
+    for name, operation in cls.operations.items():
+        # A needless copy would hide the override of a sibling from `super()`.
+        is_inherited = getattr(getattr(cls, name), "function", None) is operation.function
+        if is_new_version or name in vars(cls) or not is_inherited:
+            setattr(cls, name, operation)
+    for name, field in cls.fields.items():
+        if field.container is None:
+            setattr(cls, name, _PlainField(name, field.default))
+        else:
+            setattr(cls, name, _ContainerField(name, getattr(cls, name, None)))
+    unstored.check(cls, Machine)
+
+
 def _schedule(
-    machine: Machine, by_wall_clock: int, due_ms: int, call: Any, args: Any, kwargs: Any
+    machine: Part, by_wall_clock: int, due_ms: int, call: Any, args: Any, kwargs: Any
 ) -> Timer:
     require(Command, call)
-    if call.name not in machine.operations:
+    if call.name not in machine.operations or not (call.version or of_part(type(machine), call)):
         raise TypeError(f"expected a command of {type(machine).__name__}, observed {call!r}")
     operation, timers = machine.operations[call.name], machine.__scope__.timers
     data = timers.call_of(operation, operation.bind(args, kwargs))

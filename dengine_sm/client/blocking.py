@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from dengine_sm._base.bridge import LoopThread
-from dengine_sm.application import Machine, Query
+from dengine_sm.application import Part, Query
 from dengine_sm.client.client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock
 from dengine_sm.client.watch import Changes
@@ -21,7 +21,7 @@ from dengine_sm.node.session import Once, Session
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-M = TypeVar("M", bound=Machine)
+M = TypeVar("M", bound=Part)
 T_co = TypeVar("T_co", covariant=True)
 LeaseT = TypeVar("LeaseT", bound=Lease, covariant=True)
 LockT = TypeVar("LockT", bound=Lock, covariant=True)

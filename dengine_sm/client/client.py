@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from dengine_sm._base import inputs
 from dengine_sm._base.deprecation import loaded, old_parameters
 from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.application import Command, Machine, Query, require, result_of
+from dengine_sm.application import Command, Part, Query, require, result_of
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.application.internal import close_sessions
 from dengine_sm.client.batches import Batcher
@@ -52,7 +52,7 @@ from dengine_sm.rpc.unix import path_in
 
 P = ParamSpec("P")
 R = TypeVar("R")
-M = TypeVar("M", bound=Machine)
+M = TypeVar("M", bound=Part)
 
 SERVICE = "/dengine_sm.v1.NodeService/"
 _CLOSE_S = 1.0

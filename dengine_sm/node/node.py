@@ -59,7 +59,7 @@ from dengine_sm.node.status import CutOffError, NodeStatistics, NodeStatus
 from dengine_sm.snapshots import SnapshotStore, send_files
 
 if TYPE_CHECKING:
-    from dengine_sm.application import Command, Machine, Query
+    from dengine_sm.application import Command, Machine, Part, Query
 
 _LINEARIZABLE = ReadConsistency.LINEARIZABLE
 _EVENTUAL = ReadConsistency.EVENTUAL
@@ -72,7 +72,7 @@ _NOTHING: Any = object()
 
 P = ParamSpec("P")
 R = TypeVar("R")
-M = TypeVar("M", bound="Machine")
+M = TypeVar("M", bound="Part")
 
 logger = logging.getLogger("dengine_sm.node")
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import ParamSpec, TypeAlias, TypeVar, cast
 
 from dengine_sm._base.retries import Backoff
-from dengine_sm.application import Command, Machine, require, result_of
+from dengine_sm.application import Command, Part, require, result_of
 from dengine_sm.application.internal import check_key
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import DEngineError, ProposalOutcomeUnknown, SessionExpiredError
@@ -20,7 +20,7 @@ from dengine_sm.kv.results import SEQUENCE_PASSED, SESSION_UNKNOWN
 
 P = ParamSpec("P")
 R = TypeVar("R")
-M = TypeVar("M", bound=Machine)
+M = TypeVar("M", bound=Part)
 
 Propose: TypeAlias = Callable[[bytes], Awaitable[ApplyResult]]
 """Commits and applies an encoded command, such as `Node.propose`."""

@@ -147,7 +147,7 @@ class Mutable:
             lambda: new_class("Sample", (Old,), {"version": 2, "dropped": ["field"]}),
             "Sample.field: is dropped, and still declared",
         ),
-        (lambda: new_class("Sample", (Old,)), r"expected version=2 or more"),
+        (lambda: new_class("Sample", (Old,), {"version": 1}), r"expected version=2 or more"),
         (lambda: new_class("Sample", (Old, OldList), {"version": 2}), "expected one Machine among"),
         (
             lambda: new_class("Sample", (Mixin, Machine)),

@@ -1,11 +1,12 @@
-"""Reads the fields and methods of a `Machine` class, and refuses what cannot work."""
+"""Reads the fields and methods of a `Machine` and its parts, and refuses what cannot work."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
+from itertools import combinations
 from types import NoneType
 from typing import Any, ClassVar, Protocol, TypeAlias, get_args, get_origin, get_type_hints
 
@@ -54,30 +55,77 @@ class Defined(Protocol):
     converters: ClassVar[Mapping[str, Callable[[Any], Any]]]
     __dropped__: ClassVar[frozenset[str]]
     __key_retention_ms__: ClassVar[int]
+    __parts__: ClassVar[frozenset[str]]
 
 
 MachineClass: TypeAlias = type[Defined]
 
 
-def check_body(cls: type, root: type, reserved: frozenset[str]) -> None:
-    """Refuse reserved names, containers without a type, and bases whose parts would be missing."""
-    annotations = inspect.get_annotations(cls)
-    if taken := sorted({*annotations, *vars(cls)} & reserved):
+@attrs.frozen(eq=False)
+class Body:
+    """What one class, a machine or a part, declares itself."""
+
+    cls: type
+    members: Mapping[str, Any]
+    """Its attributes as they were written."""
+    fields: Mapping[str, Field]
+    """Their `stored_as` is empty unless it is given."""
+    operations: Mapping[str, Operation[Any, Any, Any]]
+
+
+def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Body:
+    """Read a new class; `names` are those of the scope that defines it."""
+    annotations, members = inspect.get_annotations(cls), {**vars(cls)}
+    if taken := sorted({*annotations, *members} & reserved):
         raise TypeError(f"{cls.__name__}: Machine uses the name {taken[0]!r} itself")
-    for name, value in vars(cls).items():
-        has_type = name in annotations or name.startswith("__")  # Python's own are fine
-        if not has_type and isinstance(value, dict | list | set | Declared):
-            raise TypeError(f"{cls.__name__}.{name}: expected a type, or ClassVar")
-    if sum(issubclass(base, root) for base in cls.__bases__) > 1:
-        raise TypeError(f"{cls.__name__}: expected one Machine among its bases")
-    for base in cls.__mro__:
-        for name, member in vars(base).items():
-            if isinstance(member, Operation) and not issubclass(base, root):
-                raise TypeError(f"{base.__name__}.{name}: expected a class that is a Machine")
+    operations = {}
+    for name, member in members.items():
+        with named(f"{cls.__name__}.{name}"):
+            has_type = name in annotations or name.startswith("__")  # Python's own are fine
+            if not has_type and isinstance(member, dict | list | set | Declared):
+                raise TypeError("expected a type, or ClassVar")
+            if isinstance(member, Operation):
+                operations[name] = new = copy(member)  # it may be another name for an inherited one
+                new.name = name
+                new.read_types(names)
+    return Body(cls, members, _own_fields(cls, names), operations)
 
 
-def fields_of(cls: type, before: Mapping[str, Field], names: Mapping[str, Any]) -> dict[str, Field]:
-    """Return the fields that a class declares itself, given those of its base."""
+def bodies_of(cls: type) -> list[Body]:
+    """Return the bodies of a class and its bases, bases first; refuse those that do not combine."""
+    bodies: list[Body] = []
+    for base in reversed(cls.__mro__):
+        if "__body__" in vars(base):
+            bodies.append(vars(base)["__body__"])
+        elif marked := [name for name, one in vars(base).items() if isinstance(one, Operation)]:
+            raise TypeError(
+                f"{base.__name__}.{marked[0]}: expected a class that is a Machine or a part of "
+                f"one: write class {base.__name__}(Part)"
+            )
+    for first, second in combinations(bodies, 2):
+        if first.cls not in second.cls.__mro__:
+            _require_disjoint(cls, first, second, bodies)
+    return bodies
+
+
+def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Body]) -> None:
+    """Refuse a name that two unrelated parts define, unless both override a common base's."""
+    common = {*first.cls.__mro__} & {*second.cls.__mro__}
+    inherited = {name for one in bodies if one.cls in common for name in one.members}
+    for name in sorted({*first.members, *first.fields} & {*second.members, *second.fields}):
+        is_field = name in first.fields or name in second.fields
+        if is_field or not (
+            name.startswith("__")
+            or name in inherited
+            or first.members[name] is second.members[name]
+        ):
+            raise TypeError(
+                f"{cls.__name__}: {second.cls.__name__} and {first.cls.__name__} both define "
+                f"{name!r}: rename one, or move it to a part that both inherit from"
+            )
+
+
+def _own_fields(cls: type, names: Mapping[str, Any]) -> dict[str, Field]:
     fields = {}
     own = inspect.get_annotations(cls)
     with named(cls.__name__):
@@ -91,14 +139,36 @@ def fields_of(cls: type, before: Mapping[str, Field], names: Mapping[str, Any]) 
             continue
         with named(f"{cls.__name__}.{name}"):
             field = _field(unaliased(hint, names), vars(cls).get(name, _NO_DEFAULT), names)
-            fields[name] = _after(before.get(name), field, name, extras[name])
-    require_distinct({k: one.stored_as for k, one in {**before, **fields}.items()}, cls.__name__)
+            fields[name] = attrs.evolve(field, stored_as=stored_name(extras[name], ""))
     return fields
 
 
-def _after(old: Field | None, field: Field, name: str, hint: Any) -> Field:
+def fields_of(cls: type, before: Mapping[str, Field], added: Sequence[Body]) -> dict[str, Field]:
+    """Return all fields of a class, given those of the machine that it extends."""
+    fields = {**before}
+    for body in added:
+        for name, field in body.fields.items():
+            with named(f"{body.cls.__name__}.{name}"):
+                fields[name] = _after(fields.get(name), field, name)
+    require_distinct({name: one.stored_as for name, one in fields.items()}, cls.__name__)
+    return fields
+
+
+def require_unhidden(bodies: Sequence[Body], added: Sequence[Body]) -> None:
+    """Refuse a method or an attribute without a type that has the name of an inherited field."""
+    owners = {name: body.cls for body in bodies for name in body.fields}
+    for body in added:
+        for name in sorted(body.members.keys() & owners.keys() - body.fields.keys()):
+            if owners[name] in body.cls.__mro__:
+                raise TypeError(
+                    f"{body.cls.__name__}.{name}: is a field of {owners[name].__name__}: "
+                    "expected its type too, or another name"
+                )
+
+
+def _after(old: Field | None, field: Field, name: str) -> Field:
     """Return a field with its stored name, and the indexes of an earlier version that it has."""
-    field = attrs.evolve(field, stored_as=stored_name(hint, old.stored_as if old else name))
+    field = attrs.evolve(field, stored_as=field.stored_as or (old.stored_as if old else name))
     if old and old.stored_as != field.stored_as:
         raise TypeError(f"expected the stored name of the earlier version, {old.stored_as!r}")
     orders = {**field.orders}
@@ -131,23 +201,27 @@ def _field(hint: Any, default: Any, names: Mapping[str, Any]) -> Field:
 
 
 def converters_of(
-    cls: type, before: Mapping[str, Field], own: Mapping[str, Field]
+    before: Mapping[str, Field], added: Sequence[Body]
 ) -> dict[str, Callable[[Any], Any]]:
-    """Return a converter for each field that a class declares again."""
+    """Return a converter for each field that a new version declares again."""
     converters = {}
-    for name in before.keys() & own.keys():
-        if f"convert_{name}" not in vars(cls):  # an inherited one has run already
-            raise TypeError(
-                f"{cls.__name__}.{name}: an earlier version declares it, too: expected a "
-                f"static method convert_{name} that takes an old value and returns a new one"
-            )
-        old, new = before[name], own[name]
-        if old.container is not new.container or _key_classes(old) != _key_classes(new):
-            raise TypeError(
-                f"{cls.__name__}.{name}: only its values are converted: expected the container "
-                "and the keys of the earlier version"
-            )
-        converters[name] = getattr(cls, f"convert_{name}")
+    for body in added:
+        for name in before.keys() & body.fields.keys():
+            with named(f"{body.cls.__name__}.{name}"):
+                if f"convert_{name}" not in body.members:  # an inherited one has run already
+                    raise TypeError(
+                        "an earlier version declares it, too: expected a static method "
+                        f"convert_{name} that takes an old value and returns a new one"
+                    )
+                if name in converters:
+                    raise TypeError("would be converted twice: expected a version for each step")
+                old, new = before[name], body.fields[name]
+                if old.container is not new.container or _key_classes(old) != _key_classes(new):
+                    raise TypeError(
+                        "only its values are converted: expected the container and the keys of "
+                        "the earlier version"
+                    )
+            converters[name] = getattr(body.cls, f"convert_{name}")
     return converters
 
 
@@ -155,27 +229,21 @@ def _key_classes(field: Field) -> list[frozenset[type]]:
     return [one.classes for one in field.types[:-1]]
 
 
-def operations_of(
-    cls: MachineClass, names: Mapping[str, Any]
-) -> dict[str, Operation[Any, Any, Any]]:
+def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operation[Any, Any, Any]]:
     """Return all commands and queries of a class.
 
     Inherited ones get its version, too: calls stay the same when its base is deleted.
     """
-    operations = {name: copy(one).belong_to(cls) for name, one in cls.operations.items()}
-    for name, member in vars(cls).items():
-        with named(f"{cls.__name__}.{name}"):
-            old = operations.get(name)
-            if old is not None and type(member) is not type(old):
-                raise TypeError(
-                    f"expected @{type(old).__name__.lower()}, as in the earlier version"
-                )
-            if isinstance(member, Operation):
-                new = copy(member)  # it may be another name for that of an earlier version
-                new.name = name
-                new.read_types(names)
-                operations[name] = new.belong_to(cls)
-            if type(old) is Command:
-                with named("timers and clients may still call it with the earlier arguments"):
-                    operations[name].signature.bind(*old.arguments)
+    operations: dict[str, Operation[Any, Any, Any]] = {}
+    for body in bodies:
+        for name, member in body.members.items():
+            with named(f"{body.cls.__name__}.{name}"):
+                old = operations.get(name)
+                if old is not None and type(member) is not type(old):
+                    raise TypeError(f"expected @{type(old).__name__.lower()}, as in its base")
+                if name in body.operations:
+                    operations[name] = copy(body.operations[name]).belong_to(cls)
+                if type(old) is Command:
+                    with named("timers and clients may still call it with the earlier arguments"):
+                        operations[name].signature.bind(*old.arguments)
     return operations

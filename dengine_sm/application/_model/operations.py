@@ -7,6 +7,8 @@ A call is one CBOR array; `session` and `sequence` are there for a call that is 
     [version, name, [argument, ...], class, session, sequence]
     [version, name, [argument, ...], class, idempotency key]
 
+A client that knows only a part of the machine sends version 0 and the name of the part.
+
 Release 6286cdb left out the class. Such calls are answered in that release's encoding of values.
 """
 
@@ -253,8 +255,28 @@ def require(kind: type[Operation[Any, Any, Any]], call: object, machine: Any = N
     if not isinstance(call, kind):
         name = kind.__name__.lower()
         raise TypeError(f"expected a method of a class, marked with @{name}, observed {call!r:.80}")
-    if machine is not None and call.data_name != machine.data_name:
+    if machine is not None and not (
+        call.data_name == machine.data_name if call.version else of_part(machine, call)
+    ):
         raise TypeError(f"expected a method of {machine.__name__}, observed {call!r}")
+
+
+def own_method(kind: type[Operation[Any, Any, Any]], call: Any, machine: Any) -> Any:
+    """Return a method as a machine has it, if it is one of a part; raise as `require` does."""
+    require(kind, call, machine)
+    return of_part(machine, call) or call
+
+
+def of_part(machine: Any, call: Any) -> Operation[Any, Any, Any] | None:
+    """Return a machine's own method for that of a part, or for a call of it; None for others.
+
+    It is that of the oldest version with the part, which is accepted whichever is in force.
+    """
+    for cls in () if call.version else machine.versions.values():
+        if call.data_name in cls.__parts__ and call.name in cls.operations:
+            found: Operation[Any, Any, Any] = cls.operations[call.name]
+            return found
+    return None
 
 
 def result_of(

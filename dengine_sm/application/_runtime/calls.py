@@ -22,7 +22,7 @@ from dengine_sm._base.codec import encode, split_first
 from dengine_sm._base.deprecation import adapter
 from dengine_sm.application._model import decimals
 from dengine_sm.application._model.definition import MachineClass
-from dengine_sm.application._model.operations import Operation, Query
+from dengine_sm.application._model.operations import Operation, Query, of_part
 from dengine_sm.application._model.tasks import TASK_REPORT
 from dengine_sm.application._runtime import effects
 from dengine_sm.application._types.scalars import SCALARS, Codec
@@ -105,6 +105,14 @@ def call_in(item: Any) -> Call | None:
     return Call(item[0], item[1], item[2], item[3] if is_named else None, once=item[3 + is_named :])
 
 
+def _call_for(machine: MachineClass, item: Any) -> Call | None:
+    """Return the call that a decoded command is; that of a part becomes the machine's own."""
+    call = call_in(item)
+    if call is not None and (own := of_part(machine, call)):
+        call.version, call.data_name = own.version, own.data_name
+    return call
+
+
 def check_key(key: str) -> str:
     """Return an idempotency key, or raise TypeError."""
     if type(key) is not str or not 0 < len(key) <= _LONGEST_KEY:
@@ -155,7 +163,7 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
         or effects.switch_version(item) is not None
     ):
         raise TypeError("only nodes write this kind of entry; nothing was proposed")
-    call = call_in(item)
+    call = _call_for(newest, item)
     if call is None:
         return data
     try:
@@ -172,7 +180,7 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
 def query_in(machine: MachineClass, data: bytes) -> tuple[Call, list[Any]]:
     """Return a client's query of the class in force, and its arguments; or raise TypeError."""
     item, suffix = _split(data)
-    call = call_in(item)
+    call = _call_for(machine, item)
     if call is not None and call.data_name not in (None, machine.data_name):
         raise TypeError(f"this node runs {machine.data_name}, not {call.data_name!r:.80}")
     if call is None or not isinstance(machine.operations.get(call.name), Query):

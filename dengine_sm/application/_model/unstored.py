@@ -1,0 +1,213 @@
+"""Refuses attributes that are used as state, but are no fields and so would not be stored.
+
+A value does not tell whether it is a constant, and classes with constants have to load. So this
+reads the bytecode of the methods that calls can reach, and refuses what these visibly change.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import (
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    MutableSequence,
+    MutableSet,
+    Sequence,
+)
+from dataclasses import is_dataclass
+from functools import cached_property
+from types import CodeType, SimpleNamespace
+from typing import Any
+
+import attrs
+
+from dengine_sm.application._containers.indexes import Declared
+from dengine_sm.application._model.definition import MachineClass
+
+_CHANGING = frozenset(
+    [
+        *("add", "append", "appendleft", "clear", "discard", "extend", "extendleft", "insert"),
+        *("move_to_end", "pop", "popitem", "popleft", "remove", "reverse", "rotate", "setdefault"),
+        *("sort", "subtract", "update", "difference_update", "intersection_update"),
+    ]
+)
+"""Methods of containers."""
+_CHANGING_FIRST: Mapping[str, type] = {
+    "next": Iterator,
+    **dict.fromkeys(["heappop", "heappush", "insort", "insort_left", "insort_right"], list),
+}
+"""Functions that change their first argument, and its class."""
+_CONTAINERS = MutableMapping, MutableSequence, MutableSet
+_UNKNOWN: Any = []
+"""Stands for a value that exists only when a method runs."""
+
+
+def no_field(cls: type, name: str) -> str:
+    """Return why a machine cannot keep an attribute, and what to write instead."""
+    owner = next((one for one in cls.__mro__ if name in _annotations(one)), cls)
+    if "__body__" in vars(owner):
+        advice = "annotate it in the class, with the type to store"
+    else:
+        advice = f"the fields of a mixin are stored if you write class {owner.__name__}(Part)"
+    return f"{cls.__name__} declares no field {name!r}, so it would not be stored: {advice}"
+
+
+def check(cls: MachineClass, root: type) -> None:
+    """Raise TypeError if a method changes an attribute that is neither a field nor a ClassVar."""
+    bases = [one for one in reversed(cls.__mro__) if one not in root.__mro__]
+    members = {name: member for base in bases for name, member in vars(base).items()}
+    suspects = {} if "__setattr__" in members else _suspects(cls, bases, members)
+    for code, own in _reached(cls.operations, members) if suspects else ():
+        if suspects.keys() & {*code.co_names} and (name := _changed_by(code, own, suspects)):
+            raise TypeError(
+                f"{code.co_qualname} changes self.{name}, but {no_field(cls, name)}. "
+                "To keep it outside of the state, mark it as a ClassVar"
+            )
+    for name, member in members.items():
+        if isinstance(member, cached_property):
+            used = {one for code, _ in _reached([name], members) for one in code.co_names}
+            if used & {*cls.fields, "now", "random", "timers", "timer_count"}:
+                # An instance outlives calls and rollbacks, so a cached value would be stale.
+                setattr(cls, name, property(member.func, None, lambda _: None))
+
+
+def _annotations(cls: type) -> Mapping[str, Any]:
+    try:
+        return inspect.get_annotations(cls)
+    except NameError:  # Python 3.14 evaluates them now; a mixin's may be for type checkers only
+        return {}
+
+
+def _suspects(
+    cls: MachineClass, bases: Sequence[type], members: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the values of the attributes that could be mistaken for fields."""
+    found = {
+        name: _UNKNOWN if isinstance(member, cached_property | Declared) else member
+        for name, member in members.items()
+        if isinstance(member, cached_property) or not hasattr(type(member), "__get__")
+    }
+    free = {*cls.fields}
+    for hints in map(_annotations, bases):
+        free |= {name for name, hint in hints.items() if "ClassVar" in str(hint)}
+        # A mixin that restates fields for a type checker may have those of later versions, too.
+        if hints.keys().isdisjoint(cls.fields):
+            found |= dict.fromkeys(hints.keys() - members.keys(), _UNKNOWN)
+    return {name: one for name, one in found.items() if not (name in free or name[:2] == "__")}
+
+
+def _reached(names: Iterable[str], members: Mapping[str, Any]) -> Iterator[tuple[CodeType, str]]:
+    """Yield the code of some methods and of those that they name, and what it calls `self`."""
+    pending, seen = [*names], set[str]()
+    while pending:
+        if (name := pending.pop()) not in seen:
+            seen.add(name)
+            member: Any = members.get(name)
+            for holder in ("function", "fget", "func", "__func__"):
+                member = getattr(member, holder, member) if _is_method(member) else member
+            if _is_method(member) and inspect.isfunction(function := inspect.unwrap(member)):
+                codes, first = [function.__code__], function.__code__.co_varnames[:1]
+                for code in codes:
+                    codes += [one for one in code.co_consts if isinstance(one, CodeType)]
+                    pending += code.co_names
+                    yield code, "".join(first)
+
+
+def _is_method(member: Any) -> bool:
+    return hasattr(type(member), "__get__") and not isinstance(member, staticmethod)
+
+
+def _changed_by(code: CodeType, own: str, suspects: Mapping[str, Any]) -> str | None:
+    """Return an attribute that some code assigns, or changes in place."""
+    noise = "EXTENDED_ARG", "PUSH_NULL", "NOP"
+    steps = [one for one in dis.get_instructions(code) if one.opname not in noise]
+    for at, step in enumerate(steps):
+        if _variable(step) != own:
+            continue
+        use, *rest = steps[at + 1 :]
+        if use.opname == "COPY":  # `self.count += 1` stores what it reads next
+            use, is_assigned = rest[0], rest[0].opname == "LOAD_ATTR"
+        else:
+            is_assigned = use.opname == "STORE_ATTR"
+        if "_ATTR" in use.opname and (name := use.argval) in suspects:
+            value = suspects[name]
+            is_passed = isinstance(value, _CHANGING_FIRST.get(steps[at - 1].argval, ()))
+            if is_assigned or is_passed or _changes(rest, [value]):
+                return str(name)
+    return None
+
+
+def _variable(step: dis.Instruction) -> str | None:
+    """Return the name of the variable that an instruction leaves on top of the stack."""
+    if "LOAD_FAST" not in step.opname and step.opname != "LOAD_DEREF":
+        return None
+    return str(step.argval[-1] if isinstance(step.argval, tuple) else step.argval)
+
+
+def _changes(steps: Sequence[dis.Instruction], values: Sequence[Any]) -> bool:
+    """Tell whether some instructions change what is on top of the stack, one of `values`."""
+    above = 0
+    for at, step in enumerate(steps):
+        kind, after = step.opname, steps[at + 1 : at + 2]
+        values = [one for one in values if _is_data(one)]
+        if not values or above < 0 or "JUMP" in kind or kind.startswith("RETURN"):
+            return False
+        is_augmented = kind == "COPY" and after[0].opname == ("COPY" if above else "LOAD_ATTR")
+        place = "SUBSCR" if above else "ATTR"
+        if above < 2 and (is_augmented or kind in (f"STORE_{place}", f"DELETE_{place}")):
+            return True
+        if above == 0 and kind in ("LOAD_ATTR", "LOAD_METHOD"):
+            if step.argval in _CHANGING and any(isinstance(one, _CONTAINERS) for one in values):
+                return True
+            values = [_attribute(one, step.argval) for one in values]
+        elif above == 1 and (kind == "BINARY_SUBSCR" or step.argrepr == "[]"):
+            if steps[at - 1].opname == "BUILD_SLICE" or isinstance(steps[at - 1].argval, slice):
+                return False  # a copy
+            above, values = 0, [item for one in values for item in _items(one)]
+        elif above == 0 and kind.startswith("STORE_FAST"):
+            return _alias_changes(steps[at:], values)
+        else:
+            effect = dis.stack_effect(step.opcode, step.arg)
+            if above + effect <= 0:  # it has used the value up
+                return False
+            above += effect
+    return False
+
+
+def _alias_changes(steps: Sequence[dis.Instruction], values: Sequence[Any]) -> bool:
+    """Follow the variable that the first instruction sets, until it is set again."""
+    alias = _stored(steps[0])
+    for at, step in enumerate(steps):
+        if (at and _stored(step) == alias) or step.opname.startswith(("RETURN", "RAISE")):
+            break
+        if _variable(step) == alias and _changes(steps[at + 1 :], values):
+            return True
+    return False
+
+
+def _stored(step: dis.Instruction) -> str | None:
+    if not step.opname.startswith("STORE_FAST"):
+        return None
+    return str(step.argval[0] if isinstance(step.argval, tuple) else step.argval)
+
+
+def _is_data(value: Any) -> bool:
+    """Tell a container, record or iterator from a logger, a metric and the like."""
+    kind = type(value)
+    is_record = is_dataclass(kind) or attrs.has(kind) or hasattr(kind, "model_fields")
+    return is_record or issubclass(kind, (*_CONTAINERS, Iterator, SimpleNamespace))
+
+
+def _attribute(value: Any, name: str) -> Any:
+    if hasattr(type(value), "__slots__") and name in type(value).__slots__:
+        return getattr(value, name, None)
+    return inspect.getattr_static(value, name, None)
+
+
+def _items(value: Any) -> Iterable[Any]:
+    if not isinstance(value, dict | list):
+        return ()
+    return (value.values() if isinstance(value, dict) else value) or [_UNKNOWN]

@@ -1,0 +1,382 @@
+"""A `Machine` made of parts, subclasses without a version, and attributes that are no fields."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Annotated
+
+import pytest
+from click.testing import CliRunner
+from support.applications import Inventory, builder, node_of, program, python
+
+from dengine_sm import (
+    Machine,
+    ManualClock,
+    Part,
+    Rejected,
+    StoredAs,
+    Table,
+    command,
+    connect,
+    query,
+    table,
+)
+from dengine_sm._connect.where import resolve
+from dengine_sm.application.internal import offer_of
+from dengine_sm.cli import main
+from dengine_sm.client import BlockingClient
+
+MINUTE = timedelta(minutes=1)
+
+
+class Taken(Rejected):
+    name: str
+
+
+class Users(Part):
+    users: Table[str, int] = table()
+    left: Annotated[list[str], StoredAs("gone")]
+
+    @command
+    def add(self, name: str) -> int:
+        if name in self.users:
+            raise Taken(name=name)
+        self.users[name] = 0
+        self.call_later(MINUTE, Users.expire, name)
+        return len(self.users)
+
+    @command
+    def expire(self, name: str) -> None:
+        self.users.pop(name, None)
+        self.left.append("user")
+
+    @query
+    def names(self) -> list[str]:
+        return [*self.users]
+
+
+class Articles(Users):
+    titles: list[str]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.titles.append("welcome")
+
+    @command
+    def publish(self, title: str, author: str) -> None:
+        self.titles.append(title)
+        self.add(author)
+
+    @command
+    def expire(self, name: str) -> None:
+        super().expire(name)
+        self.left.append("articles")
+
+
+class Comments(Users):
+    comments: int = 0
+
+    @command
+    def expire(self, name: str) -> None:
+        super().expire(name)
+        self.left.append("comments")
+
+
+class Site(Articles, Comments, Machine):
+    @query
+    def all(self) -> tuple[list[str], list[str], list[str]]:
+        return self.names(), [*self.titles], [*self.left]
+
+
+class Whole(Machine, data_name="Site"):
+    comments: int = 0
+    titles: list[str]
+    gone: list[str]
+    users: Table[str, int] = table()
+
+    @command
+    def add(self, name: str) -> None:
+        self.users[name] = 0
+        self.call_later(MINUTE, Whole.expire, name)
+
+    @command
+    def expire(self, name: str) -> None:
+        raise AssertionError
+
+
+class Foreign(Part):
+    @command
+    def add(self, name: str) -> int:
+        return 0
+
+
+class Counts(Comments):
+    comments: str = ""
+
+    convert_comments = staticmethod("{} comments".format)
+
+    @query
+    def count(self) -> str:
+        return self.comments
+
+
+class NewSite(Counts, Site, version=2):
+    pass
+
+
+def test_parts_call_each_other_in_one_transaction():
+    site = Site()
+    site.publish("first", "ann")
+
+    with pytest.raises(Taken):
+        site.publish("second", "ann")
+
+    assert site.all() == (["ann"], ["welcome", "first"], [])
+
+
+@pytest.mark.parametrize(
+    ("cls", "expected"),
+    [
+        (Users, ["user"]),
+        (Comments, ["user", "comments"]),
+        (Site, ["user", "comments", "articles"]),
+        (NewSite, ["user", "comments", "articles"]),
+    ],
+)
+def test_overrides_follow_the_method_resolution_order(cls, expected):
+    alone = cls()
+    alone.add("ann")
+
+    alone.expire("ann")
+
+    assert alone.left == expected
+
+
+async def test_splitting_a_machine_keeps_its_schema_and_its_timers(tmp_path):
+    clock = ManualClock()
+    async with builder(Whole, tmp_path).clock(clock).build() as node:
+        await node.execute(Whole.add, "ann")
+
+    async with builder(Site, tmp_path).clock(clock).build() as node:
+        assert await node.execute(Users.add, "bob") == 2
+        clock.advance(61)
+        await node.tick()
+
+        assert await node.query(Site.all) == ([], [], ["user", "comments", "articles"] * 2)
+    assert offer_of(Whole) == offer_of(Site)
+
+
+@pytest.mark.parametrize("machine", [Site, NewSite])
+async def test_a_node_and_its_sessions_take_the_methods_of_a_part(tmp_path, machine):
+    async with node_of(machine, tmp_path) as node:
+        session = await node.open_session()
+
+        assert await node.execute(Users.add, "ann") == 1
+        assert await session.execute(Users.add, "bob") == 2
+        assert await node.once("key").execute(Users.add, "cy") == 3
+        assert await node.once("key").execute(Site.add, "cy") == 3
+        assert await node.query(Users.names) == ["ann", "bob", "cy"]
+        for door in (node, session, node.once("other")):
+            with pytest.raises(TypeError, match=r"Foreign"):
+                await door.execute(Foreign.add, "dan")
+
+
+def test_connections_and_clients_take_the_methods_of_a_part(tmp_path):
+    with connect(Site, tmp_path) as site:
+        assert site.execute(Users.add, "ann") == 1
+        with BlockingClient(f"unix:{resolve(tmp_path).socket}") as client:
+            assert client.execute(Users.add, "bob") == 2
+            for door in (site, client, site.once("a"), client.once("b")):
+                with pytest.raises(Taken) as taken:
+                    door.execute(Articles.publish, "again", "ann")
+                assert taken.value.name == "ann"
+                with pytest.raises(TypeError, match="Foreign"):
+                    door.execute(Foreign.add, "cy")
+            for door, watch in ((site, site.watch), (client, client.watch_query)):
+                assert door.query(Users.names) == next(watch(Users.names)) == ["ann", "bob"]
+
+
+def test_a_part_brings_a_converter_to_a_new_version(tmp_path):
+    with connect(Site, tmp_path) as site:
+        site.execute(Users.add, "ann")
+
+    plan = CliRunner().invoke(main, ["plan", "--machine", f"{__file__}:NewSite", str(tmp_path)])
+    with connect(NewSite, tmp_path) as site:
+        site.execute(Users.add, "bob")
+
+        assert (site.query(Counts.count), site.query(Users.names)) == ("0 comments", ["ann", "bob"])
+    assert "converts the values with convert_comments" in plan.output
+
+
+def test_a_part_drops_a_field_and_the_machine_changes_a_default(tmp_path):
+    class Rest(Part, dropped=["users", "titles", "gone"]):
+        comments: int = 0
+
+    class Smaller(Rest, Machine, data_name="Site"):
+        comments: int = 5
+
+        @command
+        def count(self) -> int:
+            return self.comments
+
+    with connect(Site, tmp_path) as site:
+        site.execute(Articles.expire, "ann")
+
+    with connect(Smaller, tmp_path) as site:
+        assert (site.execute(Smaller.count), Smaller().count()) == (0, 5)
+
+
+SCRIPT = """
+import sys
+from dengine_sm import command, connect
+from support.applications import Inventory
+
+class Repair(Inventory):
+    @command
+    def double(self, item: str) -> int:
+        self.stock[item] *= 2
+        return self.stock[item]
+
+with connect(Repair, sys.argv[1]) as shop:
+    shop.execute(Inventory.add, "chair", 1)
+    print(shop.execute(Repair.double, "chair"))
+"""
+
+
+def test_a_script_adds_a_command_while_the_service_runs(tmp_path):
+    (tmp_path / "repair.py").write_text(SCRIPT)
+    with connect(Inventory, tmp_path / "data") as service:
+        service.execute(Inventory.add, "chair", 2)
+
+        with python(str(tmp_path / "repair.py"), str(tmp_path / "data")) as script:
+            assert script.stdout.read() == "6\n"
+
+        assert service.query(Inventory.free, "chair") == 6
+
+
+def test_subclasses_without_a_version_combine_and_keep_the_converters():
+    class Reads(NewSite):
+        @query
+        def one(self) -> int:
+            return 1
+
+    class Both(Reads, type("Other", (NewSite,), {})):
+        pass
+
+    assert (Both().one(), Both.data_name, Both.converters) == (1, "Site", NewSite.converters)
+    assert Both.versions == {1: Site, 2: Both}
+
+
+PRELUDE = """
+import collections, dataclasses, functools, heapq, itertools, logging, typing, pydantic
+from dengine_sm import Part, table
+
+class Model(pydantic.BaseModel):
+    n: int = 0
+    tags: list[str] = []
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Money:
+    cents: int
+    def add(self, other): return Money(self.cents + other)
+"""
+GET = "\n    @query\n    def get(self) -> int: return 0"
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("class A(Part): x: int = 0\nclass B(Part): x: int = 0", "A and B both define 'x'"),
+        (f"class A(Part):{GET}\nclass B(Part):{GET}", "A and B both define 'get'"),
+        (f"class A(Part): get: int = 0\nclass B(Part):{GET}", "A and B both define 'get'"),
+        ("class A(Part): LIMIT = 1\nclass B(Part): LIMIT = 2", "A and B both define 'LIMIT'"),
+        (f"class A:{GET}\nclass B: ...", r"write class A\(Part\)"),
+        ("class A(Machine): ...\nclass B(Machine): ...", "let them inherit from Part instead"),
+        ("class B(Machine): ...\nclass A(B): x: int = 0", "version=2 or more. .* from Part"),
+        ("class A(Part): x: int = 0\nclass B(Machine): ...", "version=2 or more"),
+        ("class B(Machine): ...\nclass A(B, dropped=['x']): ...", "version=2 or more"),
+        ("class B(Part): x: int = 0\nclass A(B): x = 1", "A.x: is a field of B"),
+        ("class A(Part, version=2): ...", "a part has no version"),
+        ("class A(Part): now: int = 0", "uses the name 'now' itself"),
+    ],
+)
+def test_parts_that_do_not_combine_are_refused(source, message):
+    with pytest.raises(TypeError, match=message):
+        program(PRELUDE, source, "class Site(A, B, Machine): ...")
+
+
+def site_with(attribute, statements):
+    """Return a machine whose mixin has an attribute; its command reaches some statements."""
+    mixin = f"class Mixin:\n    {attribute}\n    def step(self, k):\n        {statements}"
+    machine = """
+    class Site(Mixin, Machine):
+        total: int = 0
+
+        @command
+        def go(self) -> int:
+            self.total += 1
+            return self.step("a")
+    """
+    return program(PRELUDE, mixin, machine).Site
+
+
+@pytest.mark.parametrize(
+    ("attribute", "statements"),
+    [
+        ("x: dict[str, str] = {}", "self.x[k] = k + 'b' if k else ''"),
+        ("x: dict[str, str]", "self.x[k.lower()] = k"),
+        ("x: Table[int, int] = table()", "self.x[len(self.x)] = 1"),
+        ("x: int = 0", "self.x += 1"),
+        ("x = None", "self.x = k"),
+        ("x = {'a': 1}", "del self.x[k]"),
+        ("x = {'a': []}", "self.x[k].append(1)"),
+        ("x = collections.Counter()", "self.x[k] += 1"),
+        ("x = collections.defaultdict(list)", "self.x[k].append(1)"),
+        ("x = collections.deque()", "return [self.x.append(one) for one in k]"),
+        ("x = Model()", "self.x.n += 1"),
+        ("x = Model()", "self.x.n = 1"),
+        ("x = Model()", "self.x.tags.append(k)"),
+        ("x = set()", "seen = self.x; seen.add(k)"),
+        ("x = []", "heapq.heappush(self.x, k)"),
+        ("x = itertools.count()", "return next(self.x)"),
+        ("x = functools.cached_property(lambda self: {})", "self.x[k] = 1"),
+    ],
+)
+def test_an_attribute_that_a_command_changes_is_refused(attribute, statements):
+    with pytest.raises(TypeError, match=r"Mixin.step.* changes self.x, but Site declares no field"):
+        site_with(attribute, statements)
+
+
+@pytest.mark.parametrize(
+    ("attribute", "statements"),
+    [
+        ("x: int = 7", "return self.x"),
+        ("total: int", "self.total = 7; return self.total"),
+        ("x: dict[str, int] = {'a': 7}", "d = {}; d[k] = self.x[k]; return d[k]"),
+        ("x: dict[str, int] = {}", "d = dict(self.x); d[k] = 7; return self.x.get(k, d[k])"),
+        ("x = {'a': 7}", "d = self.x; d = {**d}; return d.pop(k)"),
+        ("x = {'a': 7}", "return self.x.copy().pop(k)"),
+        ("x = [[7]]", "d = self.x[:]; return d.pop()[0]"),
+        ("x = {'a': Money(3)}", "return self.x[k].add(4).cents"),
+        ("x = Model(n=7)", "m = Model(); m.n = self.x.n; return m.n"),
+        ("x = Model(n=7)", "d = {}; d[self.x.n] = 7; return d[7]"),
+        ("x = logging.getLogger('parts')", "self.x.disabled = False; return 7"),
+        ("x: typing.ClassVar[list[int]] = []", "self.x.append(7); return self.x[0]"),
+        ("x = functools.cached_property(lambda self: 7)", "return self.x"),
+    ],
+)
+def test_constants_and_restated_fields_are_not_stored(attribute, statements):
+    site = site_with(attribute, statements)
+
+    assert (site().go(), [*site.fields]) == (7, ["total"])
+
+
+def test_a_cached_property_of_the_state_is_never_stale():
+    site = site_with("x = functools.cached_property(lambda self: self.total)", "return self.x")()
+
+    assert [site.go(), site.go()] == [1, 2]
+
+
+def test_assigning_an_unknown_attribute_says_what_to_write():
+    with pytest.raises(AttributeError, match="'_cache', so it would not be stored: annotate it"):
+        site_with("pass", "self._cache = k")().go()
