@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +20,9 @@ import rocksdb
 
 from dengine_sm._base.platform import open_paths
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
+
+_OPENING_OR_CLOSING = threading.Lock()
+"""`close` closes every descriptor of its directory, so no thread may open that meanwhile."""
 
 
 class Cursor:
@@ -63,7 +67,8 @@ class Database:
             table_factory=table,
             row_cache=rocksdb.LRUCache(64 << 20),  # halves the time of a read that finds its row
         )
-        self._database = rocksdb.DB(self._path, options)
+        with _OPENING_OR_CLOSING:
+            self._database = rocksdb.DB(self._path, options)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
@@ -98,8 +103,9 @@ class Database:
 
     def close(self) -> None:
         """Write a table file if the disk has room, and close."""
-        self._database.close()
-        for fd, path in open_paths().items():  # the binding forgets that of the directory
-            if path == self._path:
-                with suppress(OSError):
-                    os.close(fd)
+        with _OPENING_OR_CLOSING:
+            self._database.close()
+            for fd, path in open_paths().items():  # the binding forgets that of the directory
+                if path == self._path:
+                    with suppress(OSError):
+                        os.close(fd)
