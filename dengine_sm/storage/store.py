@@ -183,6 +183,8 @@ class StoredEngine:
         self._get = refuse
         self._readable = None
         for waited_ms in count():
+            for dead in [key for key in [*self._views] if key() is None] if waited_ms else ():
+                _release(self._views, dead)  # a signal has interrupted its callback
             if not (self._users or self._views):
                 break
             if waited_ms == _COLLECT_AFTER_MS:

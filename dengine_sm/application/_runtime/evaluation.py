@@ -247,7 +247,10 @@ class Evaluation:
         """Open a session; beyond the limit, it replaces the one that was idle longest."""
         while self.sessions and len(self.sessions) >= self.scope.binding.limits.max_sessions:
             del self.sessions[next(iter(self.sessions))]
-        return self.add_session(layout.read(self.rows, SESSION_COUNT, 0) + 1)
+        # From the time, so that a restored state gives out no id that a client still has.
+        return self.add_session(
+            max(layout.read(self.rows, SESSION_COUNT, 0) + 1, self.time_ms << 10)
+        )
 
     def add_session(self, session: int) -> Answer:
         """Store a new session."""
