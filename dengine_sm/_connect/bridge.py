@@ -95,11 +95,14 @@ class Bridge(LoopThread):
         text = f"{reason}; the command may or may not have run"
         raise ClientError(text, code="UNAVAILABLE", outcome_known=False)
 
+    def _is_busy(self) -> bool:
+        return len(self._idle) < len(self._lanes) or bool(self.local and self.local.running)
+
     def close(self) -> None:
         """Let the calls under way finish; then close the link, and end the thread."""
         self._is_closing, end_s = True, time.monotonic() + FINISH_S
         try:
-            while len(self._idle) < len(self._lanes) and time.monotonic() < end_s:
+            while self._is_busy() and time.monotonic() < end_s:
                 time.sleep(0.002)
             if self.local is not None:
                 self.local.close()

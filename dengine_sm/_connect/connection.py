@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
 
 from dengine_sm._base.bridge import is_own_thread
 from dengine_sm._base.threads import in_daemon
+from dengine_sm._connect.forwarded import Forwarded, NotLocalError
 from dengine_sm._connect.opener import Opener
-from dengine_sm._connect.where import Directory, NotLocalError, Where, resolve
+from dengine_sm._connect.where import Directory, Where, resolve
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application.failures import InvalidCallError
 from dengine_sm.application.internal import (
@@ -166,6 +167,11 @@ class _Base(Generic[M]):
         query = call.to_bytes(args, kwargs)
         return lambda state: self._result(call, _answer(state, query, None))
 
+    def _forwarded(
+        self, call: Query[Any, Any, Any], query: bytes, misfit: Exception | None
+    ) -> Forwarded:
+        return Forwarded(query, partial(self._result, call), misfit)
+
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
         return cast("R", result_of(call, result, self._machine.versions))
 
@@ -235,7 +241,10 @@ class Connection(_Base[M]):
             misfit = exc.misfit
         call = own_method(Query, call, self._machine)
         query, bridge = call.to_bytes(args, kwargs), self._bridge()
-        return self._result(call, bridge.run(bridge.link.query(query, misfit), self._timeout_s))
+        return self._result(
+            call,
+            bridge.run(bridge.link.query(self._forwarded(call, query, misfit)), self._timeout_s),
+        )
 
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -255,7 +264,7 @@ class Connection(_Base[M]):
         else:
             raise _closed()
         bridge = self._bridge()
-        results = bridge.link.watch(watch.query, misfit)
+        results = bridge.link.watch(self._forwarded(call, watch.query, misfit))
         try:
             while True:
                 if watch.is_new(result := bridge.run(_next(results), None)):
@@ -325,7 +334,7 @@ class AsyncConnection(_Base[M]):
             misfit = exc.misfit
         call = own_method(Query, call, self._machine)
         query, bridge = call.to_bytes(args, kwargs), self._bridge()
-        work = bridge.link.query(query, misfit)
+        work = bridge.link.query(self._forwarded(call, query, misfit))
         return self._result(call, await bridge.run_async(work, self._timeout_s))
 
     async def watch(
@@ -346,7 +355,7 @@ class AsyncConnection(_Base[M]):
         else:
             raise _closed()
         bridge = self._bridge()
-        results = bridge.link.watch(watch.query, misfit)
+        results = bridge.link.watch(self._forwarded(call, watch.query, misfit))
         try:
             while True:
                 if watch.is_new(result := await bridge.run_async(_next(results), None)):

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.retries import Backoff
+from dengine_sm._connect.forwarded import Forwarded
 from dengine_sm._connect.hosting import Hosting
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
@@ -147,25 +148,27 @@ class Link:
 
         return await self._persist(send, may_repeat=bool(key))
 
-    async def query(self, query: bytes, misfit: Exception | None = None) -> ApplyResult:
-        """Have the node run a query; `misfit` is why this process's code cannot read the state."""
+    async def query(self, query: Forwarded) -> ApplyResult:
+        """Have the node run a query."""
 
         async def ask(node: Node | None) -> ApplyResult:
             if node is None:
-                return await self._forward(partial(query_encoded, self._client, query), misfit)
+                return await self._forward(partial(query_encoded, self._client, query.data), query)
             try:
-                return await run_query(node, query)
+                return await run_query(node, query.data)
             except DEngineError as exc:
                 raise _as_from_server(exc, writes=False) from exc
 
         return await self._persist(ask)
 
-    async def _forward(self, ask: Callable[[], Awaitable[T]], misfit: Exception | None) -> T:
+    async def _forward(
+        self, ask: Callable[[], Awaitable[ApplyResult]], query: Forwarded
+    ) -> ApplyResult:
         """Send a query to the host; only one that the host lacks is a reason to take over."""
         if (hosting := self.hosting) is None:
             return await ask()
-        if misfit is not None and hosting.is_newer:  # older code is served; newer code is told
-            raise misfit
+        if query.misfit and hosting.is_newer:  # older code is served; newer code is told
+            raise query.misfit
         if hosting.insist(only_if_newer=True):
             raise _OTHER_CODE()
         try:
@@ -175,6 +178,8 @@ class Link:
             if is_lacking and hosting.is_edited and hosting.insist():
                 raise _OTHER_CODE() from exc
             raise
+        if hosting.is_newer and not query.is_readable(result) and hosting.insist():
+            raise _OTHER_CODE()
         if not (self._has_warned or hosting.presence.has_commanded) and hosting.is_edited:
             self._has_warned = True
             logger.warning(
@@ -184,14 +189,14 @@ class Link:
             )
         return result
 
-    async def watch(self, query: bytes, misfit: Exception | None) -> AsyncGenerator[ApplyResult]:
+    async def watch(self, query: Forwarded) -> AsyncGenerator[ApplyResult]:
         """Yield the results of a query; through the socket, to follow the node to another host."""
         results = None
 
         async def begin(_: Node | None) -> ApplyResult:
             nonlocal results
-            results = watch_query(self._client.servers, query, apply_result)
-            return await self._forward(results.__anext__, misfit)
+            results = watch_query(self._client.servers, query.data, apply_result)
+            return await self._forward(results.__anext__, query)
 
         first = await self._persist(begin)
         assert results is not None

@@ -25,9 +25,10 @@ from dengine_sm._base.bridge import too_late
 from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
+from dengine_sm._connect.forwarded import NotLocalError
 from dengine_sm._connect.replica import Replica, TooLargeError
 from dengine_sm._connect.tailed import TailedState
-from dengine_sm._connect.where import Directory, NotLocalError
+from dengine_sm._connect.where import Directory
 from dengine_sm.application import Machine
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.application.internal import ReadableState
@@ -87,6 +88,9 @@ class LocalReader:
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
         """The application of the node if this process hosts it, and what returns the state."""
         self.shared: SharedRows | None = None
+        self._has_shared = False
+        self.running: dict[object, None] = {}
+        """The threads that are in a query, and something for each query that awaits one."""
         self._retry_s = 0.0
         self._commit: Future[None] | None = None
         self.is_closed = False
@@ -99,8 +103,9 @@ class LocalReader:
             NotLocalError: never for a read-only connection.
         """
         hosting, attempts = self._hosting, _ATTEMPTS
-        present = PRESENT.set((time.time_ns() // 1_000_000, 0))
+        present, thread = PRESENT.set((time.time_ns() // 1_000_000, 0)), threading.get_ident()
         try:
+            self.running[thread] = None
             while True:
                 source, own = self._source, hosting and hosting.node and machine_of(hosting.node)
                 try:
@@ -116,17 +121,21 @@ class LocalReader:
                     attempts -= 1
                     self._recover(exc, source, attempts)
         finally:
+            self.running.pop(thread, None)
             PRESENT.reset(present)
 
     async def run_async(
         self, query: Callable[[ReadableState], T], timeout_s: float | None = None
     ) -> T:
         """Do the same in a thread, with the caller's context: a slow query blocks no loop."""
+        self.running[token := object()] = None
         try:
             async with asyncio.timeout(timeout_s if self._hosting else None):
                 return await self._threads.run(partial(copy_context().run, self.run, query))
         except TimeoutError:
             raise too_late(timeout_s, False) from None
+        finally:
+            del self.running[token]
 
     def _recover(self, error: Exception, source: object, attempts: int) -> None:
         """Return if another attempt may succeed."""
@@ -167,6 +176,7 @@ class LocalReader:
             raise NotLocalError  # the first host is starting
         if ON in backend and self._may_share:
             config = self._directory.config if self._directory.is_configured else None
+            self._has_shared = True
             if shared := open_shared_rows(path, config):
                 self.shared, state = (
                     shared,
@@ -176,6 +186,11 @@ class LocalReader:
         if ON in backend and not self._is_forced:
             raise ConfigError(f"this process has no shared reader for {backend!r}")
         return Replica(machine, path, math.inf if self._is_forced else REPLICA_BYTES).current
+
+    @property
+    def has_plugin_open(self) -> bool:
+        """Whether a storage library has files open; a query keeps them open after `release`."""
+        return self.shared is not None or (self._has_shared and bool(self.running))
 
     def release(self) -> None:
         """Let go of the state; the next query opens it again."""

@@ -163,6 +163,13 @@ class Opener:
             atexit.unregister(self.close)
             self._closing.add(bridge)  # a fork before it has closed must still disown it
         # Outside the lock: closing waits for tasks, which may use this connection themselves.
+        if bridge.local is not None and threading.get_ident() in bridge.local.running:
+            # In a signal handler: the node stops only when the interrupted query has ended.
+            threading.Thread(target=self._finish, args=[bridge], name="dengine_sm close").start()
+        else:
+            self._finish(bridge)
+
+    def _finish(self, bridge: Bridge) -> None:
         try:
             bridge.close()
         finally:
@@ -179,7 +186,7 @@ class Opener:
             never_finalize(bridge)  # a storage library would close the parent's database
             if (hosting := bridge.link.hosting) is None:
                 continue
-            if hosting.has_plugin_open or (bridge.local and bridge.local.shared):
+            if hosting.has_plugin_open or (bridge.local and bridge.local.has_plugin_open):
                 self._may_host = False
                 _INHERITED.add(hosting.directory.path)
             if hosting.node is not None:

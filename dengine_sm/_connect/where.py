@@ -23,14 +23,6 @@ _PRIVATE = ".connect"
 """Nodes ignore names with a dot in their directory."""
 
 
-class NotLocalError(Exception):
-    """The host has to answer."""
-
-    def __init__(self, misfit: Exception | None = None) -> None:
-        self.misfit = misfit
-        """Why this process's code cannot read the state, if that is the reason."""
-
-
 @attrs.frozen
 class Directory:
     """A data directory, and how to run a node in it."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import gc
+import os
+import shutil
 import signal
 import sys
 import threading
@@ -14,7 +16,7 @@ from contextlib import aclosing, closing, contextmanager
 
 import psutil
 import pytest
-from support.applications import node_of
+from support.applications import node_of, python
 from support.site import site, version_2
 
 from dengine_sm import ClientError, CommandFailed, ConfigError, NodeConfig, connect, connect_async
@@ -25,6 +27,13 @@ from dengine_sm.server import NodeServer
 
 SITE = site(more="import threading")
 NAMES = vars(sys.modules[SITE.__module__])
+HOST = """
+import dengine_sm, sys, time
+from support.site import site
+with dengine_sm.connect(site(more="import threading"), sys.argv[1]):
+    print()
+    time.sleep(60)
+"""
 THREAD = "threading.get_ident()"
 
 
@@ -182,6 +191,49 @@ def test_a_new_version_converts_only_the_rows_that_change_until_it_deploys(tmp_p
             assert show(old, "self.users[1].name") == "'C'"  # the host answers for older code
 
 
+def test_a_result_that_only_newer_code_can_give_is_a_reason_to_take_over(tmp_path):
+    edited = site(("code: str) -> str", "code: str) -> list[str]"), ("repr(eval", "list(eval"))
+
+    with connect(SITE, tmp_path), connect(edited, tmp_path, local_queries=False) as worker:
+        assert show(worker, "'ab'") == ["a", "b"]
+
+
+async def test_closing_finishes_the_queries_under_way(tmp_path):
+    async with connect_async(SITE, tmp_path) as connection:
+        slow = "threading.Event().wait(0.02)"
+        queries = [asyncio.create_task(show(connection, slow)) for _ in range(20)]
+        await asyncio.sleep(0)
+
+    assert await asyncio.gather(*queries) == ["False"] * 20
+
+
+def test_a_signal_handler_may_close_the_host_during_a_query(tmp_path):
+    with connect(SITE, config_of(tmp_path, "sqlite")) as host:
+        NAMES["handler"] = host.close
+
+        assert show(host, "handler(), len(self.users)") == "(None, 0)"
+        do(host, "pass")
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_child_shares_no_storage_that_was_open_at_the_fork(tmp_path, is_busy):
+    NAMES["begun"], NAMES["released"] = begun, released = threading.Event(), threading.Event()
+    with connect(SITE, config_of(tmp_path, "sqlite")) as first:
+        do(first, "pass")
+
+    with python("-c", HOST, str(tmp_path)) as process, ThreadPoolExecutor() as pool:
+        process.stdout.readline()
+        with connect(SITE, tmp_path) as parent:
+            slow = pool.submit(show, parent, f"begun.set(), released.wait({5 * is_busy})")
+            (begun.wait if is_busy else slow.result)()
+            if not (child := os.fork()):
+                os._exit(is_local(parent))
+            released.set()
+
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == (not is_busy)
+
+
 # Watches
 
 RUNS = "runs.append(1) or (self.users.get(1), self.named.get('a'), self.owner)"
@@ -313,6 +365,20 @@ def test_a_command_outlasts_the_loss_of_its_session(tmp_path):
             do(caller, "self.queue.append(User(''))")
 
         assert show(host, "len(self.queue)") == "8"
+
+
+async def test_a_restored_directory_gives_no_session_to_two_callers(tmp_path):
+    data, copy, sessions = tmp_path / "data", tmp_path / "copy", set()
+    with connect(SITE, data) as host:
+        do(host, "pass")
+    shutil.copytree(data, copy)
+
+    for directory in (data, copy):
+        with connect(SITE, directory):
+            async with Client(f"unix:{directory}/.connect/node") as client:
+                sessions.add((await client.open_session()).session_id)
+
+    assert len(sessions) == 2
 
 
 def test_a_stuck_command_times_out_as_unknown_and_many_callers_leak_no_socket(tmp_path):
