@@ -21,6 +21,7 @@ REASONS = ("", "older", "pending")
 """For giving way. Rolled-back code can serve everything, code that awaits its deploy cannot."""
 CLASS = "<class>"
 """Stands for the schema among the modules."""
+_METHODS = "<methods>"
 
 
 @attrs.frozen
@@ -56,6 +57,8 @@ class Code:
         # The version comes next: an old worker that restarts must not displace a new one.
         if self.version != other.version:
             return self.version > other.version
+        if self._extends(other) or other._extends(self):
+            return self._extends(other)
         # A script that names just the directory has no settings of its own.
         differs = self.is_edit_of(other) or self.settings not in ("", other.settings)
         return differs and self.loaded_ns > other.loaded_ns
@@ -69,6 +72,13 @@ class Code:
             fits = not other.is_deployed or self._schema() == other._schema()
             return fits or self.is_newer_than(other)
         return self.is_newer_than(other)
+
+    def _extends(self, other: Code) -> bool:
+        """Tell whether this is the same code with more methods, so that it can serve both."""
+        own, others = ({*one.modules.get(_METHODS, "").split()} for one in (self, other))
+        shared = self.modules.keys() & other.modules.keys()
+        differing = {name for name in shared if self.modules[name] != other.modules[name]}
+        return own > others and differing == {_METHODS}
 
     def _schema(self) -> str:
         return self.modules.get(CLASS, "").partition(" ")[0]
@@ -96,11 +106,11 @@ def code_of(machine: type[Machine], directory: Directory) -> Code:
     is_known = (
         has_file(machine) and (_MAIN[0] if package in _MAIN else machine.__module__) in modules
     )
-    # A script's subclass may add commands, in a module that the host has not loaded.
-    methods = _digest(" ".join(sorted(machine.operations)).encode())
-    modules[CLASS] = f"{offer_of(machine)[machine.version].hex()} {methods}" + (
+    modules[CLASS] = offer_of(machine)[machine.version].hex() + (
         "" if is_known else f" {id(machine)}"
     )
+    # A script's subclass may add commands, in a module that the host has not loaded.
+    modules[_METHODS] = " ".join(sorted(machine.operations))
     # The token is left out of the configuration's repr.
     settings = repr((directory.config, directory.config.server.root_token)).encode()
     digest = _digest(settings) if directory.is_configured else ""

@@ -13,7 +13,7 @@ import attrs
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.deprecation import old_parameters
 from dengine_sm._base.signatures import attribute
-from dengine_sm.application import Machine
+from dengine_sm.application import Machine, Part
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import (
     CONTRACT_VERSION,
@@ -99,6 +99,8 @@ class NodeBuilder:
         machine, section = self._machine, self._config.state_machine
         if isinstance(machine, type) and issubclass(machine, Machine):
             return self._hosted(machine.data_name, machine.dengine_sm_backends()[0])
+        if isinstance(machine, type) and issubclass(machine, Part):
+            raise ConfigError(f"{machine.__name__} is a Part: expected Machine among its bases")
         if isinstance(machine, str):
             backend = find(Backend, machine)
             if backend.on_engine is not None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from datetime import timedelta
-from typing import Annotated
+from typing import Annotated, Protocol
 
 import pytest
 from click.testing import CliRunner
 from support.applications import Inventory, builder, node_of, program, python
 
 from dengine_sm import (
+    ConfigError,
     Machine,
     ManualClock,
     Part,
@@ -254,6 +256,48 @@ def test_a_script_adds_a_command_while_the_service_runs(tmp_path):
         assert service.query(Inventory.free, "chair") == 6
 
 
+def test_a_subclass_keeps_hosting_when_its_base_connects_later(tmp_path):
+    class More(Site):
+        @command
+        def count(self) -> int:
+            return len(self.users)
+
+    with connect(More, tmp_path) as more:
+        more.execute(Users.add, "ann")
+        with connect(Site, tmp_path) as site:
+            site.execute(Users.add, "bob")
+
+            assert more.execute(More.count) == 2
+
+
+def test_a_part_declares_what_it_needs_from_one_that_it_cannot_inherit():
+    class HasComments(Protocol):
+        comments: int
+
+    class Votes(HasComments, Part):
+        @abstractmethod
+        def weight(self) -> int: ...
+
+        @command
+        def vote(self) -> int:
+            self.comments += self.weight()
+            return self.comments
+
+    class Weights(Part):
+        def weight(self) -> int:
+            return 3
+
+    class Forum(Weights, Votes, Comments, Machine):
+        pass
+
+    assert Forum().vote() == 3
+
+
+def test_a_node_refuses_a_part(tmp_path):
+    with pytest.raises(ConfigError, match="Users is a Part: expected Machine among its bases"):
+        builder(Users, tmp_path).source()
+
+
 def test_subclasses_without_a_version_combine_and_keep_the_converters():
     class Reads(NewSite):
         @query
@@ -371,8 +415,9 @@ def test_constants_and_restated_fields_are_not_stored(attribute, statements):
     assert (site().go(), [*site.fields]) == (7, ["total"])
 
 
-def test_a_cached_property_of_the_state_is_never_stale():
-    site = site_with("x = functools.cached_property(lambda self: self.total)", "return self.x")()
+@pytest.mark.parametrize(("cache", "use"), [("cached_property", "self.x"), ("cache", "self.x()")])
+def test_a_cached_value_of_the_state_is_never_stale(cache, use):
+    site = site_with(f"x = functools.{cache}(lambda self: self.total)", f"return {use}")()
 
     assert [site.go(), site.go()] == [1, 2]
 

@@ -109,7 +109,7 @@ def bodies_of(cls: type) -> list[Body]:
 
 
 def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Body]) -> None:
-    """Refuse a name that two unrelated parts define, unless both override a common base's."""
+    """Refuse a name that two unrelated parts define, unless it is a common base's or abstract."""
     common = {*first.cls.__mro__} & {*second.cls.__mro__}
     inherited = {name for one in bodies if one.cls in common for name in one.members}
     for name in sorted({*first.members, *first.fields} & {*second.members, *second.fields}):
@@ -118,6 +118,7 @@ def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Bod
             name.startswith("__")
             or name in inherited
             or first.members[name] is second.members[name]
+            or getattr(first.members[name], "__isabstractmethod__", False)
         ):
             raise TypeError(
                 f"{cls.__name__}: {second.cls.__name__} and {first.cls.__name__} both define "

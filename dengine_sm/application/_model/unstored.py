@@ -18,7 +18,7 @@ from collections.abc import (
     Sequence,
 )
 from dataclasses import is_dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from types import CodeType, SimpleNamespace
 from typing import Any
 
@@ -41,6 +41,7 @@ _CHANGING_FIRST: Mapping[str, type] = {
 }
 """Functions that change their first argument, and its class."""
 _CONTAINERS = MutableMapping, MutableSequence, MutableSet
+_CACHED_FUNCTION = type(lru_cache(0)(len))
 _UNKNOWN: Any = []
 """Stands for a value that exists only when a method runs."""
 
@@ -66,12 +67,21 @@ def check(cls: MachineClass, root: type) -> None:
                 f"{code.co_qualname} changes self.{name}, but {no_field(cls, name)}. "
                 "To keep it outside of the state, mark it as a ClassVar"
             )
+    _stop_caching(cls, members)
+
+
+def _stop_caching(cls: MachineClass, members: Mapping[str, Any]) -> None:
+    """Compute cached values of the state anew: an instance outlives calls and rollbacks."""
     for name, member in members.items():
         if isinstance(member, cached_property):
-            used = {one for code, _ in _reached([name], members) for one in code.co_names}
-            if used & {*cls.fields, "now", "random", "timers", "timer_count"}:
-                # An instance outlives calls and rollbacks, so a cached value would be stale.
-                setattr(cls, name, property(member.func, None, lambda _: None))
+            uncached: Any = property(member.func, None, lambda _: None)
+        elif isinstance(member, _CACHED_FUNCTION):
+            uncached = lru_cache(0)(member.__wrapped__)
+        else:
+            continue
+        used = {one for code, _ in _reached([name], members) for one in code.co_names}
+        if used & {*cls.fields, "now", "random", "timers", "timer_count"}:
+            setattr(cls, name, uncached)
 
 
 def _annotations(cls: type) -> Mapping[str, Any]:
@@ -93,8 +103,9 @@ def _suspects(
     free = {*cls.fields}
     for hints in map(_annotations, bases):
         free |= {name for name, hint in hints.items() if "ClassVar" in str(hint)}
-        # A mixin that restates fields for a type checker may have those of later versions, too.
-        if hints.keys().isdisjoint(cls.fields):
+        # A mixin that restates fields for a type checker may have those of later versions, too,
+        # and for a part those of other parts.
+        if cls.version and hints.keys().isdisjoint(cls.fields):
             found |= dict.fromkeys(hints.keys() - members.keys(), _UNKNOWN)
     return {name: one for name, one in found.items() if not (name in free or name[:2] == "__")}
 
