@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-import json
+import re
 from collections.abc import Sequence
+from copy import copy
 from datetime import timedelta
+from difflib import get_close_matches
 from enum import Enum
+from inspect import Parameter
 from typing import Any
 
 from dengine_sm.application._model.operations import Operation
-from dengine_sm.application._types import models, records
-from dengine_sm.application._types.json_reading import from_json, from_text
+from dengine_sm.application._types import records
+from dengine_sm.application._types.base import Type
+from dengine_sm.application._types.json_reading import from_json, from_sent_json, from_text, is_word
+from dengine_sm.application._types.json_rules import is_pydantic
 from dengine_sm.application._types.json_schema import json_schema
-from dengine_sm.application._types.json_writing import duration_text, json_of
+from dengine_sm.application._types.json_text import HTTP, dumps, loads
+from dengine_sm.application._types.json_writing import duration_text, json_of, stored_json_of
+from dengine_sm.application.failures import Rejected, fields_of
 from dengine_sm.application.machine import Machine
 
 __all__ = ["describe", "from_json", "json_of", "json_schema", "parse_arguments", "to_json"]
@@ -22,15 +29,19 @@ def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> lis
     """Return the arguments of a call: in order, or as `name=value`.
 
     Raises:
-        TypeError: one is missing, too many, or of the wrong type.
+        TypeError: one is missing, too many, misspelt, or of the wrong type.
     """
     positional, named = [], {}
     for word in words:
         name, equals, text = word.partition("=")
         if equals and name in call.arguments:
+            if name in named:
+                raise TypeError(f"{name} is given twice")
             named[name] = text
         else:
             positional.append(word)
+    for word, parameter in zip(positional, call.signature.parameters.values(), strict=False):
+        _refuse_unknown_name(word, parameter, call.arguments)
     bound = call.signature.bind(*positional, **named)
     types = dict(zip(call.arguments, call.types, strict=True))
     for name, text in bound.arguments.items():
@@ -42,18 +53,31 @@ def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> lis
     return list(bound.arguments.values())
 
 
+def _refuse_unknown_name(word: str, parameter: Parameter, names: Sequence[str]) -> None:
+    """Refuse `name=value` that would become text. A required parameter may get such text."""
+    if found := re.fullmatch(r"([^\W\d][\w-]*)=(.*)", word, re.DOTALL):
+        is_like_a_name = get_close_matches(found[1].lower(), names, cutoff=0.66)
+        is_optional = parameter.default is not parameter.empty
+        if is_like_a_name or (is_optional and found[2].strip("=")):  # base64 ends with =
+            raise TypeError(
+                f"unknown argument {found[1]!r:.80}: expected {', '.join(names)}; if this is "
+                f"text, write {parameter.name}={word:.80}"
+            )
+
+
 def to_json(value: Any) -> str:
     """Return a result as JSON for a shell; scripts rely on where it differs from `json_of`."""
-    return json.dumps(_readable(value), ensure_ascii=False)
+    return dumps(_readable(value))
 
 
 def _readable(value: Any) -> Any:
     if type(value) in (type(None), bool, int, float, str):
         return value
-    if models.is_model(type(value)) or (isinstance(value, tuple) and hasattr(value, "_fields")):
+    if is_pydantic(type(value)) or (isinstance(value, tuple) and hasattr(value, "_fields")):
         return json_of(value)
     if isinstance(value, dict):
-        return {str(_readable(key)): _readable(item) for key, item in value.items()}
+        found = {_key_text(_readable(key)): _readable(item) for key, item in value.items()}
+        return found if len(found) == len(value) else json_of(value)
     if isinstance(value, list | tuple | set | frozenset):
         return [_readable(item) for item in value]
     if isinstance(value, bytes):
@@ -67,6 +91,24 @@ def _readable(value: Any) -> Any:
     return str(value)
 
 
+def _key_text(key: Any) -> str:
+    try:
+        return str(key)
+    except ValueError:  # it has an integer that is too long for Python
+        return dumps(key)
+
+
+def message_of(error: Rejected) -> str:
+    """Return the text of a rejection; the `repr` of a model would show what its JSON hides."""
+    if type(error).__str__ is not Rejected.__str__:
+        return str(error)
+    shown = copy(error)
+    for name, value in fields_of(error).items():
+        if not is_shown_as_stored(value):
+            vars(shown)[name] = json_of(value)
+    return str(shown)
+
+
 def describe(machine: type[Machine]) -> str:
     """List the commands and queries of a machine, with the first lines of their docstrings."""
     lines = []
@@ -75,3 +117,36 @@ def describe(machine: type[Machine]) -> str:
         signature = str(call.signature).replace("'", "")
         lines.append(f"{type(call).__name__.lower():8} {name}{signature}  {summary}".rstrip())
     return "\n".join(lines)
+
+
+# For the HTTP server
+
+
+def parse_request(text: str) -> Any:
+    """Decode JSON; raise ValueError if it is none, and TypeError if a number is too large."""
+    return loads(text, HTTP)
+
+
+def from_request(type_: Type, value: Any) -> Any:
+    """Return `from_json`, with the same limits on numbers in quotes."""
+    return from_sent_json(type_, value, HTTP)
+
+
+def from_url_text(type_: Type, text: str) -> Any:
+    """Read a parameter as the word of a shell, with the limits of a request."""
+    return from_text(type_, text, HTTP)
+
+
+def is_json_in_url(type_: Type) -> bool:
+    """Tell whether a parameter stands in a URL as JSON, because it may be an array or object."""
+    return not is_word(type_)
+
+
+def is_shown_as_stored(value: Any) -> bool:
+    """Tell whether the rules of pydantic classes leave the JSON of a value as it is."""
+    return bool(json_of(value) == stored_json_of(value))
+
+
+def response_of(data: Any) -> bytes:
+    """Encode a line of JSON."""
+    return dumps(data, ensure_ascii=True).encode() + b"\n"

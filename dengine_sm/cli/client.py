@@ -151,11 +151,18 @@ def scan(prefix: bytes, limit: int, ask: Ask, as_json: bool) -> None:
         click.echo(f"there are more than {limit} entries; raise --limit or use dump", err=True)
 
 
+def _utf8(word: str) -> str:
+    try:
+        return os.fsencode(word).decode() if re.search("[\ud800-\udfff]", word) else word
+    except UnicodeError:
+        raise ValueError(f"expected text in UTF-8, observed {os.fsencode(word)!r:.80}") from None
+
+
 @click.command(
     epilog=example("dengine-sm call", "dengine-sm call reserve order-1 chair 3 keep=10m")
 )
-@click.argument("name", default="")
-@click.argument("arguments", nargs=-1)
+@click.argument("name", default="", type=_utf8)
+@click.argument("arguments", nargs=-1, type=_utf8)
 @node_options
 def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     """Run a command or query of an application.
@@ -168,8 +175,8 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
 
 
 @click.command(epilog=example("dengine-sm query free chair"))
-@click.argument("name")
-@click.argument("arguments", nargs=-1)
+@click.argument("name", type=_utf8)
+@click.argument("arguments", nargs=-1, type=_utf8)
 @node_options
 def query(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     """Run a query of an application.

@@ -10,7 +10,6 @@ fields, fields/NAME, calls, tasks, dump
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
@@ -28,7 +27,7 @@ from dengine_sm.application import (
 )
 from dengine_sm.application.failures import fields_of
 from dengine_sm.application.internal import Parsed, browse
-from dengine_sm.application.text import json_of
+from dengine_sm.application.text import json_of, message_of, response_of
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.etcd.space import Space, is_disk_full
 from dengine_sm.node import Node
@@ -119,7 +118,7 @@ class MachinePages:
             except Exception as exc:
                 self._space.note(exc)
                 error = _http_error(exc)
-                answer = error.status, _JSON | error.headers, _encode(error.body)
+                answer = error.status, _JSON | error.headers, response_of(error.body)
             code = _CODES.get(answer[0], Status.INVALID_ARGUMENT)
         finally:
             counted.handled[code.name] += 1
@@ -145,7 +144,7 @@ class MachinePages:
         options = dict(parse_qsl(url_query.get()))
         if kind == _OPENAPI:
             described = _openapi.document(machine, needs_login=self._access.needs_login())
-            return 200, _JSON, _encode(described)
+            return 200, _JSON, response_of(described)
         if kind == "dump":
             lines = self._dump(options.get("prefix", ""))
             return 200, _JSON | {"content-type": "application/x-ndjson"}, lines
@@ -205,7 +204,7 @@ class MachinePages:
                     self._traffic.sent_bytes += len(piece)
                     yield piece
         except Exception as exc:
-            yield _encode(_http_error(exc).body)
+            yield response_of(_http_error(exc).body)
             raise ConnectionAbortedError("the dump is incomplete") from exc
 
 
@@ -248,26 +247,22 @@ def _key_in(header: str) -> str:
 def _view(kind: str, name: str, after: str) -> Callable[[Application], bytes]:
     def read(application: Application) -> bytes:
         if kind == "calls":
-            return _encode({"items": application.recent_calls.shown()})
+            return response_of({"items": application.recent_calls.shown()})
         with application.state.reading() as scope:
             try:
                 if kind == "tasks":
-                    return _encode(browse.tasks(scope, after))
+                    return response_of(browse.tasks(scope, after))
                 if name:
-                    return _encode(browse.page(scope, name, after))
+                    return response_of(browse.page(scope, name, after))
             except Rejected as exc:
                 raise _HttpError(400, "InvalidArguments", exc) from exc
-            return _encode({"items": browse.fields(scope)})
+            return response_of({"items": browse.fields(scope)})
 
     return read
 
 
-def _encode(value: Any) -> bytes:
-    return json.dumps(value, allow_nan=False).encode() + b"\n"
-
-
 def _encode_result(result: Any) -> bytes:
-    return _encode({"result": json_of(result)})
+    return response_of({"result": json_of(result)})
 
 
 def _http_error(error: Exception) -> _HttpError:
@@ -298,10 +293,10 @@ def _rejection(error: Rejected) -> _HttpError:
     kind = type(error)
     status = {IdempotencyKeyReused: 422, IndexNotReady: 503}.get(kind, 409)
     try:
-        found = _HttpError(status, kind.__name__, error)
+        found = _HttpError(status, kind.__name__, message_of(error))
         fields = fields_of(error).items()
         found.body["fields"] = {name: json_of(one) for name, one in fields if name != "message"}
-        _encode(found.body)
+        response_of(found.body)
     except Exception as exc:  # its fields have other values than it declares
         return _HttpError(500, "CommandFailed", f"{kind.__name__}: {exc}")
     return found

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from urllib.parse import quote
 
 from dengine_sm.application import Machine, Operation
-from dengine_sm.application.text import json_of, json_schema
+from dengine_sm.application.text import is_json_in_url, is_shown_as_stored, json_of, json_schema
 
 Json: TypeAlias = dict[str, Any]
 
@@ -52,6 +52,9 @@ def document(machine: type[Machine], *, needs_login: bool) -> Json:
     """Describe the commands and queries of a class."""
     schemas: Json = {_ERROR: _ERROR_SCHEMA}
     paths = {}
+    for call in machine.operations.values():  # so that arguments get the plain names of classes
+        for type_ in call.types:
+            json_schema(type_, schemas)
     for name, call in machine.operations.items():
         kind = "queries" if call.is_read_only else "commands"
         paths[f"/machine/{kind}/{quote(name)}"] = _methods(call, schemas)
@@ -78,7 +81,8 @@ def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
             required.append(one.name)
         else:
             with suppress(TypeError):
-                schema["default"] = json_of(one.default)
+                if is_shown_as_stored(one.default):  # else it is no input, or shows too much
+                    schema["default"] = json_of(one.default)
     common = _common(call, schemas)
     body = {"required": True, "content": _content(_object(arguments, required))}
     post = {"operationId": call.name, **common, "requestBody": body}
@@ -86,8 +90,8 @@ def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
         return {"post": post | {"parameters": [_KEY]}}
     parameters = [
         {"name": name, "in": "query", "required": name in required}
-        | ({"schema": schema} if _is_word(schema, schemas) else {"content": _content(schema)})
-        for name, schema in arguments.items()
+        | ({"content": _content(schema)} if is_json_in_url(type_) else {"schema": schema})
+        for (name, schema), type_ in zip(arguments.items(), call.types, strict=True)
     ]
     get = {"operationId": f"{call.name}.get", **common, "parameters": parameters}
     return {"get": get, "post": post}
@@ -97,7 +101,7 @@ def _common(call: Operation[Any, Any, Any], schemas: Json) -> Json:
     """Return what GET and POST share: the docstring and the responses."""
     summary, _, rest = inspect.cleandoc(call.__doc__ or "").partition("\n\n")
     texts = {"summary": " ".join(summary.split()), "description": rest}
-    result = _object({"result": json_schema(call.result_type, schemas)}, ["result"])
+    result = _object({"result": json_schema(call.result_type, schemas, is_result=True)}, ["result"])
     statuses = sorted(_FAILURES if call.is_read_only else _FAILURES | _COMMAND_FAILURES)
     return {
         "tags": ["queries" if call.is_read_only else "commands"],
@@ -107,15 +111,6 @@ def _common(call: Operation[Any, Any, Any], schemas: Json) -> Json:
             **{status: {"$ref": f"#/components/responses/{status}"} for status in statuses},
         },
     }
-
-
-def _is_word(schema: Json, schemas: Json) -> bool:
-    """Tell whether values stand in a URL as they are; arrays and objects stand as JSON."""
-    if "$ref" in schema:
-        return _is_word(schemas[schema["$ref"].rpartition("/")[2]], schemas)
-    if members := schema.get("anyOf") or schema.get("oneOf"):
-        return all(_is_word(one, schemas) for one in members)
-    return schema.get("type") not in ("array", "object")
 
 
 def _object(properties: Json, required: list[str]) -> Json:

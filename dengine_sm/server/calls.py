@@ -23,7 +23,7 @@ from dengine_sm.api import encode_long
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import CommandFailed, Query, Rejected
 from dengine_sm.application.internal import Parsed, ReadSet
-from dengine_sm.application.text import describe, parse_arguments, to_json
+from dengine_sm.application.text import describe, message_of, parse_arguments, to_json
 from dengine_sm.contract import ApplyResult, LogId, ReadConsistency, ScanResult, SnapshotMetadata
 from dengine_sm.errors import (
     CommitLogError,
@@ -350,10 +350,20 @@ class Calls:
             else:
                 if self._space.is_limited:
                     self._space.admit(request.ByteSize())
-                text = to_json(await self._node.execute(call, Parsed(arguments)))
-        except (Rejected, CommandFailed) as exc:
-            trace = f"\n{exc.traceback[-1000:]}" if isinstance(exc, CommandFailed) else ""
-            raise InvalidRequestError(f"{type(exc).__name__}: {exc}{trace}") from exc
+                result = await self._node.execute(call, Parsed(arguments))
+                try:
+                    text = to_json(result)
+                except TypeError as exc:
+                    text = f"the command is committed, but its result has no JSON: {exc}"
+                    raise RpcError(Status.INTERNAL, text) from exc
+        except Rejected as exc:
+            text = "its fields have no JSON"
+            with suppress(TypeError, ValueError):
+                text = message_of(exc)
+            raise InvalidRequestError(f"{type(exc).__name__}: {text}") from exc
+        except CommandFailed as exc:
+            text = f"{type(exc).__name__}: {exc}\n{exc.traceback[-1000:]}"
+            raise InvalidRequestError(text) from exc
         except TypeError as exc:
             raise InvalidRequestError(f"{request.name}: {exc}") from exc
         return node_pb.CallMachineResponse(text=text)

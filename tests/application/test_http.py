@@ -153,9 +153,9 @@ class Served:
 
 @asynccontextmanager
 async def serving(
-    directory: Path, *, run_tasks: bool = True, **settings: Any
+    directory: Path, *, run_tasks: bool = True, source: str = SOURCE, **settings: Any
 ) -> AsyncIterator[Served]:
-    module, section = program(SOURCE), ServerSection(root_token=ROOT, **settings)
+    module, section = program(source), ServerSection(root_token=ROOT, **settings)
     config = attrs.evolve(config_of(directory / "node"), server=section)
     config = attrs.evolve(config, node=attrs.evolve(config.node, run_tasks=run_tasks))
     limits = {"max_request_bytes": 1 << 20, "max_answer_bytes": 1 << 16}
@@ -323,6 +323,103 @@ async def test_openapi_describes_each_call(shop: Served) -> None:
     assert ("content" in numbers, "schema" in times) == (True, True)
     for part, name in re.findall(r'"#/components/(\w+)/([^"]+)"', json.dumps(document)):
         assert name in document["components"][part]
+
+
+MODELS = """
+import pydantic
+from dengine_sm import Page
+
+class User(pydantic.BaseModel):
+    card: str
+    password: str = pydantic.Field(exclude=True)
+
+    @pydantic.field_serializer("card")
+    def masked(self, card: str) -> str:
+        return "*" + card[3]
+
+class Taken(Rejected):
+    by: list[User]
+
+class Shop(Machine):
+    users: list[User]
+    number: int = 0
+
+    @command
+    def add(self, user: User) -> User:
+        if self.users:
+            raise Taken(by=[*self.users])
+        self.users.append(user)
+        return user
+
+    @command
+    def power(self, exponent: Decimal) -> int:
+        self.number = 10 ** int(exponent)
+        return self.number
+
+    @query
+    def pages(self) -> tuple[Page[int, User], Page[str, int]]: ...
+
+    @query
+    def echo(self, key: bytes, tags: str | list[str]) -> tuple[bytes, str | list[str]]:
+        return key, tags
+"""
+
+
+async def test_only_the_dump_shows_what_a_model_excludes(tmp_path: Path) -> None:
+    user, shown = {"card": "1234", "password": "hidden"}, {"card": "*4"}
+    async with serving(tmp_path, source=MODELS) as shop:
+        assert await shop.ask("commands/add", {"user": user}) == (200, {"result": shown})
+        _, rejection = await shop.ask("commands/add", {"user": user})
+        called = await shop.cli("call", "add", json.dumps(user))
+        pages = [await shop.ask("fields/users"), await shop.ask("calls")]
+        dumped = await shop.cli("dump", "users")
+        schemas = (await shop.ask("openapi.json"))[1]["components"]["schemas"]
+
+    assert rejection == {"error": "Taken", "message": f"by={[shown]}", "fields": {"by": [shown]}}
+    for text in (called.output, *map(str, pages)):
+        assert ("*4" in text, "hidden" in text, "1234" in text) == (True, False, False)
+    assert json.loads(dumped.stdout.splitlines()[1])["value"] == user
+    assert [[*schemas[name]["properties"]] for name in ("User", "User_Result")] == [
+        [*user],
+        [*shown],
+    ]
+    assert all(one.get("title", name) == name for name, one in schemas.items())
+
+
+async def test_a_command_whose_serializer_fails_is_reported_as_committed(tmp_path: Path) -> None:
+    async with serving(tmp_path, source=MODELS) as shop:
+        called = await shop.cli("call", "add", '{"card": "", "password": ""}')
+
+    assert (called.exit_code, "the command is committed" in called.output) == (6, True)
+
+
+async def test_numbers_are_limited_in_arguments_and_not_in_results(tmp_path: Path) -> None:
+    digits = "1" + "0" * 5000
+    async with serving(tmp_path, source=MODELS) as shop:
+        for text in ("NaN", "1e401", "1" * 401):
+            assert await shop.error("commands/power", {"exponent": text}) == (
+                400,
+                "InvalidArguments",
+            )
+        _, answer = await shop.raw("/machine/commands/power", {"exponent": "5000"})
+        dumped = await shop.cli("dump", "number")
+
+    assert answer.decode() == f'{{"result": {digits}}}\n'
+    assert dumped.stdout.splitlines()[1] == f'{{"field": "number", "value": {digits}}}'
+
+
+async def test_a_url_has_json_where_the_document_says_so_or_plain_text(tmp_path: Path) -> None:
+    urls = {
+        'key="abc"&tags=["a"]': ["abc", ["a"]],
+        'key={"base64":"/w=="}&tags="a"': [{"base64": "/w=="}, "a"],
+        "key=123&tags=a": ["123", "a"],
+    }
+    async with serving(tmp_path, source=MODELS) as shop:
+        for query, expected in urls.items():
+            assert await shop.ask(f"queries/echo?{query}") == (200, {"result": expected})
+        latin = await shop.cli("call", "echo", "caf\udce9", "a")
+
+    assert (latin.exit_code, "expected text in UTF-8" in latin.output) == (2, True)
 
 
 async def test_metrics_and_status_count_calls_and_tasks(shop: Served) -> None:

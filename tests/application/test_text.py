@@ -68,6 +68,15 @@ def parsed(annotation: Any, text: str) -> Any:
         (str, "null", "null"),
         (JSON, '{"a": [1.5]}', {"a": [1.5]}),
         (JSON, "red", "red"),
+        (JSON, '"[red"', "[red"),
+        (str, "[red", "[red"),
+        (bytes, '{"a": 1', b'{"a": 1'),
+        (str | list[str], '["red"]', ["red"]),
+        (str | list[str], "red", "red"),
+        (int | str, "12e4567", "12e4567"),
+        (str, "a=b", "a=b"),
+        (float, "-Infinity", float("-inf")),
+        (int, "9" * 600, int("9" * 600)),
         (int | None, "null", None),
         (bool, "true", True),
         (float, "3", 3.0),
@@ -109,6 +118,17 @@ def test_a_shell_can_give_values_of_every_type(annotation: Any, text: str, expec
         (timedelta, "10", "expected a duration such as 10s, 5m or 1.5h, observed 10"),
         (datetime, "2026-01-31T12:00", "expected a datetime with a time zone"),
         (Colour, "BLUE", 'expected one of RED, observed "BLUE"'),
+        (JSON, '{"limit": 5,}', "expected JSON"),
+        (JSON, "{'limit': 5}", "expected JSON"),
+        (JSON, "True", "expected JSON"),
+        (JSON, "NaN", "no JSON value"),
+        (JSON, "1e999", "too large"),
+        (list[str] | str, '["red",]', "expected JSON"),
+        (list[str] | str, "[1]", "expected str, observed 1"),
+        (float, "1e400", "expected float"),
+        (Decimal, "1e200000", "too large"),
+        (Decimal, "-Infinity", "expected a finite number"),
+        (dict[Decimal, int], '{"sNaN": 1}', "expected a finite number"),
         (list[str], "red", 'expected list[str], observed "red"'),
         (list[str], "[1]", "expected str, observed 1"),
         (tuple[int, str], "[1]", "expected tuple[int, str], observed [1]"),
@@ -124,6 +144,27 @@ def test_a_shell_is_told_what_was_expected(annotation: Any, text: str, message: 
 
     assert str(caught.value).startswith("value: ")
     assert message in str(caught.value)
+
+
+def test_a_misspelt_or_repeated_name_is_not_taken_for_text() -> None:
+    class Notes(Machine):
+        @command
+        def greet(self, name: str, note: str = "") -> None: ...
+
+    for words in (["ann", "notes=hi"], ["nmae=ann"], ["ann", "colour=red"]):
+        with pytest.raises(TypeError, match=r"unknown argument .*: expected name, note"):
+            parse_arguments(Notes.greet, words)
+    with pytest.raises(TypeError, match="note is given twice"):
+        parse_arguments(Notes.greet, ["ann", "note=a", "note=b"])
+    assert parse_arguments(Notes.greet, ["x=1", "note=notes=hi"]) == ["x=1", "notes=hi"]
+    assert parse_arguments(Notes.greet, ["ann", "YQ=="]) == ["ann", "YQ=="]
+
+
+def test_an_integer_of_any_length_is_written() -> None:
+    number = -(7**9000)
+    digits = str(Decimal(number))
+
+    assert to_json({number: [number, "é"]}) == f'{{"{digits}": [{digits}, "é"]}}'
 
 
 def test_results_are_json_for_a_shell() -> None:

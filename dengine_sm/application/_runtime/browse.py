@@ -5,7 +5,6 @@ Containers are opened without loans, which would keep every mutable value that w
 
 from __future__ import annotations
 
-import json
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -20,7 +19,8 @@ from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, stored_call
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.effects import Progress
-from dengine_sm.application._types.json_writing import json_of
+from dengine_sm.application._types.json_text import dumps
+from dengine_sm.application._types.json_writing import json_of, stored_json_of
 from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.application.failures import Rejected
 from dengine_sm.storage.rows import STATE
@@ -41,7 +41,7 @@ _MOST_POSITIONS = 10_000
 def _shown(value: Any) -> str:
     """Return a value as JSON text, cut; JavaScript would round large numbers."""
     try:
-        return _cut(json.dumps(json_of(value), ensure_ascii=False))
+        return _cut(dumps(json_of(value)))
     except (TypeError, ValueError, RecursionError) as exc:
         return _cut(f"(cannot be shown: {exc})")
 
@@ -118,17 +118,19 @@ def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
     yield _line(machine=cls.data_name, version=cls.version, last_applied=index, fields=sizes)
     for name, field in chosen.items():
         if field.container is None:
-            yield _line(field=name, value=json_of(scope.read(name)))
+            yield _line(field=name, value=stored_json_of(scope.read(name)))
         elif field.container is set:
-            yield from (_line(field=name, value=json_of(one)) for one in _container(scope, name))
+            yield from (
+                _line(field=name, value=stored_json_of(one)) for one in _container(scope, name)
+            )
         else:
             held = _container(scope, name)
             for key, value in held.items() if field.has_keys else enumerate(held):
-                yield _line(field=name, key=json_of(key), value=json_of(value))
+                yield _line(field=name, key=stored_json_of(key), value=stored_json_of(value))
 
 
 def _line(**members: Any) -> bytes:
-    return json.dumps(members, ensure_ascii=False).encode() + b"\n"
+    return dumps(members).encode() + b"\n"
 
 
 # Tasks

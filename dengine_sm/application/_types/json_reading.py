@@ -1,25 +1,33 @@
-"""Values from JSON and from the words of a shell, by their types."""
+"""Values from JSON and from the words of a shell, by their types.
+
+The forms that `json_of` writes are tried first, so that they never mean something else. Only what
+fits none of them is read as pydantic and JSON Schema allow.
+"""
 
 from __future__ import annotations
 
 import json
 from base64 import b64decode
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from copy import copy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import reduce
+from functools import lru_cache, reduce
+from math import isfinite, isinf
 from operator import or_
 from types import NoneType
 from typing import Any, TypeAlias
 from uuid import UUID
 
 from dengine_sm._base import inputs
-from dengine_sm.application._types import models
+from dengine_sm.application._types import json_rules, models, records
 from dengine_sm.application._types.base import TOO_DEEP, Type, check_nesting
+from dengine_sm.application._types.json_rules import Rules, rules_of
+from dengine_sm.application._types.json_text import SHELL, LimitError, Limits, dumps, loads
 from dengine_sm.application._types.json_writing import json_of
 from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar
-from dengine_sm.application._types.structures import Model, NamedItems, Structure
+from dengine_sm.application._types.structures import Model, NamedItems, Record, Structure
 from dengine_sm.application._types.values import call_codec
 
 Read: TypeAlias = Callable[[Type, Any], Any]
@@ -39,13 +47,44 @@ def from_json(type_: Type, value: Any) -> Any:
     Raises:
         TypeError: it does not fit; the text begins with the place, such as `lines[0].count`.
     """
+    return from_sent_json(type_, value, None)
+
+
+def from_sent_json(type_: Type, value: Any, limits: Limits | None) -> Any:
+    """Return `from_json`, with limits on the numbers that stand in it as text."""
     check_nesting(value)
-    return _storable(type_, _Reader().value, value)
+    return _storable(type_, _LenientReader(limits).value, value)
 
 
-def from_text(type_: Type, text: str) -> Any:
-    """Read a value as plain text if its type accepts that, otherwise as JSON."""
-    return _storable(type_, _Reader().text, text)
+def from_text(type_: Type, text: str, limits: Limits = SHELL) -> Any:
+    """Read a value as plain text if its type accepts that, otherwise as JSON.
+
+    If the type has arrays or objects, text that begins as JSON does has to be JSON.
+    """
+    if not is_word(type_, bytes) and _is_meant_as_json(text):
+        try:
+            value = loads(text, limits)
+        except ValueError as exc:
+            hint = "; give text in double quotes" * (str in type_.classes)
+            raise TypeError(f"expected JSON, observed {text!r:.80}: {exc}{hint}") from None
+        except RecursionError:
+            raise TypeError(TOO_DEEP) from None
+        return from_sent_json(type_, value, limits)
+    return _storable(type_, _LenientReader(limits).text, text)
+
+
+def _is_meant_as_json(text: str) -> bool:
+    text = text.strip()
+    return text.startswith(("[", "{", '"', "'[", "'{")) or text in ("True", "False", "None")
+
+
+def is_word(type_: Type, *also: type) -> bool:
+    """Tell whether no value is an array or object in JSON, except those of some classes."""
+    if isinstance(type_, OneOf) or (isinstance(type_, Model) and type_.is_root):
+        return all(is_word(part, *also) for part in type_.parts)
+    if isinstance(type_, Scalar):
+        return type_.cls is not bytes or bytes in also
+    return isinstance(type_, Choice)
 
 
 def _storable(type_: Type, read: Read, given: Any) -> Any:
@@ -67,6 +106,8 @@ def duration(text: str) -> timedelta:
 def _float(value: Any) -> float:
     if type(value) is str and value not in NOT_FINITE:
         raise ValueError(value)
+    if type(value) is Decimal and value.is_finite() and not isfinite(value):
+        raise OverflowError(value)
     return float(value)
 
 
@@ -83,7 +124,7 @@ _PLAIN: dict[type, tuple[set[type], Callable[[Any], Any]]] = {
     float: ({int, float, Decimal, str}, _float),
     Decimal: ({int, float, Decimal, str}, lambda value: Decimal(str(value))),
     bytes: ({str, dict}, _bytes),
-    datetime: ({str}, datetime.fromisoformat),
+    datetime: ({str}, lambda text: datetime.fromisoformat(text.upper())),
     date: ({str}, date.fromisoformat),
     time: ({str}, time.fromisoformat),
     timedelta: ({str}, duration),
@@ -101,6 +142,10 @@ class _MisfitError(Exception):
         return f"{self.place.removeprefix('.')}: {self.text}" if self.place else self.text
 
 
+class _SlipError(_MisfitError):
+    """Pydantic would accept it, and should not be asked."""
+
+
 def _misfit(type_: Type, value: Any) -> _MisfitError:
     expected = _EXPECTED.get(type_.kind, str(type_))
     if isinstance(type_, Choice):
@@ -113,7 +158,8 @@ def _misfit(type_: Type, value: Any) -> _MisfitError:
 
 
 def _shown(value: Any) -> Any:
-    return float(value) if isinstance(value, Decimal) and value.is_finite() else str(value)
+    is_float = isinstance(value, Decimal) and value.is_finite() and isfinite(value)
+    return float(value) if is_float else str(value)
 
 
 def choices_of(type_: Choice) -> list[Any]:
@@ -122,23 +168,56 @@ def choices_of(type_: Choice) -> list[Any]:
 
 
 def keys_of(type_: Structure) -> dict[str, str]:
-    """Return the key of each field in JSON."""
-    if isinstance(type_, Model):
-        return {name: models.key_of(type_.cls, name) for name in type_.fields}
-    return {name: name for name in type_.fields}
+    """Return the key of each field in input."""
+    keys = {name: name for name in type_.fields}
+    if rules := rules_of(type_.cls):
+        for name, field in rules.fields.items():
+            keys[name] = next((path[0] for path in field.paths if len(path) == 1), name)
+    return keys
+
+
+@lru_cache(1024)
+def _names_of(type_: Structure) -> dict[str, str]:
+    """Return the field of each key that input may have; the later kinds of keys win."""
+    names = {name: name for name in type_.fields}
+    if rules := rules_of(type_.cls):
+        fields = [(name, rules.fields[name]) for name in type_.fields if name in rules.fields]
+        names = {field.key: name for name, field in fields} | names
+        if isinstance(type_, Model):
+            names |= {models.key_of(type_.cls, name): name for name in type_.fields}
+        if not rules.has_overlaps:
+            names |= {p[0]: name for name, field in fields for p in field.paths if len(p) == 1}
+    return names
+
+
+def has_rules(type_: Type) -> bool:
+    """Tell whether a type has a part whose form in results is not that in arguments."""
+    for one in type_.reachable():
+        if isinstance(one, Structure) and (rules := rules_of(one.cls)):
+            keys = keys_of(one)
+            if rules.is_serialized or rules.needs_pydantic:
+                return True
+            if any(
+                f.is_excluded or f.exclude_if or f.key != keys[n] for n, f in rules.fields.items()
+            ):
+                return True
+    return False
 
 
 def may_be_pairs(type_: Collection) -> bool:
     """Tell whether `json_of` may give the items of a dict as pairs."""
-    return any(
-        one.kind in ("union", "bytes", "float", "JSON") for one in type_.parts[0].reachable()
-    )
+    key = type_.parts[0]
+    kinds = ("union", "bytes", "float", "JSON")
+    return any(one.kind in kinds for one in key.reachable()) or has_rules(key)
 
 
 class _Reader:
-    """Reads one value."""
+    """Reads one value in the forms that `json_of` writes."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits: Limits | None) -> None:
+        self._limits = limits
+        self._bytes_encoding = "utf8"
+        """That of the pydantic class whose fields are being read."""
         # Members of a union may share parts; reading them again would take exponential time.
         self._results: dict[tuple[Type, int], tuple[Any, Any]] = {}
 
@@ -150,14 +229,22 @@ class _Reader:
                 return self.value(type_, "null")
             return self._first_fit(self.text, type_, text)
         if isinstance(type_, Document):
+            if text in NOT_FINITE:
+                raise _MisfitError(f"{text} is no JSON value")
             with suppress(ValueError, ArithmeticError):
-                return self.value(type_, _loaded(text))
+                return self.value(type_, self._loaded(text))
         try:
             return self.value(type_, text)
         except _MisfitError:
             with suppress(ValueError, ArithmeticError):
-                return self.value(type_, _loaded(text))
+                return self.value(type_, self._loaded(text))
             raise
+
+    def _loaded(self, text: str) -> Any:
+        try:
+            return loads(text, self._limits)
+        except LimitError as exc:
+            raise _SlipError(str(exc)) from None
 
     def value(self, type_: Type, value: Any) -> Any:
         if type(value) is not dict and type(value) is not list:
@@ -176,7 +263,7 @@ class _Reader:
         try:
             return read(type_, value)
         except _MisfitError as exc:
-            raise _MisfitError(exc.text, place + exc.place) from exc.__cause__
+            raise type(exc)(exc.text, place + exc.place) from exc.__cause__
 
     def _read(self, type_: Type, value: Any) -> Any:
         if isinstance(type_, OneOf):
@@ -189,24 +276,22 @@ class _Reader:
             return self._array(type_, value)
         if isinstance(type_, Choice):
             return _choice(type_, value)
+        if self._bytes_encoding != "utf8" and type_.kind == "bytes" and type(value) is str:
+            try:
+                return json_rules.decoded_bytes(self._bytes_encoding, value)
+            except ValueError:
+                raise _MisfitError(f"expected bytes as {self._bytes_encoding}") from None
         try:
             found = _scalar(type_, value) if isinstance(type_, Scalar) else _with_floats(value)
             call_codec(type_).encode(found)  # refuses a datetime without a time zone, for example
+            if self._limits and type(found) is Decimal and type(value) is str:
+                self._limits.check(value)
         except TypeError as exc:
-            raise _MisfitError(str(exc)) from None
+            raise (_SlipError if type(exc) is LimitError else _MisfitError)(str(exc)) from None
         return found
 
     def _first_fit(self, read: Read, union: OneOf, value: Any) -> Any:
-        problems = []
-        for part in union.parts:
-            try:
-                return read(part, value)
-            except _MisfitError as exc:
-                problems.append(exc)
-        problems = [one for one in problems if one.place] or problems  # those that came further
-        if len(problems) == 1:
-            raise problems[0]
-        raise _MisfitError("; ".join(dict.fromkeys(map(str, problems)))[:_MOST_CHARS])
+        return next(_fits(read, union, value))
 
     def _array(self, type_: Collection, value: Any) -> Any:
         if type(value) is not list or not (type_.is_open or len(value) == len(type_.parts)):
@@ -238,8 +323,9 @@ class _Reader:
         return _made(dict, items)
 
     def _structure(self, type_: Structure, value: Any) -> Any:
+        rules = rules_of(type_.cls)
         if isinstance(type_, Model) and type_.is_root:
-            return _made(type_.construct, {"root": self.value(type_.fields["root"], value)})
+            return _made(type_.construct, self._fields(type_, {"root": value}))
         if (
             isinstance(type_, NamedItems)
             and type(value) is list
@@ -248,7 +334,12 @@ class _Reader:
             value = dict(zip(type_.fields, value, strict=False))
         if type(value) is not dict:
             raise _misfit(type_, value)
-        return _made(type_.construct, self._fields(type_, value))
+        fields = self._fields(type_, value)
+        if rules is None:
+            return _made(type_.construct, fields)
+        if isinstance(type_, Record):
+            fields = {name: one for name, one in fields.items() if name in type_.arguments}
+        return _made(lambda given: models.validated(type_.cls, given, named=value), fields)
 
     def _within_model(self, type_: Type, value: Any) -> Any:
         """Leave an inner model to the outer one, which would run its model validators again."""
@@ -260,29 +351,150 @@ class _Reader:
         if isinstance(type_, Collection) and type_.cls is dict:
             return self._dict(type_, value, read)
         if isinstance(type_, Model) and models.takes_dicts(type_.cls) and type(value) is dict:
-            return self._fields(type_, value)
+            rules: Any = rules_of(type_.cls)
+            return _made(lambda given: rules.keyed(given, named=value), self._fields(type_, value))
         return self.value(type_, value)
 
     def _fields(self, type_: Structure, value: dict[str, Any]) -> dict[str, Any]:
         takes_dicts = isinstance(type_, Model) and models.takes_dicts(type_.cls)
-        read = self._within_model if takes_dicts else self.value
-        names = {name: name for name in type_.fields}
-        names |= {key: name for name, key in keys_of(type_).items()}
+        names, rules, reader = _names_of(type_), rules_of(type_.cls), self
+        if rules and rules.bytes_encoding != self._bytes_encoding:
+            reader = copy(self)
+            reader._bytes_encoding = rules.bytes_encoding
+        read = reader._within_model if takes_dicts else reader.value
         extra = type_.attributes.get(models.EXTRA) if isinstance(type_, Model) else None
+        if rules and rules.computed:  # a result is sent back
+            value = {k: one for k, one in value.items() if k in names or k not in rules.computed}
         if extra is None and (unknown := value.keys() - names.keys()):
             listed = ", ".join(sorted(unknown)).encode(errors="replace").decode()
-            raise _MisfitError(f"{type_.name} has no field {listed:.200}")
+            is_slip = self._limits is SHELL and rules and _are_ignored(unknown, rules)
+            raise (_SlipError if is_slip else _MisfitError)(
+                f"{type_.name} has no field {listed:.200}"
+            )
         values = {}
         for key, item in value.items():
             part = extra.parts[1] if extra and key not in names else type_.fields[names[key]]
+            if key in names and names[key] in values:
+                raise _MisfitError(f"{type_.name}.{names[key]} is given twice")
+            place = "" if rules and rules.is_root else f".{key:.80}"
             values[names.get(key, key)] = self._at(
-                f".{key:.80}", read if key in names else self.value, part, item
+                place, read if key in names else reader.value, part, item
             )
         return values
 
 
-def _loaded(text: str) -> Any:
-    return json.loads(text, parse_float=Decimal, parse_constant=Decimal)
+class _LenientReader(_Reader):
+    """Also reads what pydantic accepts for its classes, and `1.0` as an integer."""
+
+    def __init__(self, limits: Limits | None) -> None:
+        super().__init__(limits)
+        self._exact = _Reader(limits)
+
+    def text(self, type_: Type, text: str) -> Any:
+        try:
+            return self._exact.text(type_, text)
+        except _MisfitError:
+            if not any(isinstance(one, Structure) for one in type_.reachable()):
+                raise
+        return super().text(type_, text)
+
+    def _read(self, type_: Type, value: Any) -> Any:
+        try:
+            return self._exact.value(type_, value)
+        except _MisfitError as exc:
+            misfit = exc
+        if isinstance(type_, Structure) and rules_of(type_.cls):
+            if isinstance(misfit, _SlipError):
+                raise misfit
+            try:
+                return self._by_pydantic(type_, value)
+            except _MisfitError as exc:
+                both = f"{misfit.text}; for pydantic, {exc.text:.{_MOST_CHARS}}"
+                text = misfit.text if misfit.text in exc.text else both
+                raise _MisfitError(text, misfit.place) from misfit.__cause__
+        if not type_.parts and type(value) in (float, Decimal) and isfinite(value):
+            with suppress(_MisfitError):
+                if value == int(value):
+                    return self._exact.value(type_, int(value))
+        return super()._read(type_, value)
+
+    def _by_pydantic(self, type_: Structure, value: Any) -> Any:
+        def read(given: Any) -> Any:
+            try:
+                found = json_rules.read(type_.hint, dumps(given, ensure_ascii=True))
+            except ValueError as exc:
+                models.raise_if_invalid(type_.cls, exc)
+                raise
+            call_codec(type_).encode(found)
+            if self._limits:
+                _check_converted(given, found, self._limits)
+            return found
+
+        return _made(read, value)
+
+    def _first_fit(self, read: Read, union: OneOf, value: Any) -> Any:
+        """Return the member that uses most fields, because models ignore unknown ones."""
+        fits = _fits(read, union, value)
+        return max(fits, key=lambda one: _fields_used(one, value))
+
+
+def _fields_used(found: Any, value: Any) -> int:
+    if records.has_fields(type(found)) and type(value) is dict:
+        rules, names = rules_of(found.__class__), records.values_of(found)
+        keys = [field.paths[0][0] for field in rules.fields.values()] if rules else names
+        return len(value.keys() & keys)
+    return len(getattr(found, "model_fields_set", ()))
+
+
+def _fits(read: Read, union: OneOf, value: Any) -> Iterator[Any]:
+    """Yield the value as each member that it fits; raise if there is none."""
+    problems = []
+    for part in union.parts:
+        try:
+            yield read(part, value)
+        except _MisfitError as exc:
+            problems.append(exc)
+    if len(problems) < len(union.parts):
+        return
+    problems = [one for one in problems if one.place] or problems  # those that came further
+    if len(problems) == 1:
+        raise problems[0]
+    raise _MisfitError("; ".join(dict.fromkeys(map(str, problems)))[:_MOST_CHARS])
+
+
+def _are_ignored(keys: set[str], rules: Rules) -> bool:
+    """Tell whether pydantic would drop some of these keys unread."""
+    starts = {path[0] for field in rules.fields.values() for path in field.paths}
+    return not rules.reads_any_key and bool(keys - starts)
+
+
+def _check_converted(given: Any, found: Any, limits: Limits) -> None:
+    """Apply the limits to the texts that pydantic has made numbers of; refuse an overflow."""
+    numbers = [one for one in _leaves(found) if type(one) in (int, float, Decimal)]
+    exact = {str(Decimal(one)) for one in numbers if type(one) is not float}
+    has_infinity = any(type(one) is float and isinf(one) for one in numbers)
+    for leaf in _leaves(given):
+        with suppress(ArithmeticError):  # most texts are no numbers
+            number = Decimal(leaf) if type(leaf) in (str, int, Decimal) else Decimal()
+            if type(leaf) is str and str(number) in exact:
+                limits.check(leaf)
+            elif has_infinity and number.is_finite() and isinf(number):
+                raise LimitError(f"the number {leaf!s:.20} is too large for a float")
+
+
+def _leaves(value: Any) -> Iterator[Any]:
+    parts: Iterable[Any]
+    if models.is_model(type(value)):
+        parts = models.attributes_of(value).values()
+    elif records.has_fields(type(value)):
+        parts = records.values_of(value).values()
+    elif isinstance(value, dict | list | tuple | set | frozenset):
+        parts = value.items() if isinstance(value, dict) else value
+    else:
+        yield value
+        return
+    for part in parts:
+        yield from _leaves(part)
 
 
 def _are_pairs(value: Any) -> bool:

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from copy import deepcopy
-from itertools import count
+from itertools import chain, count
 from typing import Any, TypeAlias, get_args
 
 from dengine_sm.application._types import models
 from dengine_sm.application._types.base import Type
-from dengine_sm.application._types.json_reading import NOT_FINITE, choices_of, keys_of, may_be_pairs
+from dengine_sm.application._types.json_reading import (
+    NOT_FINITE,
+    choices_of,
+    has_rules,
+    keys_of,
+    may_be_pairs,
+)
+from dengine_sm.application._types.json_rules import Rules, rules_of
 from dengine_sm.application._types.kinds import Choice, Collection, OneOf, Scalar
 from dengine_sm.application._types.structures import Model, Record, Structure
 
 Schema: TypeAlias = dict[str, Any]
 
+_PREFIX = "#/components/schemas/"
 _BASE64 = {
     "type": "object",
     "properties": {"base64": {"type": "string", "contentEncoding": "base64"}},
@@ -44,26 +53,40 @@ class _Component(dict[str, Any]):
     source: Any = None
 
 
-def json_schema(type_: Type, components: dict[str, Any]) -> dict[str, Any]:
-    """Return the schema of what `from_json` reads and `json_of` writes.
+def json_schema(
+    type_: Type, components: dict[str, Any], *, is_result: bool = False
+) -> dict[str, Any]:
+    """Return the schema of what `from_json` reads, or of what `json_of` writes.
 
     Args:
         type_: to describe.
         components: the `components.schemas` of a document. Named types are added, each once, and
             referenced as `#/components/schemas/NAME`.
+        is_result: describe what `json_of` writes. That differs for pydantic classes with
+            exclusions, serializers, computed fields or an alias for one direction.
     """
+    is_result = is_result and has_rules(type_)
     if not isinstance(type_, Structure) and not _is_alias_cycle(type_):
-        return _unnamed(type_, components)
-    source = type_.hint if isinstance(type_, Structure) else type_
+        return _unnamed(type_, components, is_result)
+    hint = type_.hint if isinstance(type_, Structure) else type_
+    source = hint, is_result
     known = (name for name, one in components.items() if getattr(one, "source", None) == source)
     if (name := next(known, None)) is None:
-        stem = re.sub(r"[^A-Za-z0-9]+", "_", _title(source)).strip("_") or "Value"
-        names = (f"{stem}_{number}" if number > 1 else stem for number in count(1))
-        name = next(one for one in names if one not in components)
+        name = _free_name(_title(hint), components, "Result" * is_result)
         components[name] = component = _Component()
         component.source = source
-        component.update(_unnamed(type_, components))
-    return {"$ref": f"#/components/schemas/{name}"}
+        component.update(_unnamed(type_, components, is_result))
+        if "title" in component:
+            component["title"] = name  # generators name their classes by it
+    return {"$ref": _PREFIX + name}
+
+
+def _free_name(title: str, components: dict[str, Any], suffix: str = "") -> str:
+    """Return a name that stays unique in the spelling of a generated client."""
+    stem = re.sub(r"[^A-Za-z0-9]+", "_", title).strip("_") or "Value"
+    taken = {name.replace("_", "").lower() for name in components}
+    names = chain([stem, f"{stem}_{suffix}"], (f"{stem}_{number}" for number in count(2)))
+    return next(one for one in names if one.replace("_", "").lower() not in taken)
 
 
 def _title(hint: Any) -> str:
@@ -81,13 +104,14 @@ def _is_alias_cycle(type_: Type) -> bool:
     return type_ in found
 
 
-def _unnamed(type_: Type, components: dict[str, Any]) -> Schema:
+def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema:
     if isinstance(type_, Structure):
-        return _structure(type_, components)
+        return _structure(type_, components, is_result)
+    parts = [json_schema(part, components, is_result=is_result) for part in _described(type_)]
     if isinstance(type_, Collection):
-        return _collection(type_, components)
+        return _collection(type_, parts, is_result)
     if isinstance(type_, OneOf):
-        return {"anyOf": [json_schema(part, components) for part in type_.parts]}
+        return {"anyOf": parts}
     if isinstance(type_, Choice):
         if type_.kind == "flag":
             return {"type": "string", "description": f"Of {', '.join(type_.members)}, joined by |"}
@@ -100,18 +124,22 @@ def _unnamed(type_: Type, components: dict[str, Any]) -> Schema:
     return deepcopy(_SCALARS.get(type_.kind, {"type": "string"}))
 
 
-def _collection(type_: Collection, components: dict[str, Any]) -> Schema:
+def _described(type_: Type) -> Sequence[Type]:
+    """Return the parts that have a schema; the keys of an object are text."""
+    is_object = isinstance(type_, Collection) and type_.cls is dict and not may_be_pairs(type_)
+    return type_.parts[1:] if is_object else type_.parts
+
+
+def _collection(type_: Collection, parts: list[Schema], is_result: bool) -> Schema:
     if type_.cls is dict:
-        item = json_schema(type_.parts[1], components)
-        schema = {"type": "object", "additionalProperties": item}
+        schema = {"type": "object", "additionalProperties": parts[-1]}
         if not may_be_pairs(type_):
             return schema
-        pair = _fixed([json_schema(type_.parts[0], components), item])
-        return {"anyOf": [schema, {"type": "array", "items": pair, "minItems": 1}]}
-    parts = [json_schema(part, components) for part in type_.parts]
+        return {"anyOf": [schema, {"type": "array", "items": _fixed(parts), "minItems": 1}]}
     if not type_.is_open:
         return _fixed(parts)
-    unique = {"uniqueItems": True} if type_.cls in (set, frozenset) else {}
+    # Items that differ only in an excluded field look alike.
+    unique = {"uniqueItems": True} if type_.cls in (set, frozenset) and not is_result else {}
     return {"type": "array", "items": parts[0], **unique}
 
 
@@ -119,25 +147,86 @@ def _fixed(parts: list[Schema]) -> Schema:
     return {"type": "array", "prefixItems": parts, "minItems": len(parts), "maxItems": len(parts)}
 
 
-def _structure(type_: Structure, components: dict[str, Any]) -> Schema:
-    keys, properties, extra = keys_of(type_), {}, None
+def _structure(type_: Structure, components: dict[str, Any], is_result: bool) -> Schema:
+    rules = rules_of(type_.cls) if is_result else None
+    if rules and rules.is_serialized:
+        return _Serialized(rules, components).part()
+    keys, properties, required = keys_of(type_), {}, []
+    serialized = _Serialized(rules, components) if rules and rules.needs_pydantic else None
     for name, field in type_.fields.items():
-        properties[keys[name]] = schema = json_schema(field, components)
+        rule = rules.fields.get(name) if rules else None
+        if rule and rule.is_excluded:
+            continue
+        key = rule.key if rule else keys[name]
+        if type_.is_required(name) and not (rule and rule.exclude_if):
+            required.append(key)
+        if serialized and rule and rule.is_serialized:
+            properties[key] = serialized.part("properties", key)
+            continue
+        properties[key] = schema = json_schema(field, components, is_result=is_result)
         if isinstance(type_, Record) and name not in type_.arguments:
             schema["readOnly"] = True
         if isinstance(type_, Model):
             _constrain(schema, type_.cls.__pydantic_fields__[name])
-    if isinstance(type_, Model):
-        if type_.is_root:
-            return properties[keys["root"]]
-        extra = type_.attributes.get(models.EXTRA)
+    if isinstance(type_, Model) and type_.is_root:
+        return properties["root"]
+    others: Schema | bool = False
+    if serialized and serialized.rules.serializes_extras:
+        others = serialized.part("additionalProperties")
+    elif extra := type_.attributes.get(models.EXTRA):
+        others = json_schema(extra.parts[1], components, is_result=is_result)
+    if serialized:
+        computed = serialized.rules.computed
+        properties |= {key: serialized.part("properties", key) for key in computed}
+        required += [key for key in computed if key in serialized.root.get("required", ())]
     return {
         "type": "object",
         "title": type_.name,
         "properties": properties,
-        "required": [keys[name] for name in type_.fields if type_.is_required(name)],
-        "additionalProperties": json_schema(extra.parts[1], components) if extra else False,
+        "required": required,
+        "additionalProperties": others,
     }
+
+
+class _Serialized:
+    """The schema that pydantic has for what it writes. Models in it have other forms than ours."""
+
+    def __init__(self, rules: Rules, components: dict[str, Any]) -> None:
+        self.rules, self._components = rules, components
+        self.root = rules.serialized_schema(ref_template="{model}")
+        self._definitions, self._names = self.root.pop("$defs", {}), dict[str, str]()
+        if [*self.root] == ["$ref"]:  # the class contains itself
+            self.root = self._definitions[self.root["$ref"]]
+
+    def part(self, *path: str) -> Schema:
+        """Return a part, and add the definitions that it needs to the components."""
+        schema = self.root
+        for key in path:
+            schema = schema.get(key, {})
+        linked: Schema = self._linked(schema) if type(schema) is dict else {}
+        return linked
+
+    def _linked(self, part: Any) -> Any:
+        if type(part) is list:
+            return [*map(self._linked, part)]
+        if type(part) is not dict:
+            return part
+        # The mapping of a discriminator has references too; `oneOf` says the same without it.
+        is_union = "oneOf" in part and "discriminator" in part
+        return {
+            key: self._reference(one) if key == "$ref" and type(one) is str else self._linked(one)
+            for key, one in part.items()
+            if not (is_union and key == "discriminator")
+        }
+
+    def _reference(self, defined: str) -> str:
+        if defined not in self._definitions:
+            return defined
+        if defined not in self._names:
+            name = _free_name(f"{self.rules.cls.__name__}_{defined}", self._components)
+            self._names[defined], self._components[name] = name, {}
+            self._components[name] = self._linked(self._definitions[defined]) | {"title": name}
+        return _PREFIX + self._names[defined]
 
 
 def _constrain(schema: Schema, info: Any) -> None:

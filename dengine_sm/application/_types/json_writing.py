@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
+from collections.abc import Callable
 from datetime import date, time, timedelta
 from enum import Enum, Flag
 from math import isfinite
-from typing import Any
+from typing import Any, TypeAlias
 
 from dengine_sm.application._types import models, records
+from dengine_sm.application._types.json_rules import Rules, rules_of
+from dengine_sm.application._types.json_text import dumps
 from dengine_sm.application._types.kinds import flag_names
 
+Write: TypeAlias = Callable[[Any], Any]
+
+_AS_THEY_ARE = frozenset([type(None), bool, int, str])
 _UNITS = {
     "d": timedelta(days=1),
     "h": timedelta(hours=1),
@@ -22,12 +28,53 @@ _UNITS = {
 
 
 def json_of(value: Any) -> Any:
-    """Return a storable value as data for `json.dumps`, in the form that `from_json` reads.
+    """Return a storable value as data for `json.dumps`, as callers get it over HTTP.
 
-    A `SecretStr` is masked, and the private attributes of a pydantic model are left out.
+    The exclusions, serializers, computed fields and aliases of pydantic hold. A `SecretStr` is
+    masked, and private attributes are left out.
+
+    Raises:
+        TypeError: a serializer or a computed field has failed.
     """
+    if type(value) in _AS_THEY_ARE:
+        return value
+    rules = rules_of(value.__class__)
+    if rules is None or (rules.is_root and not rules.is_serialized):
+        return _form(value, json_of)
+    try:
+        return json_of(_declared(value, rules))
+    except Exception as exc:  # the methods of a model may raise anything
+        raise TypeError(f"{type(value).__name__}: {exc}") from exc
+
+
+def stored_json_of(value: Any) -> Any:
+    """Return `json_of` with the fields as they are stored, whatever a model declares."""
+    return _form(value, stored_json_of)
+
+
+def _declared(value: Any, rules: Rules) -> Any:
+    """Apply the rules of a class. Fields for which it has no serializer stay Python values."""
+    if rules.is_serialized:
+        return rules.serialized(value)
+    extra = getattr(value, "__pydantic_extra__", None) or {}
+    plain = {name for name, field in rules.fields.items() if not field.is_serialized}
+    if rules.serializes_extras:
+        extra = {}
+    written = rules.serialized(value, {*plain, *extra}) if rules.needs_pydantic else {}
+    found = {}
+    for name, field in rules.fields.items():
+        if field.key in written:
+            found[field.key] = written[field.key]
+        elif name in plain and not field.is_excluded:
+            item = getattr(value, name)
+            if not (field.exclude_if and field.exclude_if(item)):
+                found[field.key] = item
+    return found | {key: item for key, item in extra.items() if key not in found} | written
+
+
+def _form(value: Any, write: Write) -> Any:
     cls = type(value)
-    if value is None or cls in (bool, int, str):
+    if cls in _AS_THEY_ARE:
         return value
     if cls is float:
         return value if isfinite(value) else json.dumps(value)
@@ -36,15 +83,15 @@ def json_of(value: Any) -> Any:
             "|".join(map(str, flag_names(value) or [0])) if isinstance(value, Flag) else value.name
         )
     if records.has_fields(cls):
-        return {name: json_of(item) for name, item in records.values_of(value).items()}
+        return {name: write(item) for name, item in records.values_of(value).items()}
     if isinstance(value, dict):
-        return _object(value)
+        return _object(value, write)
     if isinstance(value, tuple) and hasattr(cls, "_fields"):
-        return dict(zip(cls._fields, map(json_of, value), strict=True))
+        return dict(zip(cls._fields, map(write, value), strict=True))
     if isinstance(value, list | tuple):
-        return [*map(json_of, value)]
+        return [*map(write, value)]
     if isinstance(value, set | frozenset):
-        return sorted(map(json_of, value), key=_order)
+        return sorted(map(write, value), key=_order)
     if isinstance(value, bytes):
         try:
             return value.decode()
@@ -54,33 +101,30 @@ def json_of(value: Any) -> Any:
         return value.isoformat()
     if isinstance(value, timedelta):
         return duration_text(value)
-    return _model(value) if models.is_model(cls) else str(value)
+    return write(_stored(value)) if models.is_model(cls) else str(value)
 
 
 def _order(form: Any) -> tuple[int, Any]:
     if isinstance(form, int | float):
         return 0, form
-    return (1, form) if type(form) is str else (2, json.dumps(form))
+    return (1, form) if type(form) is str else (2, dumps(form, ensure_ascii=True))
 
 
-def _object(items: dict[Any, Any]) -> Any:
+def _object(items: dict[Any, Any], write: Write) -> Any:
     """Return an object; or pairs, if the keys as text could not be told apart."""
-    pairs = [[json_of(key), json_of(item)] for key, item in items.items()]
-    found = {
-        key if type(key) is str else json.dumps(key, ensure_ascii=False): item
-        for key, item in pairs
-    }
-    is_binary = any(type(key) is bytes and type(json_of(key)) is dict for key in items)
+    pairs = [[write(key), write(item)] for key, item in items.items()]
+    found = {key if type(key) is str else dumps(key): item for key, item in pairs}
+    is_binary = any(type(key) is bytes and type(write(key)) is dict for key in items)
     return pairs if is_binary or len(found) < len(pairs) else found
 
 
-def _model(model: Any) -> Any:
+def _stored(model: Any) -> Any:
     cls = type(model)
     if cls.__pydantic_root_model__:
-        return json_of(model.root)
+        return model.root
     fields = {models.key_of(cls, name): getattr(model, name) for name in cls.__pydantic_fields__}
     extra = {name: item for name, item in (model.model_extra or {}).items() if name not in fields}
-    return json_of(fields | extra)
+    return fields | extra
 
 
 def duration_text(duration: timedelta) -> str:

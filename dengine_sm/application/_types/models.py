@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, datetime
 from typing import Annotated, Any, get_type_hints
 
+from dengine_sm.application._types.json_rules import rules_of
 from dengine_sm.application._types.scalars import SCALARS, Codec, checker, converted
 
 EXTRA = "*"
@@ -121,7 +122,7 @@ def has_own_eq(cls: Any) -> bool:
 
 
 def key_of(cls: Any, name: str) -> str:
-    """Return the name of a model's field in JSON."""
+    """Return the name of a model's field in a dump."""
     info = cls.__pydantic_fields__[name]
     return str(info.alias or name)
 
@@ -173,29 +174,54 @@ def builder_of(cls: Any) -> Callable[[dict[str, Any], Sequence[str]], Any]:
 
 
 def takes_dicts(cls: Any) -> bool:
-    """Tell whether a model, and those within it, can be validated from dicts by field name."""
-    is_strict = cls.model_config.get("strict")
-    return not (is_strict or cls.__pydantic_root_model__ or cls.__pydantic_custom_init__)
+    """Tell whether a model, and those within it, can be validated from what `Rules.keyed` makes."""
+    rules: Any = rules_of(cls)
+    is_special = rules.is_root or rules.has_overlaps
+    return not (is_special or cls.model_config.get("strict") or cls.__pydantic_custom_init__)
 
 
-def validated(cls: Any, values: Mapping[str, Any]) -> Any:
-    """Return a model of fields by their names, after its validators; or raise TypeError."""
+def validated(cls: Any, values: Mapping[str, Any], named: Collection[str] = ()) -> Any:
+    """Return a model or pydantic dataclass after its validators; or raise TypeError.
+
+    Args:
+        cls: to make.
+        values: of fields, by their names. Validators get them by alias, as from any other caller.
+        named: the fields that the caller gave by name.
+    """
+    rules: Any = rules_of(cls)
     try:
-        if cls.__pydantic_root_model__:
+        if rules.is_root:
             return cls(*values.values())
-        if cls.__pydantic_custom_init__:  # pydantic calls it, and forgets `by_name`
-            fields = cls.__pydantic_fields__
-            return cls(**{key_of(cls, k) if k in fields else k: v for k, v in values.items()})
-        return cls.model_validate(values, by_alias=False, by_name=True)
+        if rules.has_overlaps:
+            return cls.__pydantic_validator__.validate_python(values, by_alias=False, by_name=True)
+        data = rules.keyed(values, named) if rules.has_aliases else values
+        if getattr(cls, "__pydantic_custom_init__", True):
+            return cls(**data)
+        return cls.model_validate(data)
     except ValueError as exc:
-        if not _is_subclass(type(exc), "pydantic_core", "ValidationError"):
-            raise
-        error: Any = exc
+        raise_if_invalid(cls, exc)
+        raise
+
+
+def raise_if_invalid(cls: Any, error: Any) -> None:
+    """Raise a `ValidationError` as a TypeError of one line, without the input."""
+    if _is_subclass(type(error), "pydantic_core", "ValidationError"):
         problems = [
             f"{'.'.join(map(str, [cls.__name__, *one['loc']]))}: {one['msg']}"
             for one in error.errors()
         ]
-        raise TypeError("; ".join(problems)) from exc
+        raise TypeError("; ".join(problems)) from error
+
+
+def check_fields(cls: Any, values: Mapping[str, Any]) -> None:
+    """Run `validated` on fields that their maker may have given by alias or by name."""
+    try:
+        validated(cls, values)
+    except Exception:  # validators may raise anything
+        rules: Any = rules_of(cls)
+        if not (rules.has_aliases and rules.takes_names and rules.reads_any_key):
+            raise
+        validated(cls, values, named=values)
 
 
 def validate_again(model: Any, values: Mapping[str, Any]) -> None:
@@ -210,7 +236,7 @@ def validate_again(model: Any, values: Mapping[str, Any]) -> None:
     for name, info in fields.items():
         if name in is_set or not _is_default(info, values[name]):
             given[name] = values[name]
-    validated(type(model), given)
+    check_fields(type(model), given)
 
 
 def _is_default(info: Any, value: Any) -> bool:

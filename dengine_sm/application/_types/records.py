@@ -14,6 +14,7 @@ import attrs
 
 from dengine_sm.application._types import models
 from dengine_sm.application._types.hints import hints_of
+from dengine_sm.application._types.json_rules import is_pydantic
 from dengine_sm.application._types.scalars import SCALARS
 
 _LEAVES = frozenset(SCALARS)
@@ -47,7 +48,9 @@ def _pydantic_field(cls: Any, name: str) -> Any:
 
 def _argument(cls: Any, field: Any) -> str | None:
     """Return a field's name in the constructor; None if it has none."""
-    alias = getattr(_pydantic_field(cls, field.name) or field, "alias", None)
+    info = _pydantic_field(cls, field.name) or field
+    if type(alias := getattr(info, "validation_alias", None)) is not str:
+        alias = getattr(info, "alias", None)
     return (alias or field.name) if field.init else None
 
 
@@ -166,6 +169,8 @@ def _validate_record(record: Any) -> None:
     _validate_items(fields.values())
     if any(getattr(one, "converter", None) for one in fields):
         attrs.validate(record)  # converters need not accept their own results
+    elif is_pydantic(cls):
+        models.check_fields(cls, _copied({one.name: fields[one] for one in fields if one.init}))
     else:
         given = {name: item for one, item in fields.items() if (name := _argument(cls, one))}
         may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")

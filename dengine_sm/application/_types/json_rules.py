@@ -1,0 +1,211 @@
+"""What a pydantic model or dataclass declares about its JSON, as its core schema has it."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Collection, Mapping
+from decimal import Decimal
+from functools import lru_cache
+from importlib import import_module
+from itertools import permutations
+from typing import Any, TypeAlias
+
+import attrs
+
+Path: TypeAlias = tuple[Any, ...]
+"""Keys and indexes that lead to the input of a field."""
+
+_FORMATS = {
+    "ser_json_bytes": ("bytes",),
+    "ser_json_inf_nan": ("float",),
+    "ser_json_timedelta": ("timedelta",),
+    "ser_json_temporal": ("timedelta", "datetime", "date", "time"),
+}
+"""Settings of a class, and the types whose form they choose."""
+_DECLARATIONS = ("serialization_exclude", "serialization_exclude_if", "computed_fields")
+_NO_SCHEMAS = ("metadata", "default", "config", "expected", "members", "serialization")
+
+
+@attrs.frozen
+class Field:
+    """The rules of one field."""
+
+    paths: list[Path]
+    """Where pydantic looks for it, in order."""
+    key: str
+    """In results."""
+    is_excluded: bool
+    exclude_if: Callable[[Any], bool] | None
+    is_serialized: bool
+    """Whether pydantic writes it. Otherwise it has the same form as outside of a model."""
+
+
+class Rules:
+    """The rules of one class. Models within it have their own."""
+
+    def __init__(self, cls: Any) -> None:
+        self.cls, schema = cls, cls.__pydantic_core_schema__
+        self._definitions = {one["ref"]: one for one in schema.get("definitions", ())}
+        config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+        self._formatted = {one for name in config.keys() & _FORMATS for one in _FORMATS[name]}
+        self.takes_names = bool(config.get("validate_by_name") or config.get("populate_by_name"))
+        self._takes_aliases = config.get("validate_by_alias") is not False
+        self.bytes_encoding: str = config.get("val_json_bytes", "utf8")
+        validators = cls.__pydantic_decorators__.model_validators.values()
+        self.reads_any_key = any(one.info.mode != "after" for one in validators)
+        self.is_root: bool = getattr(cls, "__pydantic_root_model__", False)
+        self.is_serialized = False
+        """Whether pydantic writes the whole value."""
+        inner = self._fields_in(schema)
+        fields = inner.get("fields", {})
+        named = fields.items() if type(fields) is dict else [(one["name"], one) for one in fields]
+        self.fields = {name: self._field(name, one) for name, one in named}
+        self.computed = [
+            one.get("alias") or one["property_name"] for one in inner.get("computed_fields", ())
+        ]
+        self.serializes_extras = self._declares(inner.get("extras_schema"), set())
+        self.needs_pydantic = bool(self.computed) or self.serializes_extras
+        self.needs_pydantic |= any(one.is_serialized for one in self.fields.values())
+        paths = {name: one.paths[0] for name, one in self.fields.items()}
+        self.has_aliases = any(path != (name,) for name, path in paths.items())
+        self.has_overlaps = self.has_aliases and _overlap(paths.values())
+        """Whether some values of the fields have no input by alias."""
+
+    def _fields_in(self, schema: Any) -> Any:
+        """Return the schema that lists the fields; an empty one for a root model."""
+        while schema["type"] not in ("model-fields", "dataclass-args"):
+            self.is_serialized |= _is_declared(schema.get("serialization"))
+            if schema.get("root_model"):
+                self.is_serialized |= self._declares(schema["schema"], set())
+                return {}
+            inner = self._definitions.get(schema.get("schema_ref")) or schema.get("schema")
+            if inner is None:  # the class makes its own schema
+                self.is_serialized = True
+                return {}
+            schema = inner
+        return schema
+
+    def _field(self, name: str, schema: Any) -> Field:
+        alias = (self._takes_aliases and schema.get("validation_alias")) or name
+        paths = [[alias]] if type(alias) is str else alias if type(alias[0]) is list else [alias]
+        return Field(
+            [*map(tuple, paths)],
+            schema.get("serialization_alias") or name,
+            bool(schema.get("serialization_exclude")),
+            schema.get("serialization_exclude_if"),
+            self._declares(schema["schema"], set()),
+        )
+
+    def _declares(self, schema: Any, seen: set[str]) -> bool:
+        """Tell whether a part of a field has rules that only this class knows."""
+        if isinstance(schema, list | tuple):
+            return any(self._declares(one, seen) for one in schema)
+        if type(schema) is not dict:
+            return False
+        if type(schema.get("type")) is not str:  # fields by name, or the members of a union
+            return self._declares([*schema.values()], seen)
+        cls, serializer = schema.get("cls"), schema.get("serialization")
+        if cls and is_pydantic(cls):
+            own = [one.func for one in cls.__pydantic_decorators__.model_serializers.values()]
+            return _is_declared(serializer) and schema["serialization"].get("function") not in own
+        if _is_declared(serializer) or schema["type"] in self._formatted:
+            return True
+        if any(map(schema.get, _DECLARATIONS)):
+            return True
+        parts = [one for key, one in schema.items() if key not in _NO_SCHEMAS]
+        if (ref := schema.get("schema_ref")) and ref not in seen:
+            seen.add(ref)
+            parts.append(self._definitions.get(ref))
+        return self._declares([*parts, serializer and serializer.get("schema")], seen)
+
+    def keyed(self, values: Mapping[str, Any], named: Collection[str] = ()) -> dict[str, Any]:
+        """Return fields as the input that pydantic expects; `named` ones keep their name if so."""
+        data: dict[str, Any] = {}
+        for name, value in values.items():
+            is_named = name not in self.fields or (self.takes_names and name in named)
+            _place(data, (name,) if is_named else self.fields[name].paths[0], value)
+        return data
+
+    def serialized(self, value: Any, without: set[str] | None = None) -> Any:
+        """Return what pydantic writes for a value, except for some of its fields."""
+        write = self.cls.__pydantic_serializer__.to_json
+        text = write(value, by_alias=True, exclude=without, warnings=False)
+        return json.loads(text, parse_int=lambda digits: int(Decimal(digits)))
+
+    def serialized_schema(self, ref_template: str) -> dict[str, Any]:
+        """Return the JSON schema of what pydantic writes."""
+        schema: dict[str, Any] = _adapter(self.cls).json_schema(
+            mode="serialization", ref_template=ref_template, schema_generator=_generator()
+        )
+        return schema
+
+
+def is_pydantic(cls: type) -> bool:
+    """Tell whether a class is a model or a dataclass of pydantic."""
+    return "__pydantic_core_schema__" in vars(cls)
+
+
+@lru_cache(1024)
+def rules_of(cls: type) -> Rules | None:
+    """Return the rules of a class; None if it is not of pydantic."""
+    return Rules(cls) if is_pydantic(cls) else None
+
+
+def read(hint: Any, text: str) -> Any:
+    """Return what pydantic makes of JSON."""
+    return _adapter(hint).validate_json(text)
+
+
+def decoded_bytes(encoding: str, text: str) -> bytes:
+    """Read text as `val_json_bytes` says; raise ValueError if it is not so encoded."""
+    decoded: bytes = _adapter(bytes, val_json_bytes=encoding).validate_json(json.dumps(text))
+    return decoded
+
+
+@lru_cache(1024)
+def _adapter(hint: Any, **config: str) -> Any:
+    return sys.modules["pydantic"].TypeAdapter(hint, config=config or None)
+
+
+def _is_declared(serializer: Any) -> bool:
+    """Tell a serializer of the program from those that pydantic has for URLs and their like."""
+    if not serializer or serializer["type"] == "any":
+        return False
+    function = serializer.get("function")
+    if getattr(function, "__qualname__", "").startswith(("EncodedBytes.", "EncodedStr.")):
+        return True
+    return not str(getattr(function, "__module__", "")).startswith("pydantic.")
+
+
+def _overlap(paths: Collection[Path]) -> bool:
+    from_the_end = any(type(step) is int and step < 0 for path in paths for step in path)
+    return from_the_end or any(a == b[: len(a)] for a, b in permutations(paths, 2))
+
+
+def _place(data: Any, path: Path, value: Any) -> None:
+    step, *rest = path
+    if type(data) is list:
+        data += [None] * (step + 1 - len(data))
+    if not rest:
+        data[step] = value
+        return
+    if (data[step] if type(data) is list else data.get(step)) is None:
+        data[step] = [] if type(rest[0]) is int else {}
+    _place(data[step], tuple(rest), value)
+
+
+@lru_cache(1)
+def _generator() -> Any:
+    base: Any = import_module("pydantic.json_schema").GenerateJsonSchema
+
+    class Generator(base):  # type: ignore[misc]  # pydantic is optional
+        def ser_schema(self, schema: Any) -> Any:
+            # Without a return type, pydantic would claim that of the field.
+            found = super().ser_schema(schema)
+            return {} if found is None and _is_declared(schema) else found
+
+        def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Any:
+            return {}
+
+    return Generator

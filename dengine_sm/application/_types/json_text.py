@@ -1,0 +1,82 @@
+"""JSON as text: limits on the numbers that come in, and none on those that go out."""
+
+from __future__ import annotations
+
+import json
+from decimal import MAX_EMAX, MAX_PREC, Context, Decimal
+from typing import Any, NoReturn
+
+import attrs
+
+_MOST_EXPONENT = 400
+"""Every float fits."""
+_SHORT_BITS = 2000
+
+
+class LimitError(TypeError):
+    """A number exceeds the limits."""
+
+
+@attrs.frozen
+class Limits:
+    """What a caller may send. Arithmetic on a larger number would block the node."""
+
+    digits: int
+
+    def check(self, number: str) -> str:
+        """Return the text of a number, or raise `LimitError`."""
+        digits, _, exponent = number.strip().lower().partition("e")
+        if "n" in digits:  # of NaN and Infinity
+            raise LimitError(f"expected a finite number, observed {number:.20}")
+        is_long = len(digits.lstrip("+-").replace(".", "")) > self.digits
+        if is_long or Decimal(exponent or 0).copy_abs() > _MOST_EXPONENT:
+            raise LimitError(
+                f"the number {number:.20} is too large: expected at most {self.digits} digits, "
+                f"and an exponent within ±{_MOST_EXPONENT}"
+            )
+        return number
+
+
+HTTP = Limits(400)
+SHELL = Limits(4300)
+"""As many digits as Python reads."""
+
+
+def loads(text: str, limits: Limits | None) -> Any:
+    """Decode JSON, with fractions as `Decimal`; raise ValueError if it is none."""
+    if limits is None:
+        return json.loads(text, parse_float=Decimal, parse_constant=Decimal)
+    return json.loads(
+        text,
+        parse_int=lambda number: int(limits.check(number)),
+        parse_float=lambda number: Decimal(limits.check(number)),
+        parse_constant=_constant,
+    )
+
+
+def _constant(text: str) -> NoReturn:
+    raise ValueError(f"{text} is no JSON value")
+
+
+def dumps(data: Any, *, ensure_ascii: bool = False) -> str:
+    """Encode as `json.dumps` does; also a `Decimal`, and an integer of any length, as a number."""
+    try:
+        return json.dumps(data, ensure_ascii=ensure_ascii)
+    except (TypeError, ValueError):
+        if type(data) is int or type(data) is Decimal:
+            return str(_decimal(data) if type(data) is int else data)
+        if not isinstance(data, list | dict):
+            raise
+    if isinstance(data, list):
+        return f"[{', '.join(dumps(one, ensure_ascii=ensure_ascii) for one in data)}]"
+    pairs = ([dumps(one, ensure_ascii=ensure_ascii) for one in pair] for pair in data.items())
+    return f"{{{', '.join(map(': '.join, pairs))}}}"
+
+
+def _decimal(number: int) -> Decimal:
+    """Convert by halves; `Decimal(number)` takes quadratic time."""
+    if number.bit_length() <= _SHORT_BITS:
+        return Decimal(number)
+    exact, bits = Context(prec=MAX_PREC, Emax=MAX_EMAX), number.bit_length() // 2
+    high, low = number >> bits, number & ((1 << bits) - 1)
+    return exact.fma(_decimal(high), exact.power(2, bits), _decimal(low))
