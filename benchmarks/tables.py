@@ -1,4 +1,7 @@
-"""A page of 20 rows from a `Table` of a million, against the same from one of 100,000."""
+"""A page of 20 rows from a `Table` of a million, against the same from one of 100,000.
+
+Also counting and skipping 50,000 rows, against reading them.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from dengine_sm.config import NodeSection, StateMachineSection
 
 _SMALL, _LARGE = 100_000, 1_000_000
 _PER_CUSTOMER, _BATCH, _QUERIES = 100, 5000, 500
+_PASSED = 50_000
 
 
 @attrs.frozen
@@ -43,6 +47,13 @@ class Shop(Machine):
             return self.orders.range(reverse=True).page(20)
         return self.orders.index("email").find(email, reverse=True).page(20)
 
+    @query
+    def passed(self, how: str) -> int:
+        rows = self.orders.range(1000, 1000 + _PASSED)
+        if how == "offset":
+            return len(rows.page(1, offset=_PASSED - 1).items) + _PASSED - 1
+        return rows.count() if how == "count" else sum(1 for _ in rows)
+
 
 async def _filled(stack: AsyncExitStack, directory: Path, backend: str, rows: int) -> Node:
     config = NodeConfig(
@@ -68,6 +79,12 @@ async def _rate(node: Node, rows: int, by_index: bool) -> float:
     return _QUERIES / (time.perf_counter() - began_s)
 
 
+async def _passing_rate(node: Node, how: str) -> float:
+    began_s = time.perf_counter()
+    assert await node.query(Shop.passed, how) == _PASSED
+    return 1 / (time.perf_counter() - began_s)
+
+
 def run(directory: Path) -> None:
     """Print pages per second at both sizes."""
     for backend in ("file", "rocksdb"):
@@ -83,4 +100,11 @@ def run(directory: Path) -> None:
                 compare(
                     f"{backend}: newest 20 {what}, {_LARGE:,}", large, small, f"{_SMALL:,} rows"
                 )
+
+            def passing(how: str, node: Node = nodes[_LARGE]) -> float:
+                return runner.run(_passing_rate(node, how))
+
+            for how in ("count", "offset"):
+                ours, reading = partial(passing, how), partial(passing, "read")
+                compare(f"{backend}: {how} of {_PASSED:,} rows", ours, reading, "reading them")
             runner.run(stack.aclose())

@@ -44,6 +44,7 @@ class Replay(Evaluation):
         super().__init__(state.newest, bind, state.watchdog)
         state.watchdog.start()
         self.rows.reset(state.rows)
+        self.rows.is_replaying = True
         self._index = 0
 
     def apply(

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import heapq
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
+from typing import Any
 from weakref import ref
 
 from sortedcontainers import SortedList
@@ -51,6 +52,10 @@ class MemoryView:
             if is_last:
                 return
             start = keys[-1] + b"\0"
+
+    def irange(self, *bounds: Any) -> Iterable[bytes]:
+        """Return the keys of a range that were deleted since."""
+        return self.deleted.irange(*bounds) if self.deleted else ()
 
     def close(self) -> None:
         """Stop keeping what is overwritten."""
@@ -202,7 +207,9 @@ class MemoryEngine(Engine):
             return len(self._rows)
         return len(self._unordered or ())
 
-    def page(self, start: bytes, stop: bytes | None, view: MemoryView) -> tuple[list[bytes], bool]:
+    def page(
+        self, start: bytes, stop: bytes | None, deleted: SortedList[bytes] | MemoryView
+    ) -> tuple[list[bytes], bool]:
         """Return the next keys of a range, also deleted ones, and whether they are the last."""
         if stop is not None and stop <= DATA:
             with self._lock:
@@ -212,8 +219,7 @@ class MemoryEngine(Engine):
                 keys = list(islice(self._update_order().irange(start, stop, (True, False)), _PAGE))
         is_last = len(keys) < _PAGE
         with self._lock:
-            end, deleted = stop if is_last else keys[-1], view.deleted
-            gone = list(deleted.irange(start, end, (True, False))) if deleted else []
+            gone = list(deleted.irange(start, stop if is_last else keys[-1], (True, False)))
         return (sorted({*keys, *gone}) if gone else keys), is_last
 
     def _update_order(self) -> SortedList[bytes]:

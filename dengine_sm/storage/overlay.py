@@ -48,6 +48,9 @@ class Patched:
 class Overlay(Patched):
     """Collects changes, and rolls them back to a savepoint."""
 
+    is_replaying = False
+    """Its user runs the calls in an earlier release's log, which must give what they gave then."""
+
     def __init__(self, rows: Rows) -> None:
         self.reset(rows)
 

@@ -59,7 +59,7 @@ class Shop(Machine):
     @command
     def book(self, booking: Booking) -> Ticket:
         """Sell a seat, and send a receipt after the commit."""
-        ticket = Ticket(**dict(booking), number=len(self.tickets) + 1, sold_at=self.now)
+        ticket = Ticket(**dict(booking), number=self.tickets.next_key(), sold_at=self.now)
         try:
             self.tickets[ticket.number] = ticket
         except UniqueViolation:

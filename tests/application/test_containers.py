@@ -278,17 +278,17 @@ def test_clearing_at_the_end_of_the_stack_happens_wholly_or_not(kind: type) -> N
 
 @pytest.mark.parametrize("order", [iter, reversed])
 @pytest.mark.parametrize("name", ["set", "pop many", "popitem", "pop first", "clear"])
-def test_a_loop_sees_the_keys_that_it_began_with(name: str, order: Any) -> None:
+def test_a_loop_sees_the_keys_that_it_began_with_and_that_are_left(name: str, order: Any) -> None:
     machine = holder(dict[int, int])
     machine.held.update(dict.fromkeys(range(8), 0))
     del machine.held[2], machine.held[3]
-    seen = []
+    model = dict(machine.held)
+    left = (key for key in [*order(model)] if key in model)
 
-    for key in order(machine.held):
-        seen.append(key)
+    for key, expected in zip(order(machine.held), left, strict=True):
+        assert key == expected
         as_command(machine, lambda k=key: DICT[name](machine.held, k + 8, 0, [k - 1, k + 1]))
-
-    assert seen == [*order([0, 1, 4, 5, 6, 7])]
+        DICT[name](model, key + 8, 0, [key - 1, key + 1])
 
 
 def test_a_loop_over_items_sees_present_values() -> None:

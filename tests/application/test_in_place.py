@@ -79,6 +79,17 @@ def use_what_was_rolled_back(box):
     numbers.append(4)
 
 
+def look_and_change(box):
+    box.lists["a"].append(2)
+    box.look("change")
+
+
+def swap(box):
+    one, two = box.people[1], box.people[2]
+    one.email, two.email = two.email, one.email
+    assert [*box.people.index("email").find("one").keys()] == [2]
+
+
 def delete_and_change(box):
     held = box.lists.pop("a"), box.queue.pop(), box.people.pop(1).tags
     for one in held:
@@ -125,7 +136,7 @@ def box():
         ("do", "change_and_fail", Rejected, None),
         ("do", "collide", UniqueViolation, "same email"),
         ("do", "wrong_type", TypeError, "expected int"),
-        ("do", "use_what_was_rolled_back", TypeError, "read it from its field again"),
+        ("do", "look_and_change", TypeError, "a query changed the state"),
         ("look", "change", TypeError, "a query changed the state"),
     ],
 )
@@ -140,6 +151,42 @@ def test_an_inner_command_that_fails_takes_back_only_its_own_changes(box):
     box.do("catch")
 
     assert box.all() == (FILLED[0], {"a": [1, 2]}, *FILLED[2:])
+
+
+def test_a_name_from_before_a_failed_call_sees_the_rollback_and_stays_in_the_state(box):
+    box.do("use_what_was_rolled_back")
+
+    assert box.all() == (FILLED[0], {"a": [1, 4]}, *FILLED[2:])
+
+
+def test_a_rollback_restores_the_arguments_that_are_state_and_no_others():
+    machine = program("""
+        class App(Machine):
+            lists: dict[int, list[int]]
+
+            @command
+            def outer(self) -> tuple[list[int], list[str]]:
+                self.lists[0], errors = [], []
+                try:
+                    self.inner(self.lists[0], errors)
+                except Rejected:
+                    return self.lists[0], errors
+
+            @command
+            def inner(self, stored: list[int], errors: list[str]) -> None:
+                stored.append(1)
+                self.lists[0].pop()
+                errors.append("no")
+                raise Rejected
+    """).App()
+
+    assert machine.outer() == ([], ["no"])
+
+
+def test_a_unique_index_holds_for_the_end_of_a_command(box):
+    box.do("swap")
+
+    assert [one.email for one in box.people.values()] == ["two", "one"]
 
 
 @pytest.mark.parametrize(("action", "left"), [("delete_and_change", TWO), ("clear_and_change", {})])

@@ -117,8 +117,15 @@ def test_a_table_agrees_with_a_sorted_dict(changes, start, stop):
     assert [*shop.orders.index("buyer.email").find("a")] == [
         row for row in rows if row[1].buyer == Buyer("a")
     ]
+    for reverse in (False, True):
+        selection, expected = shop.orders.range(start, stop, reverse=reverse), [*within]
+        expected.sort(reverse=reverse)
+        assert selection.count() == len(within)
+        for offset in range(len(within) + 2):
+            assert selection.page(2, offset=offset).items == expected[offset : offset + 2]
     shop.orders.clear()
-    assert {*shop.__scope__.commit()} - empty <= {layout.GENERATION, layout.GARBAGE}
+    kept = {layout.GENERATION, layout.GARBAGE, layout.last_key_row(layout.field_key("orders"))}
+    assert {*shop.__scope__.commit()} - empty <= kept
 
 
 @pytest.mark.parametrize("backend", [one for one in BACKENDS if one != "journal"])
@@ -149,6 +156,20 @@ def test_a_page_reads_few_rows_of_a_large_table(monkeypatch):
 
     assert len(shop.of_show(3, 20).items) == 20
     assert len(reads) < 35
+
+
+def test_a_count_and_an_offset_read_no_row_that_they_pass(monkeypatch):
+    shop, reads, get = Shop(), [], Overlay.get
+    shop.place({number: Order(number % 2) for number in range(6000)})
+    odd = shop.orders.index("show").find(1)
+    cursor = odd.page(10).cursor
+    assert [key for key, _ in odd.page(2, cursor, offset=2000).items] == [4021, 4023]
+    monkeypatch.setattr(Overlay, "get", lambda rows, key: reads.append(key) or get(rows, key))
+
+    assert (odd.count(), odd.page(1, offset=2999).items) == (3000, [(5999, Order(1))])
+    assert len(reads) < 400  # the leaves of the index
+    with pytest.raises(Rejected, match="an offset of at least 0"):
+        odd.page(1, offset=-1)
 
 
 def test_lookups_by_enum_value_and_by_the_start_of_a_key():
@@ -183,7 +204,8 @@ def test_a_loop_may_change_the_table():
     ("field", "message"),
     [
         ("t: Table[int, Row] = table(indexes=['nmae'])", "no field 'nmae' to index; expected one"),
-        ("t: Table[int, Row] = table(indexes=['tags'])", "an indexed field cannot be list"),
+        ("t: Table[int, Row] = table(indexes=['rows'])", "an indexed field cannot be list"),
+        ("t: Table[int, Row] = table(indexes=[('tags', 'rows')])", "at most one list or set"),
         ("t: Table[Row, int]", "can change|the key cannot be Row"),
         ("t: Table[int, int] = table(indexes=[1])", "expected a field's name"),
         ("t: dict[int, Row] = table()", "expected the type Table"),
@@ -195,7 +217,8 @@ def test_a_table_that_cannot_work_is_refused(field, message):
     with pytest.raises(TypeError, match=message):
         program(
             "from dengine_sm import Table, table",
-            "@dataclasses.dataclass(frozen=True)\nclass Row:\n name: str\n tags: list[str]",
+            "@dataclasses.dataclass(frozen=True)\nclass Row:\n name: str\n tags: list[str]"
+            "\n rows: list[list[int]]",
             f"class App(Machine):\n {field}",
         )
 

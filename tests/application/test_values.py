@@ -498,8 +498,8 @@ def test_equal_keys_have_one_identity() -> None:
     [
         (
             Order,
-            {"eMail": "a", "lines": [{"count": "1"}]},
-            'lines[0].count: expected int, observed "1"',
+            {"eMail": "a", "lines": [{"count": "x"}]},
+            'lines[0].count: expected int, observed "x"',
         ),
         (
             Order,
@@ -512,7 +512,7 @@ def test_equal_keys_have_one_identity() -> None:
             "files[0].archive.name: expected str",
         ),
         (dict[int, date], {"1": "x"}, "['1']: expected date"),
-        (Line, {"count": 1, "sum": 1}, "Line has no field sum"),
+        (Cart, {"sum": 1}, "Cart has no field sum"),
     ],
 )
 def test_wrong_json_is_told_with_its_place(hint: Any, value: Any, message: str) -> None:

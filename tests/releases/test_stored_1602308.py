@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from releases.data.ranks import Ranks, Row
 from releases.data.read_1602308 import CASES, SMALL_SEGMENTS, assert_whole
 
-from dengine_sm import ManualClock
+from dengine_sm import ManualClock, UniqueViolation, connect
 from dengine_sm.cli import main
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -48,3 +49,19 @@ async def test_data_of_1602308_opens_whole(case):
     clock = None if "connect" in case else ManualClock(1_900_000_000_000)
 
     await assert_whole(case, SMALL_SEGMENTS, clock, goes_on=case in GO_ON)
+
+
+def test_tables_that_sorted_enums_by_name_are_sorted_by_value_and_lose_no_row(tmp_path):
+    with tarfile.open(Path(__file__).with_name("data") / "1602308-ranks.tar.xz") as tar:
+        tar.extractall(tmp_path, filter="data")
+    names = ["one", "low", "two", "high"]
+
+    with connect(Ranks, tmp_path / "data") as ranks:
+        assert ranks.all() == ([2, 1, 0], [0, 1], names)
+        with pytest.raises(UniqueViolation):
+            ranks.put(3, Row(0, "a"))
+        ranks.put(0, Row(0, "a"))
+    with connect(Ranks, tmp_path / "data") as ranks:
+        assert ranks.all() == ([0, 2, 1], [0, 1], names)
+        ranks.put(1, None)
+        assert ranks.all() == ([0, 2], [0], names)

@@ -19,6 +19,7 @@ from collections.abc import (
     Mapping,
     MutableMapping,
     MutableSequence,
+    Sequence,
     ValuesView,
 )
 from collections.abc import MutableSet as AbstractMutableSet
@@ -33,6 +34,7 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import GARBAGE, GENERATION, ITEMS, PLAIN, Column
 from dengine_sm.application._containers.tree import entries_in_leaf
+from dengine_sm.application._types.enums import twins
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage.overlay import Overlay, Pinned
@@ -155,14 +157,15 @@ class MappingContainer(Container, MutableMapping[K, V]):
 
 @borrowing(dict, "copy", "__or__", "__ror__", "__repr__")
 class StateDict(MappingContainer[K, V]):
-    """A dict of immutable values. A loop sees the keys that it had when the loop began.
+    """A dict of immutable values. A loop sees the items from when it began that are still there.
 
     Args:
         keys: turns keys into rows.
         compares: keys have an `__eq__` of their own, so that a lookup has to try each.
+        members: of enums, which may be stored in place of an equal value.
     """
 
-    __slots__ = ("_compares", "_keys")
+    __slots__ = ("_compares", "_keys", "_members")
 
     def __init__(
         self,
@@ -172,9 +175,10 @@ class StateDict(MappingContainer[K, V]):
         pending: str = "",
         keys: Column = PLAIN,
         compares: bool = False,
+        members: Sequence[Any] = (),
     ) -> None:
         super().__init__(rows, key, values, pending)
-        self._keys, self._compares = keys, compares
+        self._keys, self._compares, self._members = keys, compares, members
 
     fromkeys = dict.fromkeys
 
@@ -182,6 +186,13 @@ class StateDict(MappingContainer[K, V]):
         """Return what names a key's row; nothing for a key that cannot be there."""
         if self._compares:
             key = next((one for one in self if one == key), key)
+        elif self._members and not self._rows.is_replaying and (items := self._item_prefix()):
+            for identity in map(self._own_identity, twins(key, self._members)):
+                if identity and self._rows.get(items + identity):
+                    return identity
+        return self._own_identity(key)
+
+    def _own_identity(self, key: Any) -> bytes:
         try:
             return layout.shortened(encode(self._keys.codec.identify(key)))
         except TypeError:
@@ -272,10 +283,17 @@ class StateDict(MappingContainer[K, V]):
         while first <= position < end:
             row = self._present(pinned.get(order + _place(position)))
             if size := row[0]:
-                yield row, items + row[1 : size + 1]
+                item = items + row[1 : size + 1]
+                if not pinned.overwritten or self._is_left(item):
+                    yield row, item
             else:
                 (position,) = _POSITION.unpack_from(row, 1)
             position += step
+
+    def _is_left(self, item: bytes) -> bool:
+        if self._rows.is_replaying:
+            return True
+        return item.startswith(self._item_prefix() or b"\xff") and self._rows.get(item) is not None
 
     def _key_in(self, order_row: bytes) -> Any:
         return self._keys.unpack(_packed_key(order_row))

@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
+from itertools import chain, product
 from types import NoneType
 from typing import Any, TypeAlias
 
 import attrs
 
-from dengine_sm.application._types.order import SORTABLE, TUPLE, joined, parse, sort_key
-from dengine_sm.application._types.sorting import Tuples, sortable_at
-from dengine_sm.application._types.values import OneOf, Shape, Structure, Type
+from dengine_sm.application._types import enums
+from dengine_sm.application._types.enums import SortValues
+from dengine_sm.application._types.order import (
+    SORTABLE,
+    Member,
+    Parsed,
+    first_bytes,
+    joined,
+    parse,
+    sort_key,
+)
+from dengine_sm.application._types.sorting import SEVERAL, Tuples, key_of, sortable_at
+from dengine_sm.application._types.values import Document, OneOf, Shape, Structure, Type
 
 Fields: TypeAlias = str | tuple[str, ...] | list[str]
+Keys: TypeAlias = dict[bytes, bool]
+
+_SEVERAL = frozenset([list, set, frozenset])
+_NONE = sort_key(None)
 
 
 @attrs.frozen
@@ -28,14 +43,20 @@ class Order:
     is_unique: bool = False
     is_compound: bool = False
     """Whether it sorts tuples."""
+    types: tuple[tuple[Type, ...], ...] = attrs.field(default=(), eq=False)
+    """What each field may hold, or the key; nothing where that is not known."""
     enums: tuple[type[Enum] | None, ...] = ()
     """For each part, the enum whose members a lookup may give by their values."""
+    values: SortValues = attrs.field(factory=dict)
+    """Those that are in force."""
+    names: dict[type, str] | None = None
+    """The stored name of each enum in the types."""
     stored: Tuples | None = None
     """The named tuples in the stored sort keys."""
     own: Tuples | None = None
     """Those of the class, if they have other fields."""
     reads_values: bool = True
-    """False unless `key_of` gives the stored sort key."""
+    """False unless `keys_of` gives the stored sort key."""
 
     @classmethod
     def named(cls, name: str, is_unique: bool) -> Order:
@@ -48,43 +69,99 @@ class Order:
         """The name as the class declares it."""
         return ",".join(map(".".join, self.paths))
 
-    def between(self, stored: Shape, own: Shape) -> Order:
-        """Return it for values of the class's shape, given the one that is stored."""
-        tuples = [Tuples.at(shape, paths_in(self.name)) for shape in (stored, own)]
+    def between(
+        self, shapes: Sequence[Shape], values: SortValues, names: Mapping[type, str]
+    ) -> Order:
+        """Return it for values of the class, given the stored shape and then the class's."""
+        tuples = [Tuples.at(shape, paths_in(self.name), values) for shape in shapes]
+        classes = enums.classes_in(chain(*self.types))
+        known = {cls: names.get(cls, cls.__name__) for cls in classes} if self.types else None
+        order = attrs.evolve(self, stored=tuples[0], values=values, names=known)
         if tuples[0] == tuples[1]:
-            return attrs.evolve(self, stored=tuples[0])
-        return attrs.evolve(self, stored=tuples[0], own=tuples[1], reads_values=False)
+            return order
+        return attrs.evolve(order, own=tuples[1], reads_values=False)
 
-    def key_of(self, value: Any) -> tuple[bytes, bool]:
-        """Return the sort key of a stored value, and whether no other value may have it."""
-        return self._key([_part(value, path) for path in self.paths])
+    def keys_of(self, value: Any) -> Keys:
+        """Return the sort keys of a stored value, each with whether no other value may have it."""
+        return self._keys([_part(value, path) for path in self.paths])
 
-    def key_in(self, shape: Shape, data: Any) -> tuple[bytes, bool]:
-        """Return `key_of` for the data of a value, without its class."""
-        return self._key([sortable_at(shape, data, path) for path in paths_in(self.name)])
+    def keys_in(self, shape: Shape, data: Any) -> Keys:
+        """Return `keys_of` for the data of a value, without its class."""
+        return self._keys([sortable_at(shape, data, path) for path in paths_in(self.name)])
 
-    def _key(self, parts: list[Any]) -> tuple[bytes, bool]:
-        key = sort_key(tuple(parts) if self.is_compound else parts[0])
-        return key, self.is_unique and all(part is not None for part in parts)
+    def _keys(self, parts: list[Any]) -> Keys:
+        rows: Iterable[Sequence[Any]] = [parts]
+        if not _SEVERAL.isdisjoint(map(type, parts)):
+            rows = product(*(one if type(one) in _SEVERAL else [one] for one in parts))
+        return {
+            self._key(tuple(row) if self.is_compound else row[0]): self.is_unique
+            and all(part is not None for part in row)
+            for row in rows
+        }
 
-    def bound(self, given: Any) -> bytes:
-        """Return the sort key of what a caller looks for."""
+    def _key(self, value: Any) -> bytes:
+        if type(value) is int or type(value) is str:
+            return sort_key(value)
+        return key_of(self._without_enums(value), self.values)
+
+    def _without_enums(self, value: Any) -> Any:
+        if not isinstance(value, Enum):
+            return tuple(map(self._without_enums, value)) if isinstance(value, tuple) else value
+        cls = type(value)
+        if self.names is None or cls in self.names:
+            return Member.for_(value, self.names[cls] if self.names else cls.__name__)
+        if enums.is_mixed(cls):
+            return enums.value_of(value)
+        if self.name and not all(self.types):
+            return Member.for_(value, cls.__name__)
+        raise TypeError(f"expected {self._expected()}, observed {value!r:.80}")
+
+    def key(self, given: Any) -> bytes:
+        """Return the sort key of a row's key, or of a lookup that may be of any kind."""
+        return self._as_stored(self._own_key(given))
+
+    def _own_key(self, given: Any) -> bytes:
         if not self.is_compound:
-            return self._as_stored(sort_key(self._member(0, given)))
+            return self._key(self._member(0, given))
         if not isinstance(given, tuple):
             raise TypeError(f"expected a tuple, observed {given!r:.80}")
-        return self.prefix(given) + b"\0"
+        return self._key(tuple(map(self._member, range(len(given)), given)))
+
+    def bound(self, given: Any) -> bytes:
+        """Return the sort key of what a caller looks for; raise TypeError for the wrong kind."""
+        key = self._own_key(given)
+        if not self._is_comparable(parse(key)[0]):
+            raise TypeError(f"expected {self._expected()}, observed {given!r:.80}")
+        return self._as_stored(key)
 
     def prefix(self, leading: Sequence[Any]) -> bytes:
         """Return how the sort keys with some first parts begin."""
         if self.is_compound and len(leading) <= (len(self.paths) or len(leading)):
-            parts = map(self._member, range(len(leading)), leading)
-            return self._as_stored(TUPLE + b"".join(map(sort_key, parts)) + b"\0")[:-1]
+            return self.bound(tuple(leading))[:-1]
         if len(leading) != 1:
             raise TypeError(
                 f"expected a value for each of the first fields, observed {leading!r:.80}"
             )
         return self.bound(leading[0])
+
+    def _expected(self) -> str:
+        parts = ", ".join(" | ".join(map(str, types)) or "any" for types in self.types)
+        return f"{parts} for {f'the index {self.label!r}' if self.name else 'the key'}"
+
+    def _is_comparable(self, key: Parsed) -> bool:
+        if not self.types:
+            return True
+        if len(self.types) == 1:
+            return _can_hold(self.types[0], key)
+        return len(key) <= len(self.types) and all(map(_can_hold, self.types, key))  # type: ignore[arg-type]  # a tuple's
+
+    def split(self, keys: bytes) -> bytes:
+        """Return what follows the first sort key of a cursor; ValueError if that is of no row."""
+        key, end = parse(keys)
+        is_tuple = not self.is_compound or isinstance(key, list)
+        if not (is_tuple and (self.own is not None or self._is_comparable(key))):
+            raise ValueError("a sort key of another kind")
+        return keys[end:]
 
     def _as_stored(self, key: bytes) -> bytes:
         if self.own is None or self.stored is None:
@@ -101,6 +178,24 @@ class Order:
     def _member(self, at: int, given: Any) -> Any:
         cls = self.enums[at] if at < len(self.enums) else None
         return given if cls is None else next((one for one in cls if one == given), given)
+
+
+def _can_hold(types: Sequence[Type], key: Parsed) -> bool:
+    """Tell whether Python could compare the value of a sort key with those of some type."""
+    if not types or key == _NONE:
+        return True
+    for type_ in types:
+        if isinstance(type_, OneOf):
+            fits = _can_hold(type_.parts, key)
+        elif isinstance(key, bytes):
+            fits = any(key[:1] in first_bytes(cls) for cls in type_.classes)
+        else:
+            parts = [*type_.parts] * len(key) if type_.kind == "tuple of any" else type_.parts
+            fits = any(issubclass(cls, tuple) for cls in type_.classes) and len(key) <= len(parts)
+            fits = fits and all(map(_can_hold, ([part] for part in parts), key))
+        if fits:
+            return True
+    return False
 
 
 def paths_in(name: str) -> tuple[tuple[str, ...], ...]:
@@ -140,12 +235,19 @@ def orders_of(declared: Declared, key: Type, value: Type) -> dict[str, Order]:
     _require_sortable(key, "the key")
     is_tuple = all(issubclass(cls, tuple) for cls in key.classes)
     parts = key.parts if is_tuple and not isinstance(key, OneOf) else [key]
-    orders = {"": Order(is_compound=is_tuple, enums=tuple(_enum([part]) for part in parts))}
+    by_value = tuple(_enum([part]) for part in parts)
+    orders = {"": Order(is_compound=is_tuple, types=((key,),), enums=by_value)}
     for name, is_unique in declared.indexes.items():
         order = Order.named(name, is_unique)
-        enums = tuple(_enum(_types_at(value, path)) for path in order.paths)
+        fields = [_types_at(value, path) for path in order.paths]
+        if sum(any(_items_of(one) != [one] for one in types) for types in fields) > 1:
+            raise TypeError(f"the index {name!r}: expected at most one list or set")
+        types = tuple(tuple(chain(*map(_items_of, one))) for one in fields)
+        for one in chain(*types):
+            if not isinstance(one, Document):
+                _require_sortable(one, "an indexed field")
         stored = ",".join(".".join(_stored_path(value, path)) for path in order.paths)
-        orders[name] = attrs.evolve(order, name=stored, enums=enums)
+        orders[name] = attrs.evolve(order, name=stored, types=types, enums=tuple(map(_enum, types)))
     return orders
 
 
@@ -180,25 +282,34 @@ def can_index(shape: Shape, name: str) -> bool:
 def _types_at(type_: Type, path: Sequence[str]) -> list[Type]:
     """Return the types of a field in each member of a union; none for a key of a dict."""
     if not path:
-        _require_sortable(type_, "an indexed field")
+        if isinstance(type_, Document):
+            _require_sortable(type_, "an indexed field")
         return [type_]
     if isinstance(type_, OneOf):
         members = [one for one in type_.parts if one.classes != {NoneType}]
-        return [found for one in members for found in _types_at(one, path)]
+        found = [_types_at(one, path) for one in members]
+        return [*chain(*found)] if all(found) else []
     fields = getattr(type_, "fields", None)
     if fields is None and dict in type_.classes:
-        return []
+        return [type_] if isinstance(type_, Document) else []
     if path[0] not in (fields or ()):
         known = f"; expected one of {', '.join(fields)}" if fields else ""
         raise TypeError(f"{type_} has no field {path[0]!r} to index{known}")
     return _types_at(type_.fields[path[0]], path[1:])  # type: ignore[attr-defined]  # see above
 
 
+def _items_of(type_: Type) -> list[Type]:
+    """Return the types of a field's entries: for a list or set, that of its items."""
+    if isinstance(type_, OneOf) and any(one.kind in SEVERAL for one in type_.parts):
+        return [*chain(*map(_items_of, type_.parts))]
+    return [*type_.parts] if type_.kind in SEVERAL else [type_]
+
+
 def _require_sortable(type_: Type, what: str, depth: int = 0) -> None:
     if depth > 8 or not all(issubclass(cls, SORTABLE) for cls in type_.classes):
         raise TypeError(
             f"{what} cannot be {type_}: expected numbers, text, bytes, times, enums, or tuples of "
-            "these"
+            "these; for an index, also a list or set of them"
         )
     for part in type_.parts:
         _require_sortable(part, what, depth + 1)

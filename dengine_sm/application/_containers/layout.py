@@ -4,6 +4,7 @@
     00 "e" due timer            a timer on elapsed time; 00 "w": on the wall clock
     00 "p" number               a part of an effect that is not complete
     01 name                     the node's own: a value, or the header of a container
+    01 "#" name                 the highest integer key that a table has given out or deleted
     02 name                     a field: its value, or the header of its container
     03 generation "k" identity  an item of a dict or set: position, stamp, value
     03 generation "o" position  its place in the insertion order; or an item of a list
@@ -67,6 +68,11 @@ def shortened(identity: bytes) -> bytes:
 def field_key(name: str) -> bytes:
     """Return the key of a field's row."""
     return b"\x02" + shortened(name.encode())
+
+
+def last_key_row(field: bytes) -> bytes:
+    """Return the key of the row that keeps a table from using a key again, given its field's."""
+    return b"\x01#" + field[1:]
 
 
 def read(rows: Rows, key: bytes, default: Any = None) -> Any:

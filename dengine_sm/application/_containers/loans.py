@@ -7,15 +7,15 @@ change, is encoded only if it no longer holds the same objects.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, KeysView
 from contextlib import suppress
-from copy import copy
 from operator import is_
 from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm.application._containers.containers import COPIES, Changes, StateDict, StateList
 from dengine_sm.application._containers.layout import PLAIN, Column
+from dengine_sm.application._containers.snapshots import Snapshots
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -23,7 +23,7 @@ V = TypeVar("V")
 Slot: TypeAlias = tuple[bytes, Any]
 """The key of a field's row, and a place in the field."""
 
-_SWEPT = 64
+_SWEPT, _WATCHED = 64, 32
 
 
 class Loan:
@@ -38,12 +38,6 @@ class Loan:
         self.contents = column.contents(value) if column.contents else None
         """What a flat value held when it agreed with the row."""
 
-    def replaced(self, value: Any, row: bytes) -> Loan:
-        """Return the loan for a value and a row that need not agree."""
-        loan = copy(self)
-        loan.value, loan.row, loan.contents = value, row, None
-        return loan
-
     def has_changed(self) -> bool:
         """Tell whether the value differs from its row, which may be of an earlier schema."""
         if (before := self.contents) is not None and (contents := self.column.contents):
@@ -55,32 +49,47 @@ class Loan:
         return row != self.row and row != self.column.pack(self.column.unpack(self.row))
 
 
+class _Call:
+    """An inner call: the loans that it has reached, and what they and its arguments held."""
+
+    __slots__ = ("arguments", "loans", "objects")
+
+    def __init__(self) -> None:
+        self.loans: dict[Slot, Loan | None] = {}
+        self.objects, self.arguments = Snapshots(), Snapshots()
+
+
 class Loans:
     """The values that one machine has lent, with savepoints like those of its rows."""
 
     def __init__(self) -> None:
         self._held: dict[Slot, Loan] = {}
-        self._undo: list[dict[Slot, tuple[Loan, bytes] | None]] = []
-        """For each inner call: the loans that it has reached, and their values then."""
-        self._stale: list[Loan] = []
-        """Values that a failed inner call has changed; their slots have the earlier ones."""
-        self.recent: list[Slot] | None = None
+        self._calls: list[_Call] = []
+        self._indexed: dict[bytes, dict[Any, None]] = {}
+        """By field: the places whose values may have changed since its indexes were last read."""
+        self._recent: list[Slot] | None = None
         """In a query: the slots that were lent since the last `_sweep`."""
+        self.checks: list[Callable[[], None]] = []
+        """Of the constraints, for the end of the outermost call."""
+        self.queries = 0
+        """How many of the running calls are queries."""
 
     def _note(self, slot: Slot) -> Loan | None:
         loan = self._held.get(slot)
-        if self._undo and slot not in self._undo[-1]:
-            self._undo[-1][slot] = None if loan is None else (loan, loan.column.pack(loan.value))
+        if self._calls and slot not in (call := self._calls[-1]).loans:
+            call.loans[slot] = loan
+            if loan is not None:
+                call.objects.take([loan.value])
         return loan
 
     def lend(
         self, slot: Slot, row: bytes, column: Column, save: Callable[[Any, Any], object]
     ) -> Any:
         """Return the value of a row: the same object until the command ends."""
-        loan = self._note(slot) if self._undo else self._held.get(slot)
+        loan = self._note(slot) if self._calls else self._held.get(slot)
         if loan is None:
             loan = self._held[slot] = Loan(column.unpack(row), row, column, save)
-            if (recent := self.recent) is not None and loan.contents is not None:
+            if (recent := self._recent) is not None and loan.contents is not None:
                 if len(recent) == _SWEPT:
                     self._sweep(recent)
                 recent.append(slot)
@@ -88,8 +97,7 @@ class Loans:
 
     def _sweep(self, recent: list[Slot]) -> None:
         """Forget the flat values that a query has let go of, so that a scan needs no memory."""
-        held, unused = self._held, Loan([], b"", PLAIN, PLAIN.replacing)
-        references = getrefcount(unused.value)
+        held, references = self._held, _fewest_references()
         for slot in recent:
             loan = held.get(slot)
             if loan and getrefcount(loan.value) == references and not loan.has_changed():
@@ -111,48 +119,105 @@ class Loans:
         for slot in [slot for slot in self._held if slot[0] == field]:
             self.take(slot)
 
-    def settle(self) -> None:
-        """Store the values that have changed, and forget all."""
-        held, stale = self._held, self._stale
-        self._held, self._stale, self.recent = {}, [], None
-        for loan in stale:
-            if loan.has_changed():
-                raise TypeError(
-                    f"{loan.value!r:.80} was changed in place after a failed call had rolled it "
-                    "back: read it from its field again"
-                )
-        for (_, place), loan in held.items():
-            if loan.has_changed():
-                loan.save(place, loan.value)
+    def note_indexed(self, field: bytes, place: Any) -> None:
+        """Note that a command has got a value that is in an index."""
+        if self._recent is None:
+            places = self._indexed.setdefault(field, {})
+            places.pop(place, None)
+            places[place] = None
 
-    def begin(self) -> None:
+    def save_indexed(self, field: bytes) -> bool:
+        """Store what was changed in place, for a look into an index; return whether anything was.
+
+        A value is looked at again next time only if it is among the last that the command holds.
+        """
+        if self.queries or not (places := self._indexed.get(field)):
+            return False
+        kept, has_saved, references = [], False, _fewest_references()
+        for place in places:
+            if (loan := self._held.get((field, place))) is None:
+                continue
+            if loan.contents is None or getrefcount(loan.value) > references:
+                kept.append(place)
+            with suppress(TypeError, ValueError):  # it may be right by the end of the command
+                if loan.has_changed():
+                    row = loan.column.pack(loan.value)
+                    loan.save(place, loan.value)
+                    self.put((field, place), Loan(loan.value, row, loan.column, loan.save))
+                    has_saved = True
+        self._indexed[field] = dict.fromkeys(kept[-_WATCHED:])
+        return has_saved
+
+    def settle(self, *, for_query: bool = False) -> None:
+        """Store the values that have changed, check the constraints, and forget all."""
+        held, self._held, self._indexed = self._held, {}, {}
+        self._recent = [] if for_query else None
+        try:
+            for (_, place), loan in held.items():
+                if loan.has_changed():
+                    loan.save(place, loan.value)
+            for check in self.checks:
+                check()
+        finally:
+            self.checks = []
+
+    def prepare_query(self) -> None:
+        """Bring all indexes up to date before an inner query, which can store nothing."""
+        for field in [*self._indexed]:
+            self.save_indexed(field)
+
+    def begin(self, arguments: Iterable[Any]) -> None:
         """Begin an inner call."""
-        self._undo.append({})
+        self._calls.append(call := _Call())
+        if self._held:  # otherwise no argument is a part of the state
+            call.arguments.take(arguments)
+
+    def has_changed(self) -> bool:
+        """Tell whether the inner call has changed a part of the state in place."""
+        call = self._calls[-1]
+        lent = [self._held.get(slot) for slot, before in call.loans.items() if before is None]
+        if call.objects.changed() or any(loan and loan.has_changed() for loan in lent):
+            return True
+        return bool((changed := call.arguments.changed()) and changed.keys() & self._objects())
+
+    def _objects(self) -> KeysView[int]:
+        found = Snapshots()
+        found.take(loan.value for loan in self._held.values())
+        return found.keys()
 
     def release(self) -> None:
         """End an inner call that has succeeded."""
-        undo = self._undo.pop()
-        if self._undo:
-            for slot, before in undo.items():
-                self._undo[-1].setdefault(slot, before)
+        call = self._calls.pop()
+        if self._calls:
+            outer = self._calls[-1]
+            for slot, loan in call.loans.items():
+                outer.loans.setdefault(slot, loan)
+            for key, snapshot in call.objects.items():
+                outer.objects.setdefault(key, call.arguments.get(key, snapshot))
 
     def rollback(self, *, is_outermost: bool) -> None:
         """End a call that has failed."""
         if is_outermost:
-            self._held, self._undo, self._stale = {}, [], []
+            self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
             return
-        for slot, before in self._undo.pop().items():
+        call = self._calls.pop()
+        for slot, loan in call.loans.items():
             self._held.pop(slot, None)
-            if before is not None:
-                self._held[slot] = self._restored(*before)
+            if loan is not None:
+                self._held[slot] = loan
+                if slot[0] in self._indexed:
+                    self.note_indexed(*slot)
+        arguments = call.arguments.changed()
+        call.objects.restore(call.objects.changed())
+        call.arguments.restore(call.arguments.changed())  # their snapshots are the earlier ones
+        if arguments:  # those outside the state stay as they were, such as a list of errors
+            arguments.restore(arguments.keys() - self._objects())
 
-    def _restored(self, loan: Loan, before: bytes) -> Loan:
-        row = before  # if it cannot be encoded, `settle` says so
-        with suppress(TypeError, ValueError):
-            if (row := loan.column.pack(loan.value)) == before:
-                return loan
-        self._stale.append(loan.replaced(loan.value, row))
-        return loan.replaced(loan.column.unpack(before), loan.row)
+
+def _fewest_references() -> int:
+    """Return what `getrefcount` says of a value that only its loan has."""
+    unused = Loan([], b"", PLAIN, PLAIN.replacing)
+    return getrefcount(unused.value)
 
 
 class LendingDict(StateDict[K, V]):
@@ -178,8 +243,9 @@ class LendingDict(StateDict[K, V]):
         self.loans.put((self._key, item), loan)
 
     def __delitem__(self, key: K) -> None:
+        item = self._item(key)[0]
         super().__delitem__(key)
-        self.loans.take((self._key, self._item(key)[0]))
+        self.loans.take((self._key, item))
 
     def clear(self) -> None:
         """Remove everything."""

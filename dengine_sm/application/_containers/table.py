@@ -10,7 +10,7 @@ fields, that of the key, and the length of the latter. Every change is one `Over
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import islice
 from struct import Struct
@@ -27,12 +27,12 @@ from dengine_sm.application._containers.containers import (
     borrowing,
     leave_to_collect,
 )
-from dengine_sm.application._containers.indexes import Declared, Fields, Order
+from dengine_sm.application._containers.indexes import Declared, Fields, Keys, Order
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.loans import Loan, Loans
 from dengine_sm.application._containers.selection import END, Index, Selection
 from dengine_sm.application._containers.tree import Tree
-from dengine_sm.application._types.values import NewerDataError
+from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import Rejected
 from dengine_sm.storage.overlay import Overlay
 
@@ -117,7 +117,7 @@ class Table(MappingContainer[K, V]):
     def _find(self, key: object) -> tuple[bytes, bytes | None]:
         """Return the sort key of a key, and its row."""
         try:
-            sort = self._orders[""].bound(key)
+            sort = self._orders[""].key(key)
         except TypeError:
             hash(key)
             return b"", None
@@ -130,6 +130,8 @@ class Table(MappingContainer[K, V]):
             value = self._values.unpack(packed)
         else:
             value = self._loans.lend((self._key, sort), packed, self._values, self._save)
+            if self._in_force:
+                self._loans.note_indexed(self._key, sort)
         return value
 
     def __getitem__(self, key: K) -> V:
@@ -141,14 +143,25 @@ class Table(MappingContainer[K, V]):
     def __contains__(self, key: object) -> bool:
         return self._find(key)[1] is not None
 
-    def _walk(
-        self, name: str, start: bytes, stop: bytes, reverse: bool
-    ) -> Iterator[tuple[bytes, bytes, list[bytes]]]:
-        """Return an iterator of the entries of a tree, each with a sort key and its item."""
+    def _ready_trees(self, name: str) -> Mapping[str, bytes]:
+        """Return the trees, before one of them is read."""
+        if name and self._loans is not None:
+            self._loans.save_indexed(self._key)
         trees, unready = self._trees()
         if name in unready:
             self._rows.has_missed_index = True
             raise IndexNotReady(f"the index {name!r} is still being built")
+        return trees
+
+    def _skip(self, name: str, *stretch: Any) -> tuple[int, bytes | None]:
+        trees = self._ready_trees(name)
+        return self._tree(trees[name], {}).skip(*stretch) if name in trees else (0, None)
+
+    def _walk(
+        self, name: str, start: bytes, stop: bytes, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes, list[bytes]]]:
+        """Return an iterator of the entries of a tree, each with a sort key and its item."""
+        trees = self._ready_trees(name)
         pinned = self._rows.pin()
 
         def walk(tree: Tree, items: bytes) -> Iterator[tuple[bytes, bytes, list[bytes]]]:
@@ -211,14 +224,20 @@ class Table(MappingContainer[K, V]):
 
     def _index(self, name: str) -> Index[K, V]:
         order = self._orders[name]
-        return Index(partial(self._decoded, order.name), order, partial(self._renewed, order))
+        walk, skip = partial(self._decoded, order.name), partial(self._skip, order.name)
+        return Index(walk, order, partial(self._renewed, order), skip)
 
     def _renewed(self, order: Order, entry: bytes) -> bytes:
         by_key = self._orders[""]
-        if not any(one.stored and one.stored.has_fills() for one in (order, by_key)):
-            return entry
-        first, rest = order.renewed(entry)
-        return _entry(first, by_key.renewed(rest)[0][:LONGEST_SORT_KEY]) if order.name else first
+        if any(one.stored and one.stored.has_fills() for one in (order, by_key)):
+            first, rest = order.renewed(entry)
+            key = by_key.renewed(rest)[0][:LONGEST_SORT_KEY]
+            entry = _entry(first, key) if order.name else first
+        if not self._values.is_behind:  # newer code may have written other kinds
+            rest = order.split(entry)
+            if len(by_key.split(rest) if order.name else rest) != 2 * bool(order.name):
+                raise ValueError("the entry of another tree")
+        return entry
 
     def __repr__(self) -> str:
         return f"Table({dict(self.items())!r})"
@@ -228,24 +247,76 @@ class Table(MappingContainer[K, V]):
     def __setitem__(self, key: K, value: V) -> None:
         """Set a row; raises `UniqueViolation`."""
         packed_key, packed = self._keys.pack(key), self._values.pack(value)
-        sort = _limited(self._orders[""].bound(key), "the key")
-        self._change(sort, [packed_key, packed], value)
-        if self._loans is not None:
-            self._loans.put((self._key, sort), Loan(value, packed, self._values, self._save))
+        sort = _limited(self._orders[""].key(key), "the key")
+        loans = self._loans
+        try:
+            self._change(sort, [packed_key, packed], value)
+        except UniqueViolation:
+            # The other row may have been changed in place.
+            if loans is None or not loans.save_indexed(self._key):
+                raise
+            self._change(sort, [packed_key, packed], value)
+        if loans is not None:
+            loans.put((self._key, sort), Loan(value, packed, self._values, self._save))
+            if self._in_force:
+                loans.note_indexed(self._key, sort)
+
+    def add(self: Table[int, V], value: V) -> int:
+        """Store a value under `next_key()`, and return that key."""
+        self[key := self.next_key()] = value
+        return key
+
+    def next_key(self: Table[int, V]) -> int:
+        """Reserve a key above all that the table has, has had or has reserved; the first is 1."""
+        if not self._has_numbers():
+            raise TypeError("expected a Table with int keys, to generate one")
+        key = max(self._last_key(), next(reversed(self), 0)) + 1
+        if self._pending:
+            raise NotInForceError(self._pending)
+        self._rows.update({layout.last_key_row(self._key): encode(key)})
+        return key
+
+    def _has_numbers(self) -> bool:
+        return [one.kind for types in self._orders[""].types for one in types] == ["int"]
+
+    def _last_key(self) -> int:
+        last: int = layout.read(self._rows, layout.last_key_row(self._key), 0)
+        return last
+
+    def _retire(self, key: Any) -> None:
+        """Keep a key that is deleted from being generated."""
+        if self._has_numbers() and key > self._last_key():
+            self._rows.update({layout.last_key_row(self._key): encode(int(key))})
 
     def _save(self, sort: bytes, value: V) -> None:
-        self._change(sort, [b"", self._values.pack(value)], value)
+        """Store a change in place; other rows may still change, so constraints are checked last."""
+        assert self._loans is not None
+        self._change(sort, [b"", self._values.pack(value)], value, self._loans.checks)
 
     def __delitem__(self, key: K) -> None:
         sort, row = self._find(key)
         if row is None:
             raise KeyError(key)
         self._change(sort, None)
+        self._retire(key)
         if self._loans is not None:
             self._loans.take((self._key, sort))
 
-    def _change(self, sort: bytes, item: list[bytes] | None, value: Any = _UNREAD) -> None:
-        """Set or delete an item, and its entries in all trees; `value` is the one in the item."""
+    def _change(
+        self,
+        sort: bytes,
+        item: list[bytes] | None,
+        value: Any = _UNREAD,
+        later: list[Callable[[], None]] | None = None,
+    ) -> None:
+        """Set or delete an item, and its entries in all trees.
+
+        Args:
+            sort: of its key.
+            item: None to delete it.
+            value: the one in the item, if it is at hand.
+            later: gets the checks of unique indexes, which are otherwise made now.
+        """
         header = self._rows.get(self._key) or _EMPTY
         (length,), rest = _LENGTH.unpack_from(header), header[_LENGTH.size :]
         trees, unready = _trees_in(rest)
@@ -262,12 +333,15 @@ class Table(MappingContainer[K, V]):
         before = self._index_keys(packed, self._in_force) if packed else {}
         after = self._index_keys(item[1], self._in_force, value) if item else {}
         for name in self._in_force:
-            was, now = before.get(name), after.get(name)
+            was, now = before.get(name, {}), after.get(name, {})
             if was != now:
-                if was:
-                    self._tree(trees[name], changes).remove(_entry(was[0], sort))
-                if now:
-                    self._enter(name, self._tree(trees[name], changes), sort, *now)
+                tree = self._tree(trees[name], changes)
+                for fields in sorted(was.keys() - now.keys()):
+                    tree.remove(_entry(fields, sort))
+                for fields in sorted(now.keys() - was.keys()):
+                    self._enter(name, tree, sort, fields, now[fields] and later is None)
+                    if now[fields] and later is not None:
+                        later.append(partial(self._require_unique, name, fields, sort))
         if not (old and item):
             tree = self._tree(trees[""], changes)
             (tree.add if item else tree.remove)(sort)
@@ -278,19 +352,19 @@ class Table(MappingContainer[K, V]):
 
     def _index_keys(
         self, packed: bytes, names: Iterable[str], value: Any = _UNREAD
-    ) -> dict[str, tuple[bytes, bool]]:
-        """Return `Order.key_of` of a packed value for some indexes in force."""
+    ) -> dict[str, Keys]:
+        """Return `Order.keys_of` of a packed value for some indexes in force."""
         column, keys = self._values, {}
         for name in names:
             order = self._in_force[name]
             try:
                 if order.reads_values:
                     value = column.unpack(packed) if value is _UNREAD else value
-                    keys[name] = order.key_of(value)
+                    keys[name] = order.keys_of(value)
                     continue
             except NewerDataError:
                 pass
-            keys[name] = order.key_in(column.stored, column.data_in(packed))
+            keys[name] = order.keys_in(column.stored, column.data_in(packed))
         return keys
 
     def _entry_of(self, name: str, fields: bytes, sort: bytes) -> bytes:
@@ -304,8 +378,17 @@ class Table(MappingContainer[K, V]):
             raise UniqueViolation(index=self._in_force[name].label)
         tree.add(entry)
 
+    def _require_unique(self, name: str, fields: bytes, sort: bytes) -> None:
+        """Raise if a row still has some value in an index, and so does another."""
+        if prefix := self._trees()[0].get(name):
+            entries = [*self._tree(prefix, {}).walk(fields, fields + END)]
+            if len(entries) > 1 and _entry(fields, sort) in entries:
+                raise UniqueViolation(index=self._in_force[name].label)
+
     def clear(self) -> None:
         """Remove everything, in constant time."""
+        if self._has_numbers():
+            self._retire(next(reversed(self), 0))
         self._discard(self._read_header()[1], None)
         if self._loans is not None:
             self._loans.take_all(self._key)
@@ -335,11 +418,15 @@ class Table(MappingContainer[K, V]):
         """Store all rows under new sort keys, and drop the indexes; the keys' type has changed."""
         _, trees, _ = self._read_header()
         changes, order = Changes(), self._orders[""]
-        items = {sort: item for _, sort, item in self._walk("", b"", END, False)}
-        for old in [*items]:
-            # Release 1602308 may have stored a key in both forms; then neither row is lost.
-            if (new := order.bound(self._keys.unpack(items[old][0]))) not in items:
-                items[_limited(new, "the key")] = items.pop(old)
+        items: dict[bytes, list[bytes]] = {}
+        for _, old, item in self._walk("", b"", END, False):
+            new = _limited(order.key(self._keys.unpack(item[0])), "the key")
+            # Release 1602308 may have stored a key in two forms; then neither row is lost.
+            if new in items and new == old:
+                items[new], item = item, items[new]
+            while new in items:
+                new += b"\0"
+            items[new] = item
         if trees:
             prefix = self._new_prefix(changes)
             self._tree(prefix, changes).load(sorted(items))
@@ -387,7 +474,8 @@ class Table(MappingContainer[K, V]):
             for name in unready:
                 tree = self._tree(trees[name], changes)
                 try:
-                    self._enter(name, tree, sort, *self._index_keys(row, [name])[name])
+                    for fields, is_unique in self._index_keys(row, [name])[name].items():
+                        self._enter(name, tree, sort, fields, is_unique)
                 except (UniqueViolation, TypeError, ValueError) as exc:
                     field = self._key[1:].decode(errors="replace")
                     place = f"{field}[{self._keys.unpack(key)!r:.80}]"

@@ -10,8 +10,8 @@ A page is split when it grows, and deleted when it is empty; pages are never joi
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, repeat
 from os.path import commonprefix
 from struct import Struct
 from typing import TypeAlias, TypeVar
@@ -67,10 +67,13 @@ class Tree:
     ) -> None:
         self._prefix, self._get, self._changes, self._fail = prefix + b"o", get, changes, fail
 
+    def _row(self, number: int) -> bytes | None:
+        key = self._prefix + _number(number)
+        return self._changes[key] if key in self._changes else self._get(key)
+
     def _page(self, number: int) -> tuple[bytes, _Page]:
         """Return the row of a page, and the page."""
-        key = self._prefix + _number(number)
-        if row := self._changes[key] if key in self._changes else self._get(key):
+        if row := self._row(number):
             return row, _pages.get(row) or _cached(row, decode_prefix(row))
         if number == _ROOT:
             return b"", ([], [])
@@ -85,8 +88,7 @@ class Tree:
 
     def span(self) -> tuple[int, int]:
         """Return the range of the numbers in the keys of its rows."""
-        key = self._prefix + _number(_COUNT)
-        return _COUNT, decode_prefix(self._changes.get(key) or self._get(key) or b"\1")
+        return _COUNT, decode_prefix(self._row(_COUNT) or b"\1")
 
     def _new_page(self, page: _Page) -> int:
         _, number = self.span()
@@ -171,6 +173,52 @@ class Tree:
             yield entries[bisect_left(entries, start) : end][::step]
         for child in children[bisect_right(entries, start) : end + 1][::step]:
             yield from self._leaves(child, start, stop, step)
+
+    def skip(self, start: bytes, stop: bytes, most: int, reverse: bool) -> tuple[int, bytes | None]:
+        """Pass some of the entries that `walk` yields; return how many, and the next one.
+
+        Only the leaves at the ends of that stretch are decoded.
+        """
+        passed, step, height = 0, -1 if reverse else 1, len(self._descend(start)[0])
+        for number, is_inside in self._numbers(_ROOT, height, start, stop, step):
+            if is_inside and (row := self._row(number)) and passed + (size := _size(row)) <= most:
+                passed += size
+                continue
+            entries = next(self._leaves(number, start, stop, step))
+            if passed + len(entries) > most:
+                return most, entries[most - passed]
+            passed += len(entries)
+        return passed, None
+
+    def _numbers(
+        self, number: int, height: int, start: bytes, stop: bytes, step: int
+    ) -> Iterator[tuple[int, bool]]:
+        """Yield the leaves of a range, each with whether all its entries are certainly in it."""
+        if not height:
+            yield number, False
+            return
+        _, (bounds, children) = self._page(number)
+        first, last = bisect_right(bounds, start), bisect_left(bounds, stop)
+        for at in range(first, last + 1)[::step]:
+            if first < at < last:
+                yield from zip(self._all_numbers(children[at], height - 1, step), repeat(True))
+            else:
+                yield from self._numbers(children[at], height - 1, start, stop, step)
+
+    def _all_numbers(self, number: int, height: int, step: int) -> Iterable[int]:
+        if not height:
+            return [number]
+        children = self._page(number)[1][1][::step]
+        if height == 1:
+            return children
+        return chain.from_iterable(self._all_numbers(one, height - 1, step) for one in children)
+
+
+def _size(leaf: bytes) -> int:
+    """Return the number of entries in the row of a leaf, from the head of their CBOR array."""
+    if leaf[1] < 0x98:
+        return leaf[1] - 0x80
+    return leaf[2] if leaf[1] == 0x98 else len(decode_prefix(leaf)[0])
 
 
 def _with(items: list[T], at: int, item: T) -> list[T]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, version_of
+from dengine_sm.application._types import enums
 from dengine_sm.application._types.shapes import has_mark, unfolded
 from dengine_sm.application._types.values import Merge, Scalar, Shape, Type, call_codec
 from dengine_sm.application.failures import ConversionFailed
@@ -73,13 +74,16 @@ class Binding:
         """Whether stored records have fields that their classes lack."""
         self._cache = Cache()
         self._orders: dict[str, tuple[dict[str, Order], dict[str, Order]]] = {}
+        self._lookups: dict[str, tuple[bool, list[Any]]] = {}
         for name, field in cls.fields.items():
             stored, entry = self.stored["fields"].get(field.stored_as), own[field.stored_as]
             self.keys[name] = field_key(field.stored_as)
             self.pending[name] = "" if stored else f"the field {name}"
             self.columns[name] = self._columns(name, stored or entry, entry)
             if field.container is Table:
-                self._orders[name] = _orders_of(field, stored or entry, entry)
+                self._orders[name] = _orders_of(field, stored or entry, entry, merge.enums)
+            elif field.container in (dict, set):
+                self._lookups[name] = _lookup_of(field.types[0])
 
     def extended_places(self) -> list[str]:
         """Name the fields that newer code has added or extended."""
@@ -129,29 +133,42 @@ class Binding:
             held = (StateList if loans is None else LendingList)(*arguments)
         else:
             kind = StateDict if loans is None else LendingDict
-            held = kind(*arguments, keys[0], field.types[0].has_own_eq)
+            held = kind(*arguments, keys[0], *self._lookups[name])
         if loans is not None:
             held.loans = loans
         return StateSet(held) if field.container is set else held
 
 
+def _lookup_of(key: Type) -> tuple[bool, list[Any]]:
+    """Return whether a dict has to compare all keys, and the members that may equal other keys."""
+    members = enums.ambiguous_in(key)
+    has_others = any(one.kind in ("record", "frozenset of any") for one in key.reachable())
+    return key.has_own_eq or bool(members and has_others), members
+
+
 def _orders_of(
-    field: Field, stored: dict[str, Any], own: dict[str, Any]
+    field: Field, stored: dict[str, Any], own: dict[str, Any], names: Mapping[type, str]
 ) -> tuple[dict[str, Order], dict[str, Order]]:
     """Return the orders that the class may read, and by their stored names the indexes in force."""
     keys, values = (
         [*map(unfolded, pair)] for pair in zip(stored["types"], own["types"], strict=True)
     )
-    orders = {name: one.between(*(values if name else keys)) for name, one in field.orders.items()}
+    by_value = stored.get("enums", {})
+    orders = {
+        name: one.between(values if name else keys, by_value, names)
+        for name, one in field.orders.items()
+    }
     declared = {order.name: order for order in orders.values()}
     in_force = {}
     for name, is_unique in stored["indexes"].items():
         if name in declared:
             in_force[name] = attrs.evolve(declared[name], is_unique=is_unique)
             continue
-        in_force[name] = attrs.evolve(Order.named(name, is_unique), reads_values=False)
+        in_force[name] = attrs.evolve(
+            Order.named(name, is_unique), reads_values=False, values=by_value
+        )
         if field.inherits_indexes and name in stored.get("inherited", ()):  # its class is deleted
-            orders[name] = in_force[name].between(*values)
+            orders[name] = in_force[name].between(values, by_value, names)
     return orders, in_force
 
 

@@ -15,7 +15,7 @@ from dengine_sm._base.codec import decode_any, encode
 
 T = TypeVar("T")
 
-_SIGNALS = {one.__name__: one for one in decimal.Context().traps}
+_SIGNALS = {one.__name__: one for one in decimal.DefaultContext.traps}
 _TRAPS: Any = [decimal.InvalidOperation, decimal.DivisionByZero, decimal.Overflow]
 _DEFAULT = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999, 1, 0, [], _TRAPS)
 """Python's own; a program may change `decimal.DefaultContext`."""

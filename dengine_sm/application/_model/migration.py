@@ -20,8 +20,9 @@ from dengine_sm.application._model import schema
 from dengine_sm.application._model.binding import Binding, converted
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, fields_by_stored_name
+from dengine_sm.application._types import enums
 from dengine_sm.application._types.shapes import has_mark, unfolded
-from dengine_sm.application._types.sorting import Tuples
+from dengine_sm.application._types.sorting import Tuples, shapes_at
 from dengine_sm.application._types.values import Change, Merge
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.storage.overlay import Overlay
@@ -79,6 +80,8 @@ class Outline:
         """Of each stored table, by the name of its field."""
         self.kept: dict[str, set[str]] = {}
         """Those whose entries stay as they are."""
+        self.resorted: dict[str, set[str]] = {}
+        """Unique ones that only get another order. Release 1602308 may have let duplicates in."""
         self.rekeyed: set[str] = set()
         self.warnings: list[str] = []
         for key, name, field in fields_by_stored_name(cls):
@@ -113,7 +116,7 @@ class Outline:
         schema.refuse(self.cls, problems, "Add another member to the union instead")
         if _sorts_otherwise(old, new, ""):
             self.rekeyed.add(name)
-            self.changes.append(Change("build", name, "stores each row under its longer key"))
+            self.changes.append(Change("build", name, "stores each row under its new sort key"))
         self.indexes[name], self.kept[name] = dict(sorted(wanted.items())), set()
         for index, is_unique in self.indexes[name].items():
             is_stale = is_converted or name in self.rekeyed
@@ -121,6 +124,8 @@ class Outline:
             if index in had and had[index] >= is_unique and not is_stale:
                 self.kept[name].add(index)
             else:
+                if had.get(index) and not is_converted and "enums" not in old:
+                    self.resorted.setdefault(name, set()).add(index)
                 self.changes.append(Change("build", name, f"builds {_named(index, is_unique)}"))
         self.changes += [
             Change("remove", name, f"removes {_named(index, is_unique)}")
@@ -155,7 +160,28 @@ class Outline:
 
 
 def _tuples(entry: dict[str, Any], index: str) -> Tuples | None:
-    return Tuples.at(unfolded(entry["types"][1 if index else 0]), paths_in(index))
+    return Tuples.at(
+        unfolded(entry["types"][1 if index else 0]), paths_in(index), entry.get("enums", {})
+    )
+
+
+def _enums(entry: dict[str, Any], index: str) -> enums.SortValues:
+    """Return what the members within the sort keys of an index, or of the keys, sort as."""
+    shape, values = unfolded(entry["types"][1 if index else 0]), entry.get("enums", {})
+    paths = paths_in(index) or [()]
+    names = {
+        name for path in paths for one in shapes_at(shape, path) for name in enums.names_in(one)
+    }
+    if any(not [*shapes_at(shape, path)] for path in paths):  # within a dict
+        names = {*values}
+    return {name: values[name] for name in names & values.keys()}
+
+
+def _has_other_enums(old: dict[str, Any], new: dict[str, Any], index: str) -> bool:
+    before, after = _enums(old, index), _enums(new, index)
+    return before.keys() != after.keys() or any(
+        after[cls].get(name) != value for cls in before for name, value in before[cls].items()
+    )
 
 
 def _sorts_otherwise(old: dict[str, Any], new: dict[str, Any], index: str) -> bool:
@@ -163,7 +189,7 @@ def _sorts_otherwise(old: dict[str, Any], new: dict[str, Any], index: str) -> bo
     before = _tuples(old, index)
     # Release 1602308 left them as they were when a named tuple gained a field.
     was_left = before is not None and before.has_fills() and "is_resorted" not in old
-    return was_left or before != _tuples(new, index)
+    return was_left or before != _tuples(new, index) or _has_other_enums(old, new, index)
 
 
 def _ambiguous_edits(old: dict[str, Any], new: dict[str, Any], index: str) -> list[str]:
@@ -222,8 +248,9 @@ def _store(rows: Overlay, old: Binding, new: Schema) -> Binding:
         if key not in before and field.container is None:
             rows.update({binding.keys[name]: binding.columns[name][0].pack(field.default)})
     for key in before.keys() - new["fields"].keys():
-        if (container := before[key]["container"]) == Table.__name__:
+        if (container := schema.container_of(before[key])) == Table.__name__:
             Table(rows, field_key(key)).clear()
+            rows.update({layout.last_key_row(field_key(key)): None})
         elif container:
             discard(rows, field_key(key), is_list=container == "list")
         rows.update({field_key(key): None})
@@ -285,6 +312,8 @@ def _index(rows: Overlay, binding: Binding, outline: Outline) -> None:
             ):
                 entry["is_resorted"] = True
             is_converted = any(name in cls.converters for cls in outline.versions)
+            if is_converted:
+                entry |= schema.with_enums(entry, field)
             if not field.inherits_indexes and "inherited" in entry:
                 entry["inherited"] = []
             elif (

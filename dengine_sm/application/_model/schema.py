@@ -6,7 +6,8 @@
 `earlier` describes values of a dict or table that are not converted yet. A table also has
 `"indexes": {"show,placed": is_unique}`; every node keeps these up to date, whatever its class says.
 Its `"inherited"` lists those that an earlier version declared, and `"is_resorted"` says that
-its sort keys have the fields that their named tuples have gained.
+its sort keys have the fields that their named tuples have gained. If it sorts by members of
+enums that equal values, `"enums"` has those values, and the container is `BY_VALUE`.
 
 The row `EARLIER_SCHEMAS` has `[schema, end]` for those of this version that were in force before,
 the newest first. `end` names the drop that has made one unusable, or is empty.
@@ -26,6 +27,7 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import EARLIER_SCHEMAS, FINISHED_DROPS
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.definition import Field, MachineClass
+from dengine_sm.application._types import enums
 from dengine_sm.application._types.values import Change, Merge, Structure
 from dengine_sm.application.failures import SchemaError
 from dengine_sm.storage.overlay import Overlay
@@ -35,6 +37,8 @@ Schema: TypeAlias = dict[str, Any]
 
 REMEMBERED = 32
 """How many deploys a rollback can go back."""
+BY_VALUE = "Table with enums sorted by value"
+"""Release 1602308 refuses such a container; it would sort the members by name."""
 
 
 def described(field: Field) -> dict[str, Any]:
@@ -42,7 +46,22 @@ def described(field: Field) -> dict[str, Any]:
     container = field.container and field.container.__name__
     types = [one.shape() for one in field.types]
     entry: dict[str, Any] = {"container": container, "types": types, "stamp": 0, "earlier": {}}
-    return entry | {"indexes": indexes_of(field)} if field.container is Table else entry
+    return with_enums(entry | {"indexes": indexes_of(field)}, field) if field.orders else entry
+
+
+def with_enums(entry: dict[str, Any], field: Field) -> dict[str, Any]:
+    """Return the entry of a table with what the members of the class's enums sort as."""
+    sorted_by = [one for order in field.orders.values() for types in order.types for one in types]
+    if "enums" not in entry and not enums.sort_values(sorted_by):
+        return entry
+    # All of them: other code may keep an index that this class lacks.
+    return entry | {"container": BY_VALUE, "enums": enums.sort_values(field.types)}
+
+
+def container_of(entry: dict[str, Any]) -> str | None:
+    """Return the name of a field's container, given its entry."""
+    name: str | None = entry["container"]
+    return Table.__name__ if name == BY_VALUE else name
 
 
 def indexes_of(field: Field) -> dict[str, bool]:
@@ -135,8 +154,8 @@ def _merged_field(
     newest: MachineClass, name: str, field: Field, stored: dict[str, Any], merge: Merge
 ) -> dict[str, Any]:
     new = described(field)
-    if stored["container"] != new["container"]:
-        old, present = (one["container"] or "single value" for one in (stored, new))
+    if container_of(stored) != container_of(new):
+        old, present = (container_of(one) or "single value" for one in (stored, new))
         merge.problems.append(f"{name}: is stored as a {old}, not a {present}")
         return new
     types = []
@@ -150,7 +169,8 @@ def _merged_field(
         ]
         for stamp, (version, old) in stored["earlier"].items()
     }
-    return stored | {"types": types, "earlier": earlier}
+    entry = stored | {"types": types, "earlier": earlier}
+    return with_enums(entry, field) if field.orders and not merge.is_pending else entry
 
 
 def require_usable(newest: MachineClass, cls: MachineClass, merge: Merge, rows: Rows) -> None:

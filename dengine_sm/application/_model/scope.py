@@ -106,10 +106,13 @@ class Scope:
         """
         rows, loans = self.rows, self.loans
         if loans is not None:
-            # Outside of a call, a test may have changed values in place.
-            (loans.begin if rows.has_savepoint else loans.settle)()
             if not rows.has_savepoint:
-                loans.recent = [] if read_only else None
+                loans.settle(for_query=read_only)  # a test may have changed values in place
+            else:
+                if read_only:
+                    loans.prepare_query()
+                loans.begin((*args, *kwargs.values()))
+            loans.queries += read_only
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
         is_traced = self.binding.lacks_fields and savepoint == 1 and not read_only
         untraced = ORIGINS.set(Origins()) if is_traced else None
@@ -119,7 +122,9 @@ class Scope:
                 result = copied(result)
                 if loans is not None:
                     loans.settle()
-            if read_only and rows.has_changed():
+            if read_only and (
+                rows.has_changed() or (savepoint > 1 and loans and loans.has_changed())
+            ):
                 raise TypeError("a query changed the state: expected a command for that")
             if savepoint == 1 and finish:
                 result = finish(result)
@@ -130,6 +135,8 @@ class Scope:
             raise
         finally:
             RUNNING.reset(outer)
+            if loans is not None:
+                loans.queries -= read_only
             if untraced is not None:
                 ORIGINS.reset(untraced)
         rows.release(savepoint)

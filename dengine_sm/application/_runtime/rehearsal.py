@@ -24,8 +24,7 @@ from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
 from dengine_sm.application._runtime.effects import Progress
-from dengine_sm.application._types.order import sort_key
-from dengine_sm.application._types.sorting import sortable_at
+from dengine_sm.application._types.sorting import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError
 from dengine_sm.application.failures import ConversionFailed, SchemaError, summary_of
 from dengine_sm.errors import CorruptionError
@@ -122,6 +121,7 @@ class Rehearsal:
             if field.stored_as in unready or (field.has_keys and name in converted):
                 indexes = unready.get(field.stored_as, [])
                 scan = scans[name] = _Scan(name, binding.container(name, rows), indexes)
+                scan.resorted = outline.resorted.get(name, set())
                 scan.basis += [before.get(SCHEMA), rows.get(SCHEMA)]
                 old = earlier.get(name)
                 if old and old.basis == scan.basis and name not in outline.rekeyed:
@@ -162,9 +162,11 @@ class _Scan:
             [(one, held._in_force[one].is_unique) for one in indexes],
         ]
         """Equal for scans that give the same for the same rows."""
+        self.resorted: set[str] = set()
+        """The unique indexes that may keep their duplicates."""
         self.unconverted: dict[bytes, str] = {}
         self._unindexed: dict[bytes, str] = {}
-        self._entries: dict[str, dict[bytes, bytes]] = {index: {} for index in indexes}
+        self._entries: dict[str, dict[bytes, tuple[bytes, ...]]] = {index: {} for index in indexes}
         """Each is followed by `_UNIQUE` or `_SHARED`."""
         self._converted: dict[bytes, bytes] = {}
         self._room = _CONVERTED_BYTES
@@ -206,12 +208,14 @@ class _Scan:
         if self._entries:
             sort = key[len(self._prefix) :]
             if sort[0] == 0xFF:  # hashed
-                sort = sort_key(sortable_at(held._keys.stored, held._keys.data_in(packed_key)))
+                found = sortable_at(held._keys.stored, held._keys.data_in(packed_key))
+                sort = key_of(found, held._orders[""].values)
             for index, entries in self._entries.items():
                 try:
-                    fields, is_unique = held._index_keys(packed, [index])[index]
-                    entry = held._entry_of(index, fields, sort)
-                    entries[key] = entry + (_UNIQUE if is_unique else _SHARED)
+                    entries[key] = tuple(
+                        held._entry_of(index, fields, sort) + (_UNIQUE if is_unique else _SHARED)
+                        for fields, is_unique in held._index_keys(packed, [index])[index].items()
+                    )
                 except (TypeError, ValueError) as exc:
                     self._unindexed[key] = self._misfit(row, index, str(exc))
 
@@ -228,13 +232,17 @@ class _Scan:
         return f"{self._place(row)} does not fit the index {label!r}: {reason}"
 
     def sorted_entries(self) -> dict[str, list[bytes]]:
-        return {index: sorted(entries.values()) for index, entries in self._entries.items()}
+        return {
+            index: sorted(chain.from_iterable(entries.values()))
+            for index, entries in self._entries.items()
+        }
 
     def misfits(self, indexes: dict[str, list[bytes]]) -> Iterator[str]:
         yield from self._unindexed.values()
         for index, entries in indexes.items():
             first_fields = first_sort = b""
-            for entry in entries if self._held._in_force[index].is_unique else ():
+            is_checked = self._held._in_force[index].is_unique and index not in self.resorted
+            for entry in entries if is_checked else ():
                 sort = sort_key_in(entry[:-1])
                 fields = entry[: -3 - len(sort)]
                 if fields != first_fields or entry[-1:] == _SHARED:

@@ -58,6 +58,8 @@ class Merge:
     unknown: list[str] = attrs.field(factory=list)
     """What is stored and the types lack. That is no problem for code that was in force before."""
     changes: list[Change] = attrs.field(factory=list)
+    enums: dict[type, str] = attrs.field(factory=dict)
+    """The stored name of each enum, which may have been renamed."""
     done: dict[tuple[Type, int], Shape] = attrs.field(factory=dict)
     """Results by type and identity of the stored shape, within one call of `Type.merged`."""
 

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Any
 
 from dengine_sm.application._types.kinds import Collection, OneOf, Scalar
-from dengine_sm.application._types.scalars import identity
+from dengine_sm.application._types.scalars import identity, without_zone
 from dengine_sm.application._types.shapes import member_in
 from dengine_sm.application._types.structures import Structure
 from dengine_sm.application._types.values import Type, call_codec
@@ -59,7 +59,12 @@ def _defaults_of(type_: Structure) -> dict[str, Any]:
 
 
 def without_defaults(type_: Type, data: Any) -> Any:
-    """Return an argument's data without the record fields that have their defaults."""
+    """Return an argument's data without the record fields that have their defaults.
+
+    Nor has it the names of time zones, which release 1602308 left out.
+    """
+    if type_.kind == "datetime":
+        return without_zone(data)
     if isinstance(type_, Structure) and type(data) is dict:
         defaults, keys = _defaults_of(type_), type_.keys.values()
         data = {

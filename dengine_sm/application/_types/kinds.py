@@ -50,7 +50,7 @@ class Scalar(Type):
     def __init__(self, cls: type, codec: Codec, *also: type) -> None:
         super().__init__(cls.__name__, *ACCEPTED.get(cls, [cls]), *also)
         self.cls, self.kind, self._own_codec = cls, self.name, codec
-        self._is_exact = cls in SCALARS and codec is not AWARE  # a zone becomes its offset
+        self._is_exact = cls in SCALARS and codec is not AWARE  # some zones become offsets
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
         return self._own_codec
@@ -67,6 +67,8 @@ class Choice(Type):
         return {"members": sorted(self.members)}
 
     def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
+        if self.kind != "literal":
+            merge.enums.update(dict.fromkeys(self.classes, str(stored["name"])))
         return self.shape() | added(stored["members"], self.members, "member", place, merge)
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:

@@ -1,7 +1,7 @@
 """Sort keys: bytes that compare as their values do, and of which none begins with another.
 
 They are stored, so they depend on the value alone. Kinds sort in this order: None, numbers, text,
-bytes, datetimes, dates, times, durations, UUIDs, enum members (by name), tuples.
+bytes, datetimes, dates, times, durations, UUIDs, enum members (by name; see `enums.py`), tuples.
 """
 
 from __future__ import annotations
@@ -33,6 +33,11 @@ _LEAF = re.compile(
 )
 _WRAPPERS = b"\x30\x31\x32\x33\x40"
 """Another sort key follows each."""
+_FIRST_BYTES: tuple[tuple[Any, bytes], ...] = (
+    (int | float | Decimal, b"\x11\x12\x13\x14\x15\x16"),
+    *((str, b"\x20"), (bytes, b"\x21"), (datetime, b"\x30"), (date, b"\x31")),
+    *((time, b"\x32"), (timedelta, b"\x33"), (UUID, b"\x34")),
+)
 
 Parsed: TypeAlias = "bytes | list[Parsed]"
 """A sort key; that of a tuple as a list of its items."""
@@ -43,6 +48,13 @@ class Member:
     """Stands for a member of an enum or a flag where its class is not at hand."""
 
     names: str | tuple[Any, ...]
+    of: str = ""
+    """The stored name of its class."""
+
+    @classmethod
+    def for_(cls, member: Enum, of: str) -> Member:
+        """Return what stands for a member."""
+        return cls(_names_in(member) if isinstance(member, Flag) else member.name, of)
 
 
 def sort_key(value: Any) -> bytes:
@@ -88,6 +100,12 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
     else:
         raise ValueError("not a sort key")
     return keys[at:end], end
+
+
+def first_bytes(cls: type) -> bytes:
+    """Return how the sort keys of the values that can be compared with those of a class begin."""
+    found = next((first for base, first in _FIRST_BYTES if issubclass(cls, base)), b"")
+    return found + b"\x40" * issubclass(cls, Enum)
 
 
 def joined(parsed: Parsed) -> bytes:

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import attrs
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
+_ZONE_AT, _LONGEST_PLAIN = len("2030-01-31T20:00:00.000000"), 32
+_ZONE = re.compile(r"(?:\d{3}){1,100}")
 _INTEGER_DIGITS = 20
 _INTEGER_LIMIT = 10**_INTEGER_DIGITS
 
@@ -104,9 +109,35 @@ def _encode_text(value: Any) -> Any:
 
 
 def _aware(value: datetime) -> str:
+    """Return ISO text. The name of a zone follows the microseconds, as three digits a byte.
+
+    Python ignores such digits, so an earlier release reads the right instant and offset.
+    """
     if value.utcoffset() is None:
         raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
-    return value.isoformat()
+    zone = value.tzinfo
+    if not isinstance(zone, ZoneInfo) or not zone.key:
+        return value.isoformat()
+    text, name = value.isoformat(timespec="microseconds"), zone.key.encode()
+    return text[:_ZONE_AT] + "%03d" * len(name) % tuple(name) + text[_ZONE_AT:]
+
+
+def _zoned(text: str) -> datetime:
+    value = datetime.fromisoformat(text)
+    if len(text) > _LONGEST_PLAIN and (found := _ZONE.match(text, _ZONE_AT)) and value.tzinfo:
+        # If this host lacks the zone, or has other rules for it, the instant still holds.
+        with suppress(LookupError, ValueError, OSError, OverflowError):
+            zone = ZoneInfo(bytes(map(int, re.findall("...", found[0]))).decode())
+            for same in (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1)):
+                if same.utcoffset() == value.utcoffset():
+                    return same
+            return value.astimezone(zone)
+    return value
+
+
+def without_zone(text: str) -> str:
+    """Return an encoded datetime as it would be with only its offset."""
+    return datetime.fromisoformat(text).isoformat()
 
 
 def _time_text(value: time) -> str:
@@ -132,8 +163,7 @@ def _native(cls: type) -> Codec:
     return Codec(check, check)
 
 
-AWARE = converted(datetime, _aware, datetime.fromisoformat)
-"""Keeps the offset that a zone had; the rules of zones differ between hosts."""
+AWARE = converted(datetime, _aware, _zoned)
 _DATE = converted(date, date.isoformat, date.fromisoformat)
 _TIME = converted(time, _time_text, time.fromisoformat)
 ACCEPTED: dict[type, tuple[type, ...]] = {int: (int, bool), float: (float, int, bool)}

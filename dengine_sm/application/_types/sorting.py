@@ -11,6 +11,8 @@ from typing import Any
 
 import attrs
 
+from dengine_sm.application._types import enums
+from dengine_sm.application._types.enums import SortValues
 from dengine_sm.application._types.order import Member, Parsed, parse, sort_key
 from dengine_sm.application._types.scalars import SCALARS
 from dengine_sm.application._types.shapes import BARE, Shape, member_in
@@ -19,6 +21,19 @@ from dengine_sm.application._types.widening import kind_of, widened
 _SCALARS = {cls.__name__: codec for cls, codec in SCALARS.items()}
 _DEEPEST = 10
 """Sortable types are less deep."""
+SEVERAL = ("list of any", "set of any", "frozenset of any")
+"""An index on such a field has an entry for each item."""
+
+
+def key_of(value: Any, values: SortValues) -> bytes:
+    """Return the sort key of what `sortable_at` has returned."""
+    return sort_key(_by_value(value, values) if values else value)
+
+
+def _by_value(value: Any, values: SortValues) -> Any:
+    if isinstance(value, tuple):
+        return tuple(_by_value(item, values) for item in value)
+    return enums.sortable(value, values) if isinstance(value, Member) else value
 
 
 def sortable_at(shape: Shape, data: Any, path: Sequence[str] = ()) -> Any:
@@ -47,12 +62,14 @@ def _sortable(kind: str, shape: Shape, data: Any) -> Any:
     if kind in _SCALARS:
         return _SCALARS[kind].decode(widened(kind, data))
     if kind == "enum":
-        return Member(data)
+        return Member(data, shape["name"])
     if kind == "flag":
         names = [one for one in data if type(one) is str]
-        return Member((sum(data[len(names) :]), *names))
+        return Member((sum(data[len(names) :]), *names), shape["name"])
     if kind == "literal":
-        return Member(data["e"].partition(".")[2]) if type(data) is dict else data
+        return Member(*data["e"].split(".", 1)[::-1]) if type(data) is dict else data
+    if kind in SEVERAL:
+        return [sortable_at(shape["parts"][0], item) for item in data]
     if kind == "named tuple":
         return tuple(sortable_at(shape, data, [name]) for name in shape["order"])
     if kind.startswith("tuple of"):
@@ -77,19 +94,22 @@ class Tuples:
     """The parts are the members of a union, and a sort key does not tell which one it has."""
 
     @classmethod
-    def at(cls, shape: Shape, paths: Sequence[Sequence[str]]) -> Tuples | None:
+    def at(cls, shape: Shape, paths: Sequence[Sequence[str]], values: SortValues) -> Tuples | None:
         """Return those in the sort keys of some fields; for no path, of the values themselves."""
-        parts = tuple(cls._among([*_shapes_at(shape, path)]) for path in paths or [()])
+        parts = tuple(cls._among([*shapes_at(shape, path)], values) for path in paths or [()])
         return cls(parts) if len(parts) > 1 and any(parts) else parts[0]
 
     @classmethod
-    def _among(cls, shapes: Sequence[Shape], depth: int = 0) -> Tuples | None:
+    def _among(cls, shapes: Sequence[Shape], values: SortValues, depth: int = 0) -> Tuples | None:
         found = []
         for shape in shapes if depth < _DEEPEST else ():
             names = shape.get("order", ())
             if inner := [shape["fields"][name] for name in names] or shape.get("parts", ()):
-                parts = tuple(cls._among([*_shapes_at(one, ())], depth + 1) for one in inner)
-                fills, is_open = _fills_of(shape) if names else {}, shape["kind"] == "tuple of any"
+                parts = tuple(cls._among([*shapes_at(one, ())], values, depth + 1) for one in inner)
+                fills, is_open = (
+                    _fills_of(shape, values) if names else {},
+                    shape["kind"] == "tuple of any",
+                )
                 found.append(cls(parts, tuple(names), is_open, fills, shape["name"]))
         if not any(one.names or any(one.parts) for one in found):
             return None
@@ -134,17 +154,19 @@ class Tuples:
         return any(one.fills for one in self.all())
 
 
-def _fills_of(shape: Shape) -> dict[str, Parsed]:
+def _fills_of(shape: Shape, values: SortValues) -> dict[str, Parsed]:
     added = shape["fills"].keys() & shape["fields"].keys()
-    return {name: parse(sort_key(sortable_at(shape, {}, [name])))[0] for name in added}
+    return {name: parse(key_of(sortable_at(shape, {}, [name]), values))[0] for name in added}
 
 
-def _shapes_at(shape: Shape, path: Sequence[str]) -> Iterator[Shape]:
+def shapes_at(shape: Shape, path: Sequence[str]) -> Iterator[Shape]:
     """Yield the shape of a field in each member of the unions on its path."""
     if shape["kind"] in ("union", BARE):
         for member in shape.get("parts") or shape["members"].values():
-            yield from _shapes_at(member, path)
+            yield from shapes_at(member, path)
+    elif not path and shape["kind"] in SEVERAL:
+        yield from shapes_at(shape["parts"][0], ())
     elif not path:
         yield shape
     elif path[0] in shape.get("fields", ()):
-        yield from _shapes_at(shape["fields"][path[0]], path[1:])
+        yield from shapes_at(shape["fields"][path[0]], path[1:])

@@ -1,0 +1,87 @@
+"""What mutable objects held at one moment, so that a rollback can restore them in place.
+
+Every name for an object then sees the rollback: an argument, another field, a part of a value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+from itertools import chain
+from operator import is_
+from types import MemberDescriptorType
+from typing import Any
+
+from dengine_sm.application._types import models, records
+from dengine_sm.application._types.base import dict_contents
+
+_UNSET: Any = object()
+
+
+class Snapshots(dict[int, tuple[Any, tuple[Any, ...]]]):
+    """Each object with what it held, by its id."""
+
+    def take(self, values: Iterable[Any]) -> None:
+        """Add the objects within some values; one that is known keeps its earlier contents."""
+        waiting = [*values]
+        while waiting:
+            value = waiting.pop()
+            if id(value) not in self and (contents := _contents(value)) is not None:
+                self[id(value)] = value, contents
+                waiting += contents
+
+    def changed(self) -> Snapshots:
+        """Return the present contents of the objects that have changed."""
+        found = Snapshots()
+        for key, (value, before) in self.items():
+            now = _contents(value) or ()
+            if len(now) != len(before) or not all(map(is_, now, before)):
+                found[key] = value, now
+        return found
+
+    def restore(self, keys: Iterable[int]) -> None:
+        """Give some objects their contents back."""
+        for value, contents in map(self.__getitem__, keys):
+            if isinstance(value, list):
+                value[:] = contents
+            elif isinstance(value, dict | set):
+                value.clear()
+                half = len(contents) // 2
+                pairs = zip(contents[:half], contents[half:], strict=False)
+                value.update(pairs if isinstance(value, dict) else contents)
+            else:
+                for name, one in zip(_slots(type(value)) or (), contents, strict=True):  # type: ignore[arg-type]  # classes are hashable
+                    if one is not _UNSET:
+                        object.__setattr__(value, name, one)
+                    else:
+                        with suppress(AttributeError):
+                            object.__delattr__(value, name)
+
+
+def _contents(value: Any) -> tuple[Any, ...] | None:
+    cls: Any = type(value)
+    if cls is dict:
+        return dict_contents(value)
+    if cls is list or cls is set or isinstance(value, tuple):
+        return tuple(value)
+    if (names := _slots(cls)) is None:
+        return None
+    return tuple(_attribute(value, name) for name in names)
+
+
+def _attribute(value: Any, name: str) -> Any:
+    try:
+        return object.__getattribute__(value, name)
+    except AttributeError:
+        return _UNSET
+
+
+@lru_cache(1024)
+def _slots(cls: type) -> tuple[str, ...] | None:
+    """Return the slots of a record or model, and `__dict__`; None for another class."""
+    if not (records.has_fields(cls) or models.is_model(cls)):
+        return None
+    members = chain.from_iterable(vars(base).items() for base in cls.__mro__)
+    names = [name for name, one in members if isinstance(one, MemberDescriptorType)]
+    return (*dict.fromkeys(names), *(["__dict__"] if cls.__dictoffset__ else []))

@@ -1,0 +1,107 @@
+"""Enums whose members equal their values, as those of `IntEnum` and `StrEnum` do.
+
+A member is stored by its name, but sorts as its value. A table keeps the values that its sort keys
+were made with, so all code makes the same ones, and an edit of a value rebuilds them. A table
+without them, as release 1602308 left it, sorts all members by name.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum
+from functools import reduce
+from itertools import product
+from operator import or_
+from typing import Any, TypeAlias
+
+from dengine_sm.application._types.base import Type
+from dengine_sm.application._types.order import Member
+from dengine_sm.application._types.shapes import Shape
+
+SortValues: TypeAlias = dict[str, dict[str, Any]]
+"""What each member sorts as, by the names of class and member; a list holds another name."""
+
+_BASES = (int, float, str, bytes)
+
+
+def is_mixed(cls: type) -> bool:
+    """Tell whether a class is an enum whose members equal plain values."""
+    return issubclass(cls, Enum) and issubclass(cls, _BASES)
+
+
+def value_of(member: Any) -> Any:
+    """Return the plain value that a member of a mixed enum equals."""
+    base = next(one for one in _BASES if isinstance(member, one))
+    return str.__str__(member) if base is str else base(member)
+
+
+def classes_in(types: Iterable[Type]) -> list[Any]:
+    """Return the enums within some types."""
+    found = {cls for one in types for part in one.reachable() for cls in part.classes}
+    return sorted((cls for cls in found if issubclass(cls, Enum)), key=lambda cls: cls.__name__)
+
+
+def sort_values(types: Iterable[Type]) -> SortValues:
+    """Return those of the enums within some types that must not sort by their members' names."""
+    values: SortValues = {}
+    for part in (part for one in types for part in one.reachable()):
+        enums = [cls for cls in part.classes if issubclass(cls, Enum)]
+        # In a union, members of two classes may have one name.
+        names = Counter(name for cls in enums if not is_mixed(cls) for name in cls.__members__)
+        for cls in enums:
+            members = sorted(cls.__members__.items())
+            if is_mixed(cls):
+                values[cls.__name__] = {name: value_of(one) for name, one in members}
+            elif any(names[name] > 1 for name, _ in members):
+                values[cls.__name__] = {name: [f"{name} {cls.__name__}"] for name, _ in members}
+    return dict(sorted(values.items()))
+
+
+def sortable(member: Member, values: SortValues) -> Any:
+    """Return what a member sorts as."""
+    known = values.get(member.of, {})
+    if isinstance(member.names, str):
+        value = known.get(member.names, member)
+        return Member(value[0]) if type(value) is list else value
+    rest, *names = member.names
+    if not known or not all(name in known for name in names):
+        return member
+    if type(next(iter(known.values()))) is list:
+        return Member((*member.names, member.of))
+    return reduce(or_, map(known.get, names), rest)
+
+
+def names_in(shape: Shape, depth: int = 10) -> Iterator[str]:
+    """Yield the names of the enums within the shape of something sortable."""
+    if shape["kind"] in ("enum", "flag"):
+        yield shape["name"]
+    elif shape["kind"] == "literal":
+        yield from (name.partition(".")[0] for name in shape["members"])
+    elif depth:
+        named = shape.get("members") or shape.get("fields") or {}
+        for part in (*shape.get("parts", ()), *named.values()):
+            yield from names_in(part, depth - 1)
+
+
+def ambiguous_in(type_: Type) -> list[Any]:
+    """Return the members of mixed enums that share a union with values that they may equal."""
+    unions = [one for one in type_.reachable() if one.kind == "union"]
+    return [
+        member
+        for union in unions
+        for cls in classes_in([union])
+        if is_mixed(cls)
+        for base in _BASES
+        if issubclass(cls, base) and sum(issubclass(one, base) for one in union.classes) > 1
+        for member in cls
+    ]
+
+
+def twins(value: Any, members: Sequence[Any]) -> list[Any]:
+    """Return a key, then the equal ones that have members in place of values, or the reverse."""
+    if isinstance(value, tuple):
+        found = product(*(twins(item, members) for item in value))
+        return [tuple.__new__(type(value), items) for items in found]
+    plain = [value_of(value)] if is_mixed(type(value)) else []
+    return [value, *plain, *(one for one in members if one is not value and one == value)]
