@@ -6,14 +6,20 @@ while no node runs, so that setting the wall clock neither expires a key early n
 
 from __future__ import annotations
 
+import logging
 import time
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Protocol
 
 from dengine_sm._base.platform import boot_time_ns
 
 PRESENT = ContextVar("present", default=(0, 0))
-"""During a query, what `LogClock.stamp` gave when it began."""
+"""During a query, what `LogClock.present` gave when it began."""
+JUMP_MS = 60_000
+"""A wall clock that moves by more has jumped; less is taken for skew or a correction of drift."""
+
+logger = logging.getLogger("dengine_sm.node")
 
 
 class Clock(Protocol):
@@ -78,6 +84,7 @@ class LogClock:
         self._source = source
         self._wall_ms = 0
         self._elapsed_at_boot_ms = -source.boot_ms()
+        self._wall_at_boot_ms = source.wall_ms() - source.boot_ms()
 
     def observe(self, time_ms: int, elapsed_ms: int) -> None:
         """Note the times of an entry: later ones are at or past them."""
@@ -92,6 +99,15 @@ class LogClock:
     def elapsed_ms(self) -> int:
         """Return the elapsed time of the log now."""
         return self._elapsed_at_boot_ms + self._source.boot_ms()
+
+    def present(self) -> tuple[int, int]:
+        """Return what the wall clock shows, and the elapsed time; report a jump ahead."""
+        wall_ms, boot_ms = self._source.wall_ms(), self._source.boot_ms()
+        before_ms, self._wall_at_boot_ms = self._wall_at_boot_ms, wall_ms - boot_ms
+        if (ahead_ms := self._wall_at_boot_ms - before_ms) > JUMP_MS:
+            ahead = timedelta(seconds=round(ahead_ms / 1000))
+            logger.warning("the wall clock has jumped ahead by %s", ahead)
+        return wall_ms, self._elapsed_at_boot_ms + boot_ms
 
     def stamp(self) -> tuple[int, int]:
         """Return `(time_ms, elapsed_ms)` for entries that are appended now."""

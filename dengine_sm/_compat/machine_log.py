@@ -33,6 +33,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DEngineError
 
 _ANNOUNCEMENTS = ([str, str, int], [str, str, int, int])
+_TIMERS_PER_ENTRY = 64
 _MAX_SESSIONS = 65_536
 
 
@@ -84,7 +85,7 @@ class Replay(Evaluation):
 
     def _apply_entry(self, data: bytes, item: Any, is_stale_switch: bool) -> Answer:
         if self._version():
-            self.run_due(self._index)
+            self._run_some_timers()
             self.expire_sessions(1)
             while collect(self.rows, 10_000):
                 pass
@@ -98,6 +99,13 @@ class Replay(Evaluation):
             return self.run_other(data)
         self.create(min(self.newest.versions))
         return (self.run_once if call.once else self.run_call)(call, (self._index,))
+
+    def _run_some_timers(self) -> None:
+        timers = self.scope.timers
+        for _ in range(_TIMERS_PER_ENTRY):
+            if (number := timers.first_due(self.time_ms, self.elapsed_ms)) is None:
+                return
+            self.run_timer(number, timers.pop(number), (self._index, number))
 
     def _hear(self, node: str, version: int, oldest: int = 0) -> None:
         """Go to the newest version that all live nodes have."""

@@ -24,6 +24,7 @@ from dengine_sm.application._model.operations import (
     require,
     result_of,
 )
+from dengine_sm.application._model.periodic import cron, every
 from dengine_sm.application._model.tasks import (
     PendingTask,
     Task,
@@ -65,7 +66,9 @@ __all__ = [
     "after_commit",
     "cancel_task",
     "command",
+    "cron",
     "current_task",
+    "every",
     "pending_tasks",
     "query",
     "require",

@@ -40,6 +40,8 @@ class Host:
     max_entry_bytes: int
     machine: Callable[[], Any]
     stamp: Callable[[], tuple[int, int]]
+    present: Callable[[], tuple[int, int]]
+    """Like `stamp`, but with what the wall clock shows."""
     append: Callable[[bytes], Awaitable[ApplyResult]]
     is_rebuilding: Callable[[], bool]
     wait_applied: Callable[[int], Any]

@@ -243,6 +243,7 @@ class Node:
             max_entry_bytes=self._log.max_append_bytes,
             machine=lambda: self._running().machine,
             stamp=self._clock.stamp,
+            present=self._clock.present,
             append=self._proposer.submit,
             is_rebuilding=lambda: self._host.is_rebuilding,
             wait_applied=self._wait_for_others,
@@ -256,6 +257,10 @@ class Node:
         covering = self._spawn(self._snapshotter.cover(index))
         if self._shared is None:  # that of a cluster waits for the other nodes
             await covering
+        if self._follower.next_deadline() < math.inf:
+            # The wall clock has moved while no node ran: queries must not see overdue timers.
+            with suppress(DEngineError):  # `run_timer` tries again
+                await self._committer.propose_many([b""])
         if (
             isinstance(evaluator := self._committer.evaluator, SupportsTasks)
             and self.config.node.run_tasks

@@ -118,7 +118,7 @@ class Reads:
     async def _query(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
         """Run a user's query at the present time."""
         context = copy_context()
-        context.run(PRESENT.set, self._clock.stamp())
+        context.run(PRESENT.set, self._clock.present())
         return await self._queries.run(partial(context.run, read, can))
 
     async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:

@@ -22,13 +22,11 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 async def tick(follower: Follower, propose: Propose) -> None:
-    """Propose empty commands until nothing is due."""
-    ticks = 1
-    while True:
-        await propose([b""] * ticks)
-        if follower.next_deadline() > follower.times[1]:
-            return
-        ticks = _TICKS_AT_ONCE
+    """Propose empty commands until nothing is left that was due at the first."""
+    await propose([b""])
+    until_ms = follower.times[1]
+    while follower.next_deadline() <= until_ms:
+        await propose([b""] * _TICKS_AT_ONCE)
 
 
 async def run_timer(follower: Follower, propose: Propose, clock: LogClock) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import lru_cache
@@ -39,6 +39,7 @@ Scheduled = tuple[int, int, bytes]
 _INDEXES = Deadlines(b"\x00e"), Deadlines(b"\x00w")
 _ZERO = 1 << 63
 """Added to times, which may be negative."""
+_GENERATIONS, _FOLLOWERS = 64, 100_000
 _NOTHING_DUE = [[NEVER, b""], [NEVER, b""]]
 _VALUES = Column(Codec(list, tuple))
 MILLISECOND = timedelta(milliseconds=1)
@@ -116,6 +117,35 @@ class Reader:
         return self.bind((), {name: codec.decode(data) for (name, codec), data in pairs})
 
 
+class Backlog:
+    """The timers that one call waits for when they are due; they are finitely many.
+
+    These are the timers that exist, and those that they schedule for at once or for the past, up to
+    some generations. A step towards the present, as in catching up, is no new generation.
+    """
+
+    def __init__(self, timers: Timers) -> None:
+        self._timers = timers
+        self._last = timers.count()
+        self._generations: dict[int, int] = {}
+
+    def __contains__(self, number: int) -> bool:
+        unknown = 0 if number <= self._last else _GENERATIONS
+        return self._generations.get(number, unknown) < _GENERATIONS
+
+    def note_run(
+        self, number: int, timer: Scheduled, count: int, time_ms: int, elapsed_ms: int
+    ) -> None:
+        """Add what a timer has just scheduled, given `Timers.count` before it ran."""
+        timers, generation = self._timers, self._generations.get(number, 0)
+        if number in timers:  # periodic, or postponed
+            self._generations[number] = _GENERATIONS
+        for new in range(count + 1, min(timers.count(), self._last + _FOLLOWERS) + 1):
+            if (one := timers.get(new)) and one[1] <= (now_ms := time_ms if one[0] else elapsed_ms):
+                is_step = one[0] == timer[0] and timer[1] < one[1] < now_ms
+                self._generations[new] = generation + (not is_step)
+
+
 class Timers(StateDict[int, Scheduled]):
     """Timers by number; setting and deleting one keeps the index of deadlines right."""
 
@@ -157,9 +187,14 @@ class Timers(StateDict[int, Scheduled]):
             self.signatures[identity] = signature
         return encode([operation.version, operation.name, values, identity])
 
+    def count(self) -> int:
+        """Return how many timers were ever scheduled."""
+        count: int = layout.read(self._rows, TIMER_COUNT, 0)
+        return count
+
     def add(self, timer: Scheduled) -> int:
         """Schedule a call; return its number."""
-        number: int = layout.read(self._rows, TIMER_COUNT, 0) + 1
+        number = self.count() + 1
         self._rows.update(self._setting(number, timer) | {TIMER_COUNT: encode(number)})
         return number
 
@@ -175,34 +210,59 @@ class Timers(StateDict[int, Scheduled]):
                     return int.from_bytes(owner, "big")
         return None
 
+    def first_due_in(self, backlog: Backlog, time_ms: int, elapsed_ms: int) -> int | None:
+        """Return `first_due` among some timers."""
+        number = self.first_due(time_ms, elapsed_ms)
+        if number is None or number in backlog:
+            return number
+        bounds = layout.read(self._rows, NEXT_DUE)
+        for kind, now in enumerate((elapsed_ms + _ZERO, time_ms + _ZERO)):
+            entries = (
+                _INDEXES[kind].scan(self._rows, *bounds[kind]) if bounds[kind][0] <= now else ()
+            )
+            for due, owner in entries:
+                if due > now:
+                    break
+                if (number := int.from_bytes(owner, "big")) in backlog:
+                    return number
+        return None
+
     def park(self, number: int, machine: MachineClass) -> None:
         """Keep a timer from running until its command is edited."""
         if timer := self.get(number):
             self.parked[number] = code_of(machine.operations.get(name_in(timer)))
             self._rows.update({_due_key(number, timer): None})
 
-    def review(self, machine: MachineClass, *, is_older: bool = False) -> list[str]:
+    def resume(self, number: int) -> None:
+        """Let a parked timer run."""
+        del self.parked[number]
+        self[number] = self[number]
+
+    def review(
+        self, machine: MachineClass, *, is_older: bool = False, periodic: Collection[int] = ()
+    ) -> list[str]:
         """Resume parked timers whose command was edited; refuse a class that cannot run a timer.
 
         Code that has run here before is not refused, since newer code has scheduled such timers.
+        Neither is code without a periodic command, whose timer ends with its schedule.
 
         Returns:
             Why timers wait for other code.
         """
         for number, code in self.parked.items():
             if code != code_of(machine.operations.get(name_in(self[number]))):
-                del self.parked[number]
-                self[number] = self[number]
+                self.resume(number)
         unreadable: dict[bytes, list[str]] = {}
         for identity, signature in self.signatures.items():
             problems: list[str] = []
             if Reader.of(machine, signature, problems) is None:
                 unreadable[identity] = problems
-        in_use = {decode_prefix(call)[3] for *_, call in self.values()} if unreadable else set()
-        for identity in unreadable.keys() - in_use:
+        used = {n: decode_prefix(one[2])[3] for n, one in self.items()} if unreadable else {}
+        for identity in unreadable.keys() - used.values():
             del self.signatures[identity]
+        needed = {identity for number, identity in used.items() if number not in periodic}
         problems = [
-            text for identity in unreadable.keys() & in_use for text in unreadable[identity]
+            text for identity in unreadable.keys() & needed for text in unreadable[identity]
         ]
         advice = "Keep the command until these timers have run, or cancel them first"
         if not (self._has_run(machine) or is_older):

@@ -78,6 +78,8 @@ class Deployer:
         self._outlines: dict[tuple[bytes | None, Target], Outline] = {}
         self._checking: tuple[Target, asyncio.Task[None]] | None = None
         self._has_failed = False
+        self._sets_schedules = self._processes is None
+        """False while the host of `connect` may be a script that only reads."""
 
     def _state(self) -> ApplicationState:
         state: ApplicationState = self._host.machine().state
@@ -111,6 +113,8 @@ class Deployer:
         offers.announce(evaluation.rows, self._offer, self._host.node, evaluation.elapsed_ms)
         if begin is not None:
             begin(evaluation)
+        if self._sets_schedules:  # with every offer: a node with other code may have come and gone
+            evaluation.adopt_schedules()
         if self._host.node:
             self._announce_s = time.monotonic() + ANNOUNCE_MS / 1000
 
@@ -139,6 +143,13 @@ class Deployer:
                     await self._attempt(target)
                 elif self._drops():
                     _hand_over(self._processes)
+        if not self._sets_schedules and self._is_commanded(requests):
+            await self._commit(Evaluation.adopt_schedules)
+            self._sets_schedules = True
+
+    def _is_commanded(self, requests: Sequence[Call | bytes]) -> bool:
+        has_call = not all(isinstance(one, bytes) for one in requests)
+        return has_call and self._processes is not None and self._processes.want_deploy()
 
     async def _renew_offer(self) -> None:
         self._announce_s, self._has_failed = time.monotonic() + ANNOUNCE_MS / 1000, False
@@ -248,6 +259,8 @@ class Deployer:
             version = offers.agreed(evaluation.rows, self._offer)
             if version is not None and version >= target.version:
                 evaluation.deploy(self._state().rehearsed, target)
+                if self._sets_schedules:
+                    evaluation.adopt_schedules()
 
         await self._commit(switch)
         state = self._state()

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from functools import partial
 from threading import get_ident
 from typing import Any, TypeAlias
@@ -23,7 +25,7 @@ from dengine_sm.application._containers.layout import (
     USERS,
 )
 from dengine_sm.application._containers.table import IndexNotReady
-from dengine_sm.application._model import migration, schema
+from dengine_sm.application._model import migration, periodic, schema, wall_clock
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.decimals import run_in
 from dengine_sm.application._model.definition import MachineClass
@@ -31,7 +33,7 @@ from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks
-from dengine_sm.application._model.timers import Reader, Scheduled
+from dengine_sm.application._model.timers import Backlog, Reader, Scheduled
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.idempotency import IdempotencyKeys
@@ -55,7 +57,7 @@ Answer: TypeAlias = tuple[bool, Any]
 
 SESSION_MS = 3_600_000
 _OPEN_SESSION = encode_command(OpenSession())
-_TIMERS_PER_CALL = 64
+_REPORT_S = 60.0
 _BATCH_S = 0.02
 _BATCH_ROWS = 10_000
 _UPKEEP_ITEMS = 250
@@ -85,6 +87,11 @@ class Evaluation:
         self.note_timer: Callable[[int], None] = lambda number: None
         """Told the number of a timer before it runs, and 0 after."""
         self.may_run_timers = True
+        self.backlog: Backlog | None = None
+        """Set if the batch has ended while a request waits for these timers."""
+        self.resumed: Backlog | None = None
+        """For the next batch: the `backlog` of the one before, if that was committed."""
+        self._reported_s = -math.inf
         self.conversion_error = ""
         """Why converting has paused, until the node starts again or the schema changes."""
         self.needs_deploy = False
@@ -98,6 +105,7 @@ class Evaluation:
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
         """Set the times for what follows; raise `SchemaError` if the class cannot read the rows."""
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
+        self.backlog = None
         self._without_due: bytes | None = None
         """The row `NEXT_DUE` as it was when no timer was due."""
         self.follow_schema()
@@ -109,6 +117,22 @@ class Evaluation:
                 self.scope, self._schema = Scope(self._bind(self.rows), self.rows), row
                 self._readers, self.conversion_error = {}, ""
             self.scope.set_times(self.time_ms, self.elapsed_ms)
+
+    def stay_behind(self, log_ms: int) -> None:
+        """Note that the time of the log is ahead; report it if the clock has just jumped back."""
+        if back_ms := wall_clock.record(self.rows, log_ms, self.time_ms, self.elapsed_ms):
+            periodic.set_back(self.rows, self.time_ms)
+            if time.monotonic() > self._reported_s + _REPORT_S:
+                self._reported_s = time.monotonic()
+                logger.warning(
+                    "the wall clock is %s behind the time of an earlier entry: it was set back, or "
+                    "the clocks of the nodes differ. self.now and timers follow the wall clock",
+                    timedelta(seconds=round(back_ms / 1000)),
+                )
+
+    def adopt_schedules(self) -> None:
+        """Put the periodic commands of this program in force."""
+        periodic.adopt(self.rows, self.scope.binding.cls, self.time_ms)
 
     def create(self, version: int) -> None:
         """Begin the state with a version, unless it has begun."""
@@ -134,14 +158,16 @@ class Evaluation:
     def run_batch(self, requests: Sequence[Call | bytes], seed: int) -> list[Answer]:
         """Run due timers and the first requests, for about 20 ms; then do some upkeep.
 
-        Fewer are answered, even none, if a timer is due and `may_run_timers` is false.
+        Fewer are answered, even none, while timers are due: see `may_run_timers` and `backlog`.
         """
         answers: list[Answer] = []
         rows, clock = self.rows, time.perf_counter
         end_s = clock() + _BATCH_S
         for request in requests:
-            if rows.get(NEXT_DUE) != self._without_due and not self.run_due(seed, len(answers)):
+            may_be_due = rows.get(NEXT_DUE) != self._without_due
+            if may_be_due and not self.run_due(seed, len(answers), end_s=end_s):
                 break
+            self.resumed = None
             if not isinstance(request, bytes):
                 run = self.run_once if request.once else self.run_call
                 answers.append(run(request, (seed, len(answers))))
@@ -288,24 +314,34 @@ class Evaluation:
 
     # Timers
 
-    def run_due(self, *seed: int) -> bool:
-        """Run some timers that are due; return False if one is and this node may not."""
-        timers = self.scope.timers
-        for _ in range(_TIMERS_PER_CALL):
-            number = timers.first_due(self.time_ms, self.elapsed_ms)
-            if number is None:
-                self._without_due = self.rows.get(NEXT_DUE)
-                break
-            if not self.may_run_timers:
+    def run_due(self, *seed: int, end_s: float = math.inf) -> bool:
+        """Run the timers that are due; return False if this node may not, or the batch is full."""
+        timers, times = self.scope.timers, (self.time_ms, self.elapsed_ms)
+        if timers.first_due(*times) is None:
+            self._without_due = self.rows.get(NEXT_DUE)
+            return True
+        if not self.may_run_timers:
+            return False
+        backlog, is_full = self.resumed or Backlog(timers), False
+        schedules = periodic.in_force(self.rows)
+        while (number := timers.first_due_in(backlog, *times)) is not None:
+            if is_full:
+                self.backlog = backlog
                 return False
-            self.note_timer(number)
-            try:
-                self._run_timer(number, timers.pop(number), (*seed, number))
-            finally:
-                self.note_timer(0)
+            timer, schedule, count = timers.pop(number), schedules.get(number), timers.count()
+            if not (schedule and schedule.skips(timer, self.time_ms)):
+                self.note_timer(number)
+                try:
+                    self.run_timer(number, timer, (*seed, number))
+                finally:
+                    self.note_timer(0)
+            if schedule and number not in timers:  # or it is parked, or postponed
+                periodic.set_next(timers, number, timer[2], schedule, self.time_ms)
+            backlog.note_run(number, timer, count, *times)
+            is_full = time.perf_counter() > end_s
         return True
 
-    def _run_timer(self, number: int, timer: Scheduled, seed: tuple[int, ...]) -> None:
+    def run_timer(self, number: int, timer: Scheduled, seed: tuple[int, ...]) -> None:
         """Run a timer that was deleted; it stays deleted if its command fails."""
         _, name, values, signature = decode_prefix(timer[2])
         cls, timers = self.scope.binding.cls, self.scope.timers

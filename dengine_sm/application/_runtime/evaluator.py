@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any
 
 from dengine_sm._base.threads import in_daemon
-from dengine_sm.application._model import schema
-from dengine_sm.application._model.timers import code_of, name_in
+from dengine_sm.application._model import periodic, schema
+from dengine_sm.application._model.timers import Backlog, code_of, name_in
 from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.deployer import Deployer
@@ -50,6 +50,7 @@ class Evaluator:
 
     def __init__(self, host: EvaluationHost) -> None:
         self._host, self._node = host, host.node
+        self._present: Callable[[], tuple[int, int]] = getattr(host, "present", host.stamp)
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
         self._note = TimerNote(
@@ -83,7 +84,8 @@ class Evaluator:
         timers, binding = evaluation.scope.timers, evaluation.scope.binding
         if not (binding.changes or binding.unknown):  # an earlier release may have done them
             schema.note_drops(evaluation.rows, binding.newest, binding.cls)
-        timers.review(evaluation.newest, is_older=bool(binding.unknown))
+        repeated = periodic.in_force(evaluation.rows)
+        timers.review(evaluation.newest, is_older=bool(binding.unknown), periodic=repeated)
         if number := self._note.hung:
             evaluation.park(number)
         for number in timers.parked:
@@ -122,12 +124,14 @@ class Evaluator:
         # The first attempt asks for no turn: without contention, a commit is one append.
         wants_turn = False
         damage: CorruptionError | None = None
+        backlog: Backlog | None = None
         while True:
             if self._host.is_rebuilding():
                 await self._host.wait_applied(0)
             has_turn = not self._node or await self._take_turn(wants_turn)
             # Read after the wait: it has applied the others' effects, and a rebuild may have ended.
             state, began_s = self._state(), time.monotonic()
+            self._evaluation.resumed, backlog = backlog, None
             try:
                 effect, answers = await self._evaluate(state, requests, chore, has_turn)
             except NotRunningError:
@@ -144,6 +148,7 @@ class Evaluator:
                 continue
             if requests and not answers:
                 wants_turn = True  # a timer is due, or was parked
+                backlog = await self._commit_timers(effect)
                 continue
             # The holder of a turn appends even an empty effect, which passes the turn on. Requests
             # that changed nothing append one too: its base proves that they read the newest state.
@@ -164,6 +169,15 @@ class Evaluator:
                 text = f"a command ran longer than a turn may last, {_LONGEST_TURN_S:g} s"
                 return [CommitLogError(f"{text}; nothing was committed")] * len(answers)
 
+    async def _commit_timers(self, effect: Effect) -> Backlog | None:
+        """Commit the timers that have filled a batch; return those that are left, if known."""
+        if (backlog := self._evaluation.backlog) is None:
+            return None
+        try:
+            return backlog if (await self._append_effect(effect)).succeeded else None
+        except ProposalOutcomeUnknown as exc:
+            raise _nothing_committed(exc) from exc
+
     def _outcome(self, index: int, request: Call | bytes, answer: Answer) -> Any:
         succeeded, value = answer
         if isinstance(request, bytes) or not request.is_local:
@@ -182,11 +196,11 @@ class Evaluator:
         # Only one node at a time runs timers, so that one that hangs stops no other.
         evaluation.may_run_timers, evaluation.note_timer = has_turn, self._note.write
         if not self._node:
-            return state.evaluate(evaluation, requests, self._host.stamp(), chore)
+            return state.evaluate(evaluation, requests, self._present(), chore)
         # The base is read from the same view as the rows, so an effect that is applied meanwhile
         # makes this one lose, and is never seen in part.
         with state.pinned() as rows:
-            stamp = self._host.stamp()
+            stamp = self._present()
             running = in_daemon(
                 lambda: state.evaluate(evaluation, requests, stamp, chore, rows),
                 "dengine-sm-evaluate",
@@ -219,7 +233,7 @@ class Evaluator:
                 await self._take_turn(True)
                 state = self._state()
                 park = partial(Evaluation.park, number=number)
-                effect, _ = state.evaluate(state.new_evaluation(), (), self._host.stamp(), park)
+                effect, _ = state.evaluate(state.new_evaluation(), (), self._present(), park)
                 if (await self._append_effect(effect)).succeeded:
                     _report_parked(number, "its command")
                     return True

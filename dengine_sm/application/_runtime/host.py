@@ -12,8 +12,8 @@ from dengine_sm._base.codec import decode_prefix
 from dengine_sm._base.deprecation import adapter
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import length_in
-from dengine_sm.application._containers.layout import NEXT_DUE, OLD_CALLS, SCHEMA, USERS
-from dengine_sm.application._model import decimals, migration, offers, timers
+from dengine_sm.application._containers.layout import CLOCK, NEXT_DUE, OLD_CALLS, SCHEMA, USERS
+from dengine_sm.application._model import decimals, migration, offers, periodic, timers, wall_clock
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command, Operation, Query, require
@@ -105,8 +105,10 @@ class Application(MachineOnEngine):
 
     def next_deadline(self) -> int | None:
         """Return the elapsed time before which no timer is due."""
-        row = self.state.watched[NEXT_DUE]
-        return None if row is None else timers.next_deadline(row, *self.times())
+        if (row := self.state.watched[NEXT_DUE]) is None:
+            return None
+        times = wall_clock.last_times(self.state.watched[CLOCK], *self.times())
+        return timers.next_deadline(row, *times)
 
     def users(self) -> bytes:
         """Return the latest `SetUsers`."""
@@ -262,7 +264,8 @@ class Application(MachineOnEngine):
             scheduled, since_ms = timers.Timers(rows), self.times()[1] - SESSION_MS
             in_use = [one for one, at in layout.read(rows, OLD_CALLS, {}).items() if at > since_ms]
             in_use += [one for field in fields.values() for one, _ in field["earlier"].values()]
-            if oldest := next(iter(scheduled.values()), None):
+            repeated = periodic.in_force(rows)  # their calls follow the version in force
+            if oldest := next((one for n, one in scheduled.items() if n not in repeated), None):
                 in_use.append(decode_prefix(oldest[2])[0])
             schemas = {k: f"{max(v)}:{v[max(v)].hex()}" for k, v in offers.live(rows).items()}
             unready = migration.unready_indexes(rows)

@@ -11,7 +11,7 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import SCHEMA
-from dengine_sm.application._model import decimals, offers, schema
+from dengine_sm.application._model import decimals, offers, schema, wall_clock
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
@@ -86,7 +86,8 @@ class ReadableState:
             rows.update(first_rows(schema.version_of(self.newest, min(self.newest.versions))))
         scope, (time_ms, elapsed_ms) = Scope(self.bind(rows), rows), PRESENT.get()
         progress = self.progress_in(Overlay.get(rows, STATE))  # no part of a read set
-        scope.set_times(max(progress.time_ms, time_ms), max(progress.elapsed_ms, elapsed_ms))
+        time_ms = wall_clock.now_ms(rows, progress.time_ms, time_ms)
+        scope.set_times(time_ms, max(progress.elapsed_ms, elapsed_ms))
         return scope
 
     @contextmanager

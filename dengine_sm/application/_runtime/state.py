@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers.containers import length_in
 from dengine_sm.application._containers.layout import (
+    CLOCK,
     CONVERTING,
     FAILING_TASKS,
     GARBAGE,
@@ -20,6 +21,7 @@ from dengine_sm.application._containers.layout import (
     SCHEMA,
     USERS,
 )
+from dengine_sm.application._model import wall_clock
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
@@ -39,7 +41,7 @@ from dengine_sm.storage.store import refuse
 Chore: TypeAlias = Callable[[Evaluation], None] | None
 """Work of the node's own, evaluated in place of requests."""
 
-_WATCHED = (NEXT_DUE, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS)
+_WATCHED = (NEXT_DUE, CLOCK, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS)
 _AT_ONCE = 1024
 
 
@@ -216,8 +218,11 @@ class ApplicationState(ReadableState):
         try:
             overlay.reset(rows or self.rows)
             progress = Progress.unpack(overlay.get(STATE)) if rows else self.progress
-            times = max(stamp[0], progress.time_ms), max(stamp[1], progress.elapsed_ms)
+            time_ms = wall_clock.now_ms(overlay, progress.time_ms, stamp[0])
+            times = time_ms, max(stamp[1], progress.elapsed_ms)
             evaluation.set_times(*times)
+            if time_ms < progress.time_ms:
+                evaluation.stay_behind(progress.time_ms)
             if chore is not None:
                 chore(evaluation)
             answers = evaluation.run_batch(requests, int.from_bytes(id, "big"))

@@ -1,0 +1,163 @@
+"""Periodic commands. Each has one timer on the wall clock, which is set again after every run.
+
+The row `SCHEDULES` has `{command: [number of its timer, interval in ms or cron expression, zone,
+missed]}`. Every host follows that row, whatever its own code declares.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable
+from copy import copy
+from datetime import UTC, timedelta
+from functools import partial
+from typing import Any, Literal, TypeVar
+from zoneinfo import ZoneInfo
+
+import attrs
+
+from dengine_sm._base.codec import encode
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.layout import SCHEDULES
+from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.operations import Command
+from dengine_sm.application._model.timers import MILLISECOND, Scheduled, Timers
+from dengine_sm.application._types.scalars import EPOCH
+from dengine_sm.storage.overlay import Overlay
+
+C = TypeVar("C", bound=Command[Any, Any, Any])
+
+_MISSED_MS = 60_000
+"""A run counts as missed if it is later than this."""
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+@attrs.frozen
+class Schedule:
+    """When a command runs."""
+
+    when: int | str
+    """An interval in milliseconds, or a cron expression."""
+    zone: str
+    missed: str
+
+    def __str__(self) -> str:
+        if isinstance(self.when, int):
+            return f"every {self.when * MILLISECOND}"
+        return f"{self.when} {self.zone}"
+
+    def after(self, time_ms: int) -> int:
+        """Return the first time after another; raise ValueError if there is none."""
+        if isinstance(self.when, int):
+            return (time_ms // self.when + 1) * self.when
+        from cronsim import CronSim, CronSimError
+
+        try:
+            zone = UTC if self.zone == "UTC" else ZoneInfo(self.zone)
+        except (KeyError, ValueError, OSError):
+            raise ValueError(
+                f"no time zone {self.zone!r}: expected a name such as 'Europe/Berlin', from the "
+                "system's database or the package tzdata"
+            ) from None
+        try:
+            for time in CronSim(self.when, (EPOCH + time_ms * MILLISECOND).astimezone(zone)):
+                # In the hour that repeats, the first match may have passed.
+                if (due_ms := (time - EPOCH) // MILLISECOND) > time_ms:
+                    return due_ms
+        except CronSimError as exc:
+            raise ValueError(f"cron expression {self.when!r}: {str(exc).lower()}") from None
+        raise ValueError(f"cron expression {self.when!r}: matches no time")
+
+    def skips(self, timer: Scheduled, time_ms: int) -> bool:
+        """Tell whether a due run is left out."""
+        return self.missed == "skip" and bool(timer[0]) and time_ms - timer[1] > _MISSED_MS
+
+
+def every(interval: timedelta, /, *, missed: Literal["once", "skip"] = "once") -> Callable[[C], C]:
+    """Run a command without parameters periodically; write it above `@command`.
+
+    Args:
+        interval: the command is due at its multiples since 1970 in UTC, such as each full hour.
+        missed: whether runs that were missed, as while no node ran, become one late run or none.
+    """
+    if not isinstance(interval, timedelta):
+        raise TypeError(f"every: expected a timedelta, observed {interval!r:.80}")
+    if interval < MILLISECOND or interval % MILLISECOND:
+        raise ValueError(f"every: expected a positive number of milliseconds, observed {interval}")
+    return partial(_declare, Schedule(interval // MILLISECOND, "UTC", missed))
+
+
+def cron(
+    expression: str, /, *, zone: str = "UTC", missed: Literal["once", "skip"] = "once"
+) -> Callable[[C], C]:
+    """Run a command without parameters by the calendar; write it above `@command`.
+
+    Args:
+        expression: minute, hour, day of the month, month and day of the week, as in a crontab.
+        zone: the IANA name of a time zone.
+        missed: as for `every`.
+    """
+    if not (isinstance(expression, str) and isinstance(zone, str)):
+        raise TypeError(f"cron: expected two strings, observed {expression!r:.80} and {zone!r:.80}")
+    schedule = Schedule(expression, zone, missed)
+    schedule.after(0)
+    return partial(_declare, schedule)
+
+
+def _declare(schedule: Schedule, call: C) -> C:
+    if not isinstance(call, Command):
+        raise TypeError(f"expected @command below @every or @cron, observed {call!r:.80}")
+    if schedule.missed not in ("once", "skip"):
+        raise ValueError(f"{call.name}: missed: expected 'once' or 'skip', not {schedule.missed!r}")
+    if len(inspect.signature(call.function).parameters) != 1:
+        raise TypeError(f"{call.name}: expected no parameters, since it is periodic")
+    if "schedule" in vars(call):
+        raise TypeError(f"{call.name}: expected one schedule; give the other to a second command")
+    call = copy(call)  # it may be that of an earlier version
+    vars(call)["schedule"] = schedule
+    return call
+
+
+def in_force(rows: Overlay) -> dict[int, Schedule]:
+    """Return the stored schedules, by the numbers of their timers."""
+    return {one[0]: Schedule(*one[1:4]) for one in layout.read(rows, SCHEDULES, {}).values()}
+
+
+def adopt(rows: Overlay, machine: MachineClass, time_ms: int) -> None:
+    """Put the schedules of a class in force, and no others."""
+    timers, before = Timers(rows), layout.read(rows, SCHEDULES, {})
+    after: dict[str, list[Any]] = {}
+    for name, operation in machine.operations.items():
+        if (schedule := vars(operation).get("schedule")) is None:
+            continue
+        number, *stored = before.get(name, [0])
+        declared, call = [*attrs.astuple(schedule)], timers.call_of(operation, ())
+        if (old := timers.get(number)) is None:
+            number = timers.add((1, schedule.after(time_ms), call))
+        elif number not in timers.parked:
+            stays = stored == declared or old[1] <= time_ms  # an edit drops no run that is due
+            if old != (new := (*old[:2], call) if stays else (1, schedule.after(time_ms), call)):
+                timers[number] = new
+        after[name] = [number, *declared]
+    for name in before.keys() - after.keys():
+        timers.pop(before[name][0], None)
+    if after != before:
+        rows.update({SCHEDULES: encode(after) if after else None})
+
+
+def set_next(timers: Timers, number: int, call: bytes, schedule: Schedule, time_ms: int) -> None:
+    """Set a timer for the first run after a time."""
+    try:
+        timers[number] = 1, schedule.after(time_ms), call
+    except ValueError as exc:  # another host has checked it
+        logger.error("the schedule %s pauses until a node adopts it again: %s", schedule, exc)
+
+
+def set_back(rows: Overlay, time_ms: int) -> None:
+    """Move the runs that were planned by a clock that was ahead."""
+    timers = Timers(rows)
+    for number, schedule in in_force(rows).items():
+        if (timer := timers.get(number)) and timer[1] > time_ms and number not in timers.parked:
+            set_next(timers, number, timer[2], schedule, time_ms)

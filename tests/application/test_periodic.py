@@ -1,0 +1,154 @@
+"""Periodic commands."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from support.applications import application_of, builder, program
+
+from dengine_sm import ManualClock, command, connect, cron, every, query
+
+START = datetime(2030, 1, 1, tzinfo=UTC)
+HOUR = timedelta(hours=1)
+HOURLY = "@every(timedelta(hours=1))"
+SOURCE = """
+from dengine_sm import cron, every, query
+runs = []
+
+class Jobs(Machine):
+    %s
+    @command
+    def %s(self) -> None:
+        runs.append(f"{self.now:%%d %%H:%%M}")
+        %s
+
+    @command
+    def touch(self) -> None: ...
+
+    @query
+    def planned(self) -> int:
+        return len(self.timers)
+"""
+
+
+def jobs(schedule, name="sweep", ending=""):
+    return program(SOURCE % (schedule, name, ending))
+
+
+def clock_at(time):
+    return ManualClock(int(time.timestamp() * 1000))
+
+
+async def run_for(code, directory, clock, half_hours):
+    """Start a node, let time pass, and return when the command has run."""
+    code.runs.clear()
+    async with builder(code.Jobs, directory).clock(clock).build() as node:
+        for _ in range(half_hours):
+            clock.advance(1800)
+            await node.tick()
+    return code.runs
+
+
+@pytest.mark.parametrize("ending", ["", "raise OSError"])
+async def test_a_schedule_survives_exceptions_and_restarts(tmp_path, ending):
+    code, clock = jobs(HOURLY, ending=ending), clock_at(START)
+
+    assert await run_for(code, tmp_path, clock, 3) == ["01 01:00"]
+    assert await run_for(code, tmp_path, clock, 3) == ["01 02:00", "01 03:00"]
+
+
+@pytest.mark.parametrize(("missed", "late"), [("once", ["01 05:30"]), ("skip", [])])
+async def test_missed_runs_become_one_or_none(tmp_path, missed, late):
+    code, clock = jobs(f"@cron('0 * * * *', missed={missed!r})"), clock_at(START)
+    await run_for(code, tmp_path, clock, 0)
+    clock.advance(5.5 * 3600)
+
+    assert await run_for(code, tmp_path, clock, 1) == [*late, "01 06:00"]
+
+
+async def test_edits_removal_and_rollback_are_followed(tmp_path):
+    clock = clock_at(START)
+    for code, expected in [
+        (jobs("@every(timedelta(days=1))"), []),
+        (jobs(HOURLY), ["01 02:00"]),
+        (jobs("@cron('30 * * * *')"), ["01 02:30"]),
+        (jobs(""), []),
+        (jobs(HOURLY), ["01 05:00"]),
+        (jobs(HOURLY, name="renamed"), ["01 06:00"]),
+        (jobs("", name="other"), []),
+    ]:
+        assert expected == await run_for(code, tmp_path, clock, 2)
+
+    async with builder(code.Jobs, tmp_path).clock(clock).build() as node:
+        assert await node.query(code.Jobs.planned) == 0
+
+
+@pytest.mark.parametrize(
+    ("start", "expected"),
+    [
+        (datetime(2030, 3, 30, 23, tzinfo=UTC), ["31 01:00"]),  # 02:30 does not exist
+        (datetime(2030, 10, 26, 23, tzinfo=UTC), ["27 00:30"]),  # it comes twice
+        (datetime(2030, 10, 27, 1, 10, tzinfo=UTC), []),  # between the two
+    ],
+)
+async def test_a_daily_command_runs_once_when_the_clocks_change(tmp_path, start, expected):
+    code = jobs("@cron('30 2 * * *', zone='Europe/Berlin')")
+
+    assert expected == await run_for(code, tmp_path, clock_at(start), 8)
+
+
+async def test_a_schedule_comes_back_with_a_clock_that_was_ahead(tmp_path):
+    code = jobs(HOURLY)
+    await run_for(code, tmp_path, clock_at(START + 9000 * HOUR), 0)
+
+    assert await run_for(code, tmp_path, clock_at(START), 2) == ["01 01:00"]
+
+
+async def test_a_new_version_brings_its_schedules(tmp_path):
+    clock = clock_at(START)
+    await run_for(jobs(""), tmp_path, clock, 0)
+    second = f"class Next(Jobs, version=2):\n    sweep = {HOURLY[1:]}(Jobs.sweep)\n"
+    code = program(SOURCE % ("", "sweep", "") + second)
+
+    async with builder(code.Next, tmp_path).clock(clock).build() as node:
+        clock.advance(3600)
+        await node.tick()
+
+        assert (code.runs, len(application_of(node).machine.timers)) == (["01 01:00"], 1)
+
+
+def test_a_host_that_has_only_queried_changes_no_schedule(tmp_path):
+    for machine, expected in [(jobs(HOURLY).Jobs, [0, 1]), (jobs("", name="other").Jobs, [1, 0])]:
+        with connect(machine, tmp_path) as connection:
+            before = connection.query(machine.planned)
+            connection.execute(machine.touch)
+
+            assert expected == [before, connection.query(machine.planned)]
+
+
+def plain(self) -> None: ...
+
+
+def with_parameter(self, days: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("declare", "message"),
+    [
+        (lambda: every(5), "expected a timedelta, observed 5"),
+        (lambda: every(timedelta()), "expected a positive number of milliseconds"),
+        (lambda: cron("61 * * * *"), "cron expression '61 * * * *': bad minute"),
+        (lambda: cron("* * */20 * 1L"), "matches no time"),
+        (lambda: cron("0 9 * * *", zone="Berlin"), "no time zone 'Berlin'"),
+        (lambda: every(HOUR)(plain), "expected @command below"),
+        (lambda: every(HOUR)(query(plain)), "expected @command below"),
+        (lambda: every(HOUR)(command(with_parameter)), "expected no parameters"),
+        (lambda: every(HOUR, missed="all")(command(plain)), "expected 'once' or 'skip'"),
+        (lambda: every(HOUR)(every(HOUR)(command(plain))), "expected one schedule"),
+    ],
+)
+def test_a_wrong_schedule_is_refused(declare, message):
+    with pytest.raises((TypeError, ValueError), match=re.escape(message)):
+        declare()

@@ -1,0 +1,157 @@
+"""Timers run on time and before calls, whatever the wall clock does."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from support.applications import application_of, builder
+
+from dengine_sm import Machine, ManualClock, command, query
+from dengine_sm.application._runtime import evaluation
+
+START = datetime(2030, 1, 1, tzinfo=UTC)
+MS, SECOND, DAY = timedelta(milliseconds=1), timedelta(seconds=1), timedelta(days=1)
+
+
+def ms(time):
+    return int(time.timestamp() * 1000)
+
+
+class Alarms(Machine):
+    rung: int = 0
+    spins: int = 0
+
+    @command
+    def at(self, when: datetime, count: int = 1) -> None:
+        for _ in range(count):
+            self.call_at(when, Alarms.ring)
+
+    @command
+    def later(self, delay: timedelta) -> None:
+        self.call_later(delay, Alarms.ring)
+
+    @command
+    def ring(self) -> None:
+        self.rung += 1
+
+    @command
+    def step(self, due: datetime) -> None:
+        self.call_later(timedelta(), Alarms.ring)
+        self.call_at(due + SECOND, Alarms.step, due + SECOND)
+
+    @command
+    def spin(self, since: datetime | None) -> None:
+        self.spins += 1
+        if since:
+            self.call_at(since, Alarms.spin, since)
+        else:
+            self.call_later(timedelta(), Alarms.spin, None)
+
+    @command
+    def look(self) -> tuple[datetime, int]:
+        return self.now, self.rung
+
+    @query
+    def peek(self) -> tuple[datetime, int]:
+        return self.now, self.rung
+
+
+@pytest.fixture
+def clock():
+    return ManualClock(ms(START))
+
+
+@pytest.fixture
+def start(tmp_path, clock):
+    return builder(Alarms, tmp_path).clock(clock).build
+
+
+async def test_no_timer_runs_early(start, clock):
+    async with start() as node:
+        await node.execute(Alarms.at, START + SECOND + MS / 2)
+        await node.execute(Alarms.later, SECOND + MS / 2)
+
+        for seconds, expected in [(1, 0), (0.001, 2)]:
+            clock.advance(seconds)
+            assert expected == (await node.execute(Alarms.look))[1]
+
+
+async def test_all_due_timers_run_before_a_call_in_several_effects(start, clock, monkeypatch):
+    monkeypatch.setattr(evaluation, "_BATCH_S", 0.001)
+    async with start() as node:
+        await node.execute(Alarms.at, START + DAY, 500)
+        before = node.last_applied.index
+        clock.advance(86400)
+
+        assert await node.execute(Alarms.look) == (START + DAY, 500)
+        assert node.last_applied.index > before + 2
+
+
+async def test_a_chain_of_timers_catches_up_before_a_call(start, clock):
+    async with start() as node:
+        await node.execute(Alarms.step, START)
+        clock.advance(200)
+
+        assert (await node.execute(Alarms.look))[1] == 201
+
+
+@pytest.mark.parametrize("since", [None, START - DAY])
+async def test_a_timer_that_is_always_due_holds_up_nothing(start, clock, since):
+    async with start() as node:
+        await node.execute(Alarms.at, START + DAY)
+        await node.execute(Alarms.spin, since)
+    clock.advance(86400)
+
+    async with asyncio.timeout(30), start() as node:
+        assert (await node.execute(Alarms.look))[1] == 1
+        assert application_of(node).machine.spins > 64
+
+
+async def test_a_node_runs_overdue_timers_before_it_serves(start, clock):
+    async with start() as node:
+        await node.execute(Alarms.at, START + DAY, 100)
+    clock.advance(86400)
+
+    async with start() as node:
+        assert await node.query(Alarms.peek) == (START + DAY, 100)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("ahead", [DAY / 24, 365 * DAY])
+async def test_time_follows_a_clock_that_was_ahead(start, clock, caplog, ahead, restarts):
+    async with start() as node:
+        clock.set_wall(ms(START + ahead))
+        await node.execute(Alarms.look)
+        if restarts:
+            await node.stop()
+        clock.set_wall(ms(START))
+        await node.start()
+
+        assert await node.query(Alarms.peek) == (START, 0)
+        await node.execute(Alarms.at, START + 30 * SECOND)
+        await node.tick()
+        clock.advance(29)
+        assert await node.execute(Alarms.look) == (START + 29 * SECOND, 0)
+        clock.advance(1)
+        await node.tick()
+        assert await node.query(Alarms.peek) == (START + 30 * SECOND, 1)
+        assert application_of(node).times()[0] == ms(START + ahead)
+
+    assert [f"clock has jumped ahead by {ahead}" in text for text in caplog.messages] == [
+        True,
+        False,
+    ]
+    assert f"clock is {ahead} behind" in caplog.messages[1]
+
+
+@pytest.mark.parametrize("ahead", [timedelta(), DAY])
+async def test_a_small_step_back_does_not_take_the_time_back(start, clock, ahead):
+    async with start() as node:
+        for wall in (START + ahead, START):
+            clock.set_wall(ms(wall))
+            await node.execute(Alarms.look)
+        clock.set_wall(ms(START - 5 * SECOND))
+
+        assert await node.query(Alarms.peek) == await node.execute(Alarms.look) == (START, 0)
