@@ -27,6 +27,7 @@ from dengine_sm.application._model.operations import (
 from dengine_sm.application._model.periodic import cron, every
 from dengine_sm.application._model.tasks import (
     PendingTask,
+    PermanentError,
     Task,
     after_commit,
     cancel_task,
@@ -53,6 +54,7 @@ __all__ = [
     "Page",
     "Part",
     "PendingTask",
+    "PermanentError",
     "Query",
     "Rejected",
     "SchemaError",

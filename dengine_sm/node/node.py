@@ -260,7 +260,9 @@ class Node:
         if self._follower.next_deadline() < math.inf:
             # The wall clock has moved while no node ran: queries must not see overdue timers.
             with suppress(DEngineError):  # `run_timer` tries again
-                await self._committer.propose_many([b""])
+                await self._proposer.propose(b"")
+                if self._follower.next_deadline() <= self._follower.times[1]:
+                    await self._committer.propose_many([b""])
         if (
             isinstance(evaluator := self._committer.evaluator, SupportsTasks)
             and self.config.node.run_tasks

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from dengine_sm.contract import ReadConsistency
+from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.node._shared_rows import SharedRows as SharedRows
 from dengine_sm.node._shared_rows import open_shared_rows as open_shared_rows
 from dengine_sm.node.node import Node
@@ -29,6 +29,13 @@ def machine_of(node: Node) -> Any:
 def only_follow(node: Node) -> None:
     """Keep a node on a copy of a directory from deploying, and from running timers."""
     node._is_copy = True
+
+
+def commit_own(node: Node, request: bytes) -> Awaitable[ApplyResult]:
+    """Hand the evaluator a request that it would refuse from a client."""
+    if node._committer is None:
+        raise node._refusal()
+    return node._committer.enqueue(request)
 
 
 def read_barrier(node: Node) -> Awaitable[None]:

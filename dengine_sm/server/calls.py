@@ -43,6 +43,7 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
 from dengine_sm.node.serving import read_machine, wait_applied
 from dengine_sm.rpc import Later, RpcError, Status
+from dengine_sm.server import _jobs
 
 T = TypeVar("T")
 
@@ -383,6 +384,14 @@ class Calls:
                 await wait_applied(self._node, index + 1)
         except (NotRunningError, CommitLogError) as exc:
             raise RpcError(Status.UNAVAILABLE, str(exc)) from exc
+
+    async def ListJobs(self, request: node_pb.ListJobsRequest) -> node_pb.ListJobsResponse:
+        """Return a page of an application's tasks or timers."""
+        return await _jobs.list_jobs(self._node, request)
+
+    async def ChangeJobs(self, request: node_pb.ChangeJobsRequest) -> node_pb.ChangeJobsResponse:
+        """Retry or cancel tasks or timers."""
+        return await _jobs.change_jobs(self._node, request)
 
     async def Status(self, _: node_pb.StatusRequest) -> node_pb.StatusResponse:
         """Describe the node, also a stopped one."""

@@ -244,7 +244,7 @@ async def test_a_process_that_is_killed_under_load_loses_no_effect(
 async def test_snapshots_are_equal_on_all_backends(tmp_path: Path) -> None:
     rng = random.Random(0)
     ledger, snapshots = Code(rng).edited(), set()
-    async with node_of(ledger, tmp_path / "first") as node:
+    async with builder(ledger, tmp_path / "first").clock(ManualClock()).build() as node:
         for _ in range(20):
             await change(node, ledger, rng, "")
 

@@ -2,6 +2,7 @@
 
 A new task is a row of one table, by its number. After a failure it moves to another, by the time of
 its next attempt. Its value is `[id, module, name, arguments by name, failed attempts, error]`.
+The times `FAILED` and `PARKED` never come, so that earlier releases leave such tasks alone, too.
 Each form of a function that was scheduled has a signature: `[module, name, the other modules with a
 task of this name, shapes by parameter]`.
 """
@@ -12,7 +13,7 @@ import asyncio
 import dis
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -20,7 +21,7 @@ from functools import cached_property, partial, update_wrapper
 from hashlib import sha256
 from importlib import import_module
 from importlib.util import resolve_name
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, ClassVar, Generic, ParamSpec, TypeVar, get_type_hints, overload
 from uuid import UUID
 
@@ -40,6 +41,7 @@ from dengine_sm.application._containers.layout import (
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.operations import named
 from dengine_sm.application._model.scope import RUNNING
+from dengine_sm.application._model.timers import code_of
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
 from dengine_sm.storage.overlay import Overlay
@@ -48,11 +50,17 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 TASK_REPORT = b"\xffT1"
-"""Begins the request of a task runner: `[node, [[key of a task, its error or null], ...]]`."""
+"""Begins the request of a task runner: `[node, [[key, error or null, FAILED, PARKED or 0]]]`."""
+FAILED, PARKED = 1 << 60, 1 << 61
+"""In place of the time of the next attempt; `code_in` of the task is added to `PARKED`."""
 LEASE_MS = 5000
 _FIRST_PAUSE_MS, _LONGEST_PAUSE_MS = 1000, 300_000
 _TIMEOUT = timedelta(minutes=5)
 _PAIRS = Column(Codec(list, tuple))
+
+
+class PermanentError(Exception):
+    """Raise it in a task to fail for good: no attempt follows, unless an operator asks for one."""
 
 
 class Task(Generic[P, R]):
@@ -60,8 +68,15 @@ class Task(Generic[P, R]):
 
     _known: ClassVar[dict[str, dict[str, Task[Any, Any]]]] = {}
 
-    def __init__(self, function: Callable[P, R], timeout: timedelta, names: Mapping[str, Any]):
+    def __init__(
+        self,
+        function: Callable[P, R],
+        timeout: timedelta,
+        names: Mapping[str, Any],
+        attempts: int | None = None,
+    ):
         self.function, self.timeout, self._names = function, timeout, names
+        self.attempts = attempts
         self.name: str = function.__name__
         update_wrapper(self, function, updated=())
         self._signature = inspect.signature(function)
@@ -74,6 +89,8 @@ class Task(Generic[P, R]):
             raise TypeError(f"{self.name}: expected return, not yield")
         if timeout <= timedelta():
             raise ValueError(f"{self.name}: expected a positive timeout, observed {timeout}")
+        if attempts is not None and (type(attempts) is not int or attempts < 1):
+            raise ValueError(f"{self.name}: expected 1 or more attempts, observed {attempts!r}")
         self._known.setdefault(self.name, {})[function.__module__] = self
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -90,6 +107,11 @@ class Task(Generic[P, R]):
     def _shapes(self) -> tuple[bytes, dict[str, Any]]:
         shapes = {name: one.shape() for name, one in self._types.items()}
         return sha256(encode(shapes)).digest()[:8], shapes
+
+    @cached_property
+    def _code(self) -> int:
+        has_code = hasattr(inspect.unwrap(self.function), "__code__")
+        return int.from_bytes(code_of(self)[:4], "big") if has_code else 0
 
     def _store_signature(self, stored: StateDict[str, list[Any]]) -> None:
         module, (digest, shapes) = self.function.__module__, self._shapes
@@ -128,6 +150,24 @@ class MissingTaskError(TypeError):
 def defined_tasks() -> int:
     """Return a number that changes when a task is defined."""
     return sum(map(len, [*Task._known.values()]))
+
+
+def code_in(stored: Sequence[Any]) -> int:
+    """Return what changes when the function of a task is edited; 0 if it is not imported."""
+    found = Task._known.get(stored[2], {}).get(stored[1])
+    return found._code if found else 0
+
+
+def is_edited(stored: Sequence[Any], code: int) -> bool:
+    """Tell whether the function of a task is known to differ from an earlier `code_in`."""
+    return bool(code) and code_in(stored) not in (0, code)
+
+
+def state_of(key: Any) -> str:
+    """Return the state of the task with a key."""
+    if type(key) is int:
+        return "pending"
+    return "failing" if key[0] < FAILED else "failed" if key[0] < PARKED else "parked"
 
 
 def stored_call(
@@ -185,15 +225,20 @@ def _imported_for(name: str, machine: Any) -> Iterator[str]:
 @overload
 def task(function: Callable[P, R], /) -> Task[P, R]: ...
 @overload
-def task(*, timeout: timedelta = ...) -> Callable[[Callable[P, R]], Task[P, R]]: ...
-def task(function: Any = None, /, *, timeout: timedelta = _TIMEOUT) -> Any:
+def task(
+    *, timeout: timedelta = ..., attempts: int | None = None
+) -> Callable[[Callable[P, R]], Task[P, R]]: ...
+def task(
+    function: Any = None, /, *, timeout: timedelta = _TIMEOUT, attempts: int | None = None
+) -> Any:
     """Mark a function, `def` or `async def`, for `after_commit`; its parameters need types.
 
     Args:
         function: stored tasks find it by its name, also after it has moved to another module.
         timeout: after which an attempt counts as failed.
+        attempts: after so many failures, the task has failed for good; no limit unless given.
     """
-    make = partial(Task, timeout=timeout, names=sys._getframe(1).f_locals)
+    make = partial(Task, timeout=timeout, attempts=attempts, names=sys._getframe(1).f_locals)
     return make if function is None else make(function)
 
 
@@ -233,10 +278,12 @@ class PendingTask:
     """How many attempts have failed."""
     error: str
     """Of the last one."""
+    state: str = "pending"
+    """`pending`, `failing` between attempts, `failed` for good, or `parked`."""
 
     @classmethod
-    def _of(cls, stored: Sequence[Any]) -> PendingTask:
-        return cls(stored[0], stored[2], stored[4], stored[5])
+    def _of(cls, key: Any, stored: Sequence[Any]) -> PendingTask:
+        return cls(stored[0], stored[2], stored[4], stored[5], state_of(key))
 
 
 CURRENT: ContextVar[PendingTask] = ContextVar("task")
@@ -251,13 +298,13 @@ def current_task() -> PendingTask:
 
 def pending_tasks(machine: Any) -> Iterator[PendingTask]:
     """Yield the tasks of a machine, the failing ones first; in a command, a query or a test."""
-    return (PendingTask._of(stored) for _, stored in Tasks(machine.__scope__.rows).items())
+    return (PendingTask._of(key, stored) for key, stored in Tasks(machine.__scope__.rows).items())
 
 
 def cancel_task(machine: Any, id: str) -> bool:
     """Delete a task in a command; return False if it is not pending. It may be running."""
     tasks = Tasks(machine.__scope__.rows)
-    key = next((key for key, stored in tasks.items() if stored[0] == id), None)
+    key = tasks.keys_of([id]).get(id)
     return key is not None and tasks.table_of(key).pop(key) is not None
 
 
@@ -266,7 +313,7 @@ def run_tasks(machine: Any) -> None:
     tasks = Tasks(machine.__scope__.rows)
     for key, stored in [*tasks.items()]:
         call, arguments = stored_call(stored, tasks.signatures())
-        token = CURRENT.set(PendingTask._of(stored))
+        token = CURRENT.set(PendingTask._of(key, stored))
         try:
             if inspect.iscoroutine(result := call(**arguments)):
                 asyncio.run(result)
@@ -287,6 +334,35 @@ class Tasks:
         """Yield the key and the row of each."""
         return chain(self.failing.items(), self.new.items())
 
+    def keys_of(self, ids: Iterable[str]) -> dict[str, Any]:
+        """Find tasks by their ids."""
+        wanted = {*ids}
+        found = ((stored[0], key) for key, stored in self.items() if stored[0] in wanted)
+        return dict(islice(found, len(wanted)))
+
+    def page(self, limit: int, after: str) -> tuple[list[tuple[Any, Any]], str | None]:
+        """Return some of `items`, and the cursor of the next; raise `Rejected` for a wrong one."""
+        part, _, start = after.partition(".")
+        rows, cursor = list[tuple[Any, Any]](), None
+        if part != "new":
+            failing = self.failing.range().page(limit, start)
+            rows, cursor, start = failing.items, failing.cursor and f"failing.{failing.cursor}", ""
+        if cursor is None:
+            new = self.new.range().page(limit, start)
+            rows, cursor = rows + new.items, new.cursor and f"new.{new.cursor}"
+        return rows, cursor
+
+    def retry(self, key: tuple[int, int], now_ms: int) -> None:
+        """Make a task due that has failed, or is parked."""
+        self.failing[min(now_ms, key[0]), key[1]] = self.failing.pop(key)
+
+    def review(self, now_ms: int) -> list[list[Any]]:
+        """Retry the parked tasks whose function was edited; return the others."""
+        for key, stored in [*self.failing.range((PARKED,))]:
+            if is_edited(stored, key[0] - PARKED):
+                self.retry(key, now_ms)
+        return [*self.failing.range((PARKED,)).values()]
+
     def signatures(self) -> list[list[Any]]:
         """Return the signatures, the oldest first."""
         return [*StateDict[str, list[Any]](self._rows, TASK_SIGNATURES).values()]
@@ -306,12 +382,16 @@ class Tasks:
         holder, until_ms = self.runner()
         if node and (holder == node or until_ms <= now_ms):
             self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS])})
-        for key, error in outcomes:
+        for key, error, never in outcomes:
             number, key = (key, key) if type(key) is int else (key[1], tuple(key))
             stored = self.table_of(key).pop(key, None)
             if stored is not None and error is not None:
                 pause_ms = min(_FIRST_PAUSE_MS << min(stored[4], 20), _LONGEST_PAUSE_MS)
-                self.failing[now_ms + pause_ms, number] = [*stored[:4], stored[4] + 1, error]
+                self.failing[never or now_ms + pause_ms, number] = [
+                    *stored[:4],
+                    stored[4] + 1,
+                    error,
+                ]
 
     def describe(self, waiting: Mapping[Any, str]) -> dict[str, Any]:
         """Return counts, and an error, for the status; nothing if there is no task.
@@ -321,8 +401,12 @@ class Tasks:
         """
         failing, first = len(self.failing), self.failing.range().first()
         counts = {"pending": len(self.new) + failing, "failing": failing}
+        if failed := sum(1 for _ in self.failing.range((FAILED,), (PARKED,))):
+            counts["failed"] = failed
         # Every user may read the status, so it has only the class of the error.
         error = {"error": f"{first[1][2]}: {first[1][5].partition(':')[0]}"} if first else {}
+        if parked := {stored[2] for stored in self.failing.range((PARKED,)).values()}:
+            error["parked"] = ", ".join(sorted(parked))
         if names := {name for key, name in waiting.items() if key in self.table_of(key)}:
             error["waiting_for_code"] = ", ".join(sorted(names))
         return counts | error if counts["pending"] else {}

@@ -67,8 +67,8 @@ def _signature(operation: Operation[Any, Any, Any]) -> tuple[bytes, list[Any]]:
     return sha256(encode(described)).digest()[:8], described
 
 
-def code_of(*operations: Operation[Any, Any, Any] | None) -> bytes:
-    """Return what changes when a command is edited; its file may have changed since the import."""
+def code_of(*operations: Any) -> bytes:
+    """Return what changes when a command or task is edited; its file may have changed since."""
     codes = [inspect.unwrap(one.function).__code__ for one in operations if one is not None]
     return sha256(ascii([*map(_described, codes)]).encode()).digest()[:8]
 
@@ -177,7 +177,8 @@ class Timers(StateDict[int, Scheduled]):
     @staticmethod
     def in_ms(time: timedelta) -> int:
         """Round a due time up, so that no timer runs early."""
-        return time // MILLISECOND if ROUNDS_DOWN.get() else -(-time // MILLISECOND)
+        whole, rest = divmod(time, MILLISECOND)
+        return whole + bool(rest and not ROUNDS_DOWN.get())
 
     def call_of(self, operation: Operation[Any, Any, Any], args: Sequence[Any]) -> bytes:
         """Return a call for a timer, and store the types of its arguments."""

@@ -12,12 +12,24 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import attrs
 
 from dengine_sm._base.greenlets import stay_in
-from dengine_sm.application._model.tasks import CURRENT, MissingTaskError, PendingTask, stored_call
+from dengine_sm.application._model.tasks import (
+    CURRENT,
+    FAILED,
+    PARKED,
+    MissingTaskError,
+    PendingTask,
+    PermanentError,
+    code_in,
+    is_edited,
+    stored_call,
+)
+from dengine_sm.application._runtime.crashes import ALONE_AFTER, PARKED_AFTER, TaskNote
 
 AT_ONCE = 16
 _ERROR_CHARACTERS = 500
@@ -32,6 +44,7 @@ class _Running:
     timeout_s: float
     awaited: Future[Any] | None = None
     is_missing: bool = False
+    is_last: bool = False
 
 
 class Attempts:
@@ -40,18 +53,19 @@ class Attempts:
     Args:
         machine: the class, whose commands may import the tasks.
         on_outcome: called on the loop when there are new `outcomes`.
+        note: the file that names the running tasks.
     """
 
-    def __init__(self, machine: object, on_outcome: Callable[[], None]) -> None:
-        self._machine = machine
+    def __init__(self, machine: object, on_outcome: Callable[[], None], note: Path) -> None:
+        self._machine, self._note = machine, TaskNote(note)
         self.signatures: list[list[Any]] = []
         """Of the stored tasks, as far as they were added."""
         self.missing: dict[Any, tuple[str, str]] = {}
         """Name and reason of each task that this program cannot run; that is no attempt."""
         self.keys: set[Any] = set()
         """Of the tasks that were added and are not forgotten."""
-        self.outcomes: dict[Any, str | None] = {}
-        """The error of each attempt that has ended, or None."""
+        self.outcomes: dict[Any, tuple[str | None, int]] = {}
+        """For each attempt that has ended: its error or None, and `FAILED`, `PARKED` or 0."""
         self._on_outcome, self._loop = on_outcome, asyncio.get_running_loop()
         self._waiting: queue.SimpleQueue[tuple[Any, list[Any]] | None] = queue.SimpleQueue()
         self._running: dict[Any, _Running] = {}
@@ -59,8 +73,31 @@ class Attempts:
         """An attempt ends once, by itself or at its timeout."""
         self._threads, self._is_told, self._is_closed = 0, False, False
 
+    def suspects(self, find: Callable[[Any], list[Any] | None]) -> list[tuple[Any, list[Any]]]:
+        """Return the tasks that may have killed the process, and so have to run alone."""
+        found = []
+        with self._lock:
+            for key, (deaths, code) in [*self._note.deaths.items()]:
+                if (stored := find(key)) is None or is_edited(stored, code):
+                    self._note.forget(key)
+                elif deaths >= ALONE_AFTER:
+                    found.append((key, stored))
+        return found
+
+    def park_killers(self, suspects: list[tuple[Any, list[Any]]]) -> None:
+        """Give up the tasks during which the process has died even when they ran alone."""
+        for key, stored in suspects:
+            deaths, code = self._note.deaths.get(key, (0, 0))
+            if deaths >= PARKED_AFTER and key not in self.keys:
+                self.keys.add(key)
+                self.outcomes[key] = f"the process died {deaths} times while it ran", PARKED + code
+                report_parked(stored)
+
     def add(self, key: Any, stored: list[Any]) -> None:
         """Attempt a task when a thread is free."""
+        if noted := self._note.deaths.get(key):
+            text = "the process has died while the task %s %s ran; it runs again%s"
+            logger.warning(text, stored[2], stored[0], ", alone" * (noted[0] >= ALONE_AFTER))
         self.keys.add(key)
         self._waiting.put((key, stored))
         self._add_thread()
@@ -90,7 +127,9 @@ class Attempts:
 
     def close(self) -> None:
         """Begin no more, and cancel coroutines; functions run on until the process ends."""
-        self._is_closed = True
+        with self._lock:
+            self._is_closed = True
+            self._note.close()
         for _ in range(self._threads):
             self._waiting.put(None)
         for one in self._running.copy().values():
@@ -102,8 +141,10 @@ class Attempts:
         while (job := self._waiting.get()) and not self._is_closed:
             stay_in(pid)
             key, stored = job
-            running = _Running(PendingTask._of(stored), time.monotonic(), float("inf"))
+            running = _Running(PendingTask._of(key, stored), time.monotonic(), float("inf"))
             self._running[key], error = running, None
+            with self._lock:
+                self._note.begin(key, code_in(stored))
             try:
                 self._call(running, stored)
             except BaseException as exc:
@@ -118,6 +159,7 @@ class Attempts:
             running.is_missing = True
             raise
         running.timeout_s = task.timeout.total_seconds()
+        running.is_last = running.pending.failures + 1 >= (task.attempts or float("inf"))
         CURRENT.set(running.pending)
         if inspect.isawaitable(result := task(**arguments)):
             running.awaited = asyncio.run_coroutine_threadsafe(_caught(result), self._loop)
@@ -127,19 +169,22 @@ class Attempts:
     def _end(self, key: Any, running: _Running, error: BaseException | None) -> bool:
         """Note an outcome; return False if the attempt has ended before."""
         text = None if error is None else _text(error)
+        is_final = running.is_last or isinstance(error, PermanentError)
         with self._lock:
             if self._running.get(key) is not running or self._is_closed:
                 return False
             del self._running[key]
+            self._note.forget(key)
             if running.is_missing:
                 self.missing[key] = running.pending.name, str(error)
             else:
-                self.outcomes[key] = text
+                self.outcomes[key] = text, FAILED * is_final
         if error is not None and not running.is_missing:
             one = running.pending
-            logger.warning(
-                "the task %s %s has failed, attempt %d: %r",
-                *(one.name, one.id, one.failures + 1, text),
+            logger.log(
+                logging.ERROR if is_final else logging.WARNING,
+                "the task %s %s has failed%s, attempt %d: %r",
+                *(one.name, one.id, " for good" * is_final, one.failures + 1, text),
                 exc_info=None if one.failures else error,
             )
         if not self._is_told:
@@ -151,6 +196,15 @@ class Attempts:
     def _tell(self) -> None:
         self._is_told = False
         self._on_outcome()
+
+
+def report_parked(stored: list[Any]) -> None:
+    """Log that a task is parked."""
+    logger.error(
+        "the task %s %s is parked, because the process died whenever it ran. It runs again when a "
+        "node starts with that function edited; or use 'dengine-sm tasks retry' or 'cancel'",
+        *(stored[2], stored[0]),
+    )
 
 
 async def _caught(work: Awaitable[Any]) -> BaseException | None:

@@ -143,14 +143,7 @@ def tasks(scope: Scope, after: str) -> Json:
         Rejected: `after` is no cursor.
     """
     stored = Tasks(scope.rows)
-    part, _, start = after.partition(".")
-    rows, cursor = list[tuple[Any, Any]](), None
-    if part != "new":
-        failing = stored.failing.range().page(PAGE_ITEMS, start)
-        rows, cursor, start = failing.items, failing.cursor and f"failing.{failing.cursor}", ""
-    if cursor is None:
-        new = stored.new.range().page(PAGE_ITEMS, start)
-        rows, cursor = rows + new.items, new.cursor and f"new.{new.cursor}"
+    rows, cursor = stored.page(PAGE_ITEMS, after)
     signatures = stored.signatures()
     counts = {"pending": len(stored.new) + len(stored.failing), "failing": len(stored.failing)}
     return counts | {"items": [_task(row, signatures) for _, row in rows], "cursor": cursor}

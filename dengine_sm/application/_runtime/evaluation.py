@@ -34,7 +34,7 @@ from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks
 from dengine_sm.application._model.timers import Backlog, Reader, Scheduled
-from dengine_sm.application._runtime import calls
+from dengine_sm.application._runtime import calls, jobs
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.idempotency import IdempotencyKeys
 from dengine_sm.application._runtime.watchdog import Watchdog
@@ -163,9 +163,13 @@ class Evaluation:
         answers: list[Answer] = []
         rows, clock = self.rows, time.perf_counter
         end_s = clock() + _BATCH_S
+
+        def is_full() -> bool:
+            return len(rows.changes) > _BATCH_ROWS or clock() > end_s
+
         for request in requests:
             may_be_due = rows.get(NEXT_DUE) != self._without_due
-            if may_be_due and not self.run_due(seed, len(answers), end_s=end_s):
+            if may_be_due and not self.run_due(seed, len(answers), is_full=is_full):
                 break
             self.resumed = None
             if not isinstance(request, bytes):
@@ -174,9 +178,11 @@ class Evaluation:
             elif request.startswith(TASK_REPORT):
                 Tasks(rows).report(request, self.elapsed_ms)
                 answers.append((True, None))
+            elif request.startswith(calls.ORDER):
+                answers.append(jobs.execute(self.scope, request))
             else:
                 answers.append(self.run_other(request))
-            if len(rows.changes) > _BATCH_ROWS or clock() > end_s:
+            if is_full():
                 break
         self.needs_deploy |= rows.has_missed_index
         self._keep_up()
@@ -314,7 +320,7 @@ class Evaluation:
 
     # Timers
 
-    def run_due(self, *seed: int, end_s: float = math.inf) -> bool:
+    def run_due(self, *seed: int, is_full: Callable[[], bool] = lambda: False) -> bool:
         """Run the timers that are due; return False if this node may not, or the batch is full."""
         timers, times = self.scope.timers, (self.time_ms, self.elapsed_ms)
         if timers.first_due(*times) is None:
@@ -322,10 +328,10 @@ class Evaluation:
             return True
         if not self.may_run_timers:
             return False
-        backlog, is_full = self.resumed or Backlog(timers), False
+        backlog, has_run = self.resumed or Backlog(timers), False
         schedules = periodic.in_force(self.rows)
         while (number := timers.first_due_in(backlog, *times)) is not None:
-            if is_full:
+            if has_run and is_full():
                 self.backlog = backlog
                 return False
             timer, schedule, count = timers.pop(number), schedules.get(number), timers.count()
@@ -338,7 +344,7 @@ class Evaluation:
             if schedule and number not in timers:  # or it is parked, or postponed
                 periodic.set_next(timers, number, timer[2], schedule, self.time_ms)
             backlog.note_run(number, timer, count, *times)
-            is_full = time.perf_counter() > end_s
+            has_run = True
         return True
 
     def run_timer(self, number: int, timer: Scheduled, seed: tuple[int, ...]) -> None:

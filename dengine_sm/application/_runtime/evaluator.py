@@ -12,8 +12,10 @@ from typing import Any
 
 from dengine_sm._base.threads import in_daemon
 from dengine_sm.application._model import periodic, schema
+from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._model.timers import Backlog, code_of, name_in
 from dengine_sm.application._runtime import calls, effects
+from dengine_sm.application._runtime.attempts import report_parked
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.deployer import Deployer
 from dengine_sm.application._runtime.effects import Effect
@@ -90,6 +92,8 @@ class Evaluator:
             evaluation.park(number)
         for number in timers.parked:
             _report_parked(number, name_in(timers[number]))
+        for stored in Tasks(evaluation.rows).review(evaluation.elapsed_ms):
+            report_parked(stored)
 
     def parse(self, command: bytes) -> Call | bytes:
         """Check a client's command."""
@@ -282,7 +286,7 @@ def _nothing_committed(cause: Exception) -> CommitLogError:
 def _report_parked(number: int, name: str) -> None:
     logger.error(
         "timer %d is parked, because %s did not return. It runs again when a node starts with "
-        "that command edited; or cancel it",
+        "that command edited; or use 'dengine-sm timers retry' or 'cancel'",
         number,
         name,
     )

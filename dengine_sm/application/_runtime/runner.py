@@ -37,7 +37,9 @@ class TaskRunner:
     def __init__(self, host: EvaluationHost, commit: Callable[[bytes], Awaitable[object]]) -> None:
         self._host, self._commit = host, commit
         self._wake, self._is_idle = asyncio.Event(), asyncio.Event()
-        self._attempts = Attempts(host.machine().state.newest, self._wake.set)
+        self._attempts = Attempts(
+            host.machine().state.newest, self._wake.set, host.directory / "TASKS"
+        )
         self._waiting: dict[Any, str] = {}
         """The names of the tasks that wait for other code, by their keys."""
         self._signatures: bytes | None = None
@@ -100,15 +102,20 @@ class TaskRunner:
         with state.pinned() as view, engine_errors(state.directory, "read"):
             tasks = Tasks(Overlay(view))
             due = [*islice(self._due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))]
+            suspects = self._attempts.suspects(lambda key: tasks.table_of(key).get(key))
             holder, until_ms = tasks.runner()
             if (header := view.get(TASK_SIGNATURES)) != self._signatures:  # they only grow
                 self._signatures, self._attempts.signatures = header, tasks.signatures()
+        if suspects:
+            self._attempts.park_killers(suspects)
+            due = [] if self._attempts.keys else suspects[:1]
         node = self._host.node
         if node and (holder != node or until_ms <= now_ms):
             return until_ms <= now_ms and bool(due or self._attempts.keys)
         for key, stored in due:
             self._attempts.add(key, stored)
-            self._next_new = key + 1 if type(key) is int else self._next_new
+            if type(key) is int and not suspects:  # these run out of order
+                self._next_new = key + 1
         return bool(node and self._attempts.keys and until_ms - now_ms < LEASE_MS // 2)
 
     def _due(self, tasks: Tasks, now_ms: int) -> Iterator[tuple[Any, list[Any]]]:
@@ -120,7 +127,7 @@ class TaskRunner:
         return (row for row in rows if row[0] not in self._attempts.keys)
 
     async def _report(self) -> None:
-        outcomes = [*self._attempts.outcomes.copy().items()]
+        outcomes = [(key, *one) for key, one in self._attempts.outcomes.copy().items()]
         await self._commit(TASK_REPORT + encode([self._host.node, outcomes]))
-        for key, _ in outcomes:
+        for key, *_ in outcomes:
             self._attempts.forget(key)

@@ -1,0 +1,112 @@
+"""What operators do with tasks and timers: list, retry and cancel them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.application._model import periodic
+from dengine_sm.application._model.scope import Scope
+from dengine_sm.application._model.tasks import Tasks, state_of
+from dengine_sm.application._model.timers import MILLISECOND, Reader, Scheduled
+from dengine_sm.application._runtime import browse
+from dengine_sm.application._runtime.browse import Json
+from dengine_sm.application._runtime.calls import ORDER
+from dengine_sm.application._types.scalars import EPOCH
+
+KINDS, ACTIONS = ("tasks", "timers"), ("retry", "cancel")
+_PAGE_ITEMS = 100
+_MOST_POSITIONS = 10_000
+
+
+def page(scope: Scope, kind: str, after: str) -> tuple[list[Json], str | None]:
+    """Return some tasks or timers, and the cursor of the next ones.
+
+    Raises:
+        Rejected: `after` is no cursor.
+    """
+    if kind == "timers":
+        items, resume = scope.timers._page(browse._position(after), _MOST_POSITIONS, _PAGE_ITEMS)
+        schedules = periodic.in_force(scope.rows)
+        shown = [_timer(scope, number, one, schedules.get(number)) for number, one in items]
+        return shown, None if resume is None else str(resume)
+    tasks = Tasks(scope.rows)
+    (rows, cursor), signatures = tasks.page(_PAGE_ITEMS, after), tasks.signatures()
+    return [browse._task(row, signatures) | _next_attempt(scope, key) for key, row in rows], cursor
+
+
+def _next_attempt(scope: Scope, key: Any) -> Json:
+    state = state_of(key)
+    return {"state": state, "due": _time(scope, 0, key[0]) if state == "failing" else None}
+
+
+def _timer(scope: Scope, number: int, timer: Scheduled, schedule: object) -> Json:
+    _, name, values, signature = decode_prefix(timer[2])
+    reader = Reader.of(scope.binding.cls, scope.timers.signatures[signature], [])
+    arguments = dict.fromkeys(scope.timers.signatures[signature][2], "(unknown type)")
+    with suppress(Exception):  # the class was edited; constructors may raise anything
+        if reader is not None:
+            names = scope.binding.cls.operations[name].arguments
+            arguments = dict(zip(names, map(browse._shown, reader.decode(values)), strict=True))
+    state = "parked" if number in scope.timers.parked else "pending" if reader else "waiting"
+    times = {"due": _time(scope, *timer[:2]), "schedule": schedule and str(schedule)}
+    return {"id": str(number), "name": name, "arguments": arguments, "state": state, **times}
+
+
+def _time(scope: Scope, by_wall_clock: int, due_ms: int) -> str | None:
+    time_ms = due_ms if by_wall_clock else due_ms - scope.elapsed_ms + scope.time_ms
+    try:
+        return (EPOCH + time_ms * MILLISECOND).isoformat(timespec="seconds")
+    except OverflowError:
+        return None
+
+
+def order(kind: str, action: str, ids: Sequence[str]) -> bytes:
+    """Return the request for `execute`."""
+    return ORDER + encode([kind, action, [*dict.fromkeys(ids)]])
+
+
+def execute(scope: Scope, request: bytes) -> tuple[bool, bytes | None]:
+    """Retry or cancel all that a request names; or none, and answer why."""
+    kind, action, ids = decode_prefix(request[len(ORDER) :])
+    problems = (_change_tasks if kind == "tasks" else _change_timers)(scope, action, ids)
+    if problems:
+        return False, "; ".join([*problems, "nothing was changed"]).encode()
+    return True, None
+
+
+def _change_tasks(scope: Scope, action: str, ids: list[str]) -> list[str]:
+    tasks = Tasks(scope.rows)
+    keys, problems = tasks.keys_of(ids), []
+    for id in ids:
+        if id not in keys:
+            problems.append(f"no task {id!r:.80}")
+        elif action == "retry" and state_of(keys[id]) == "pending":
+            problems.append(f"task {id} has not failed")
+    for key in () if problems else keys.values():
+        if action == "retry":
+            tasks.retry(key, scope.elapsed_ms)
+        else:
+            del tasks.table_of(key)[key]
+    return problems
+
+
+def _change_timers(scope: Scope, action: str, ids: list[str]) -> list[str]:
+    timers, schedules = scope.timers, periodic.in_force(scope.rows)
+    numbers, problems = set(), []
+    for id in ids:
+        numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
+        if number not in timers:
+            problems.append(f"no timer {id!r:.80}")
+        elif action == "retry" and number not in timers.parked:
+            problems.append(f"timer {id} is not parked")
+        elif action == "cancel" and number in schedules:
+            problems.append(f"timer {id} is periodic: remove its schedule from the code")
+    for number in () if problems else numbers:
+        if action == "retry":
+            timers.resume(number)
+        else:
+            del timers[number]
+    return problems

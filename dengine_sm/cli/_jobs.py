@@ -1,0 +1,80 @@
+"""`tasks` and `timers`: list, retry and cancel the work that an application has scheduled."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm.cli.app import example
+from dengine_sm.cli.output import print_result
+from dengine_sm.cli.target import Ask, json_option, node_options
+
+if TYPE_CHECKING:
+    from dengine_sm.client import Client
+
+_TASK_ID = "6f1c2a9e-54d7-4b0a-9c3e-8d27f0b1a645"
+
+
+@click.group(epilog=example("dengine-sm tasks list --target ./data"))
+def tasks() -> None:
+    """List, retry and cancel the tasks of an application; needs the role root."""
+
+
+@click.group(epilog=example("dengine-sm timers list --target ./data"))
+def timers() -> None:
+    """List, retry and cancel the timers of an application; needs the role root."""
+
+
+def _add_list(group: click.Group, summary: str, *columns: str) -> None:
+    @group.command("list", help=summary, epilog=example(f"dengine-sm {group.name} list --json"))
+    @node_options
+    @json_option
+    def list_jobs(as_json: bool, ask: Ask) -> None:
+        found = ask(lambda client: _read(client, str(group.name)))
+        head = ["id", "state", "due", "call", *columns]
+        rows = [[_call(one) if name == "call" else one[name] for name in head] for one in found]
+        print_result(as_json, found, [[*map(str.upper, head)], *rows])
+
+
+async def _read(client: Client, kind: str) -> list[dict[str, Any]]:
+    from dengine_sm.api.node_pb2 import ListJobsRequest, ListJobsResponse
+
+    request, found = ListJobsRequest(kind=kind), []
+    while True:
+        page = await client._call(request, ListJobsResponse, writes=False)
+        found += [*map(json.loads, page.items_json)]
+        if not page.cursor:
+            return found
+        request.after = page.cursor
+
+
+def _call(job: dict[str, Any]) -> str:
+    return f"{job['name']}({', '.join(f'{k}={v}' for k, v in job['arguments'].items())})"
+
+
+def _add_change(group: click.Group, action: str, done: str, summary: str, sample: str) -> None:
+    @group.command(
+        action, help=summary, epilog=example(f"dengine-sm {group.name} {action} {sample}")
+    )
+    @click.argument("ids", metavar="ID...", nargs=-1, required=True)
+    @node_options
+    @json_option
+    def change_jobs(ids: tuple[str, ...], as_json: bool, ask: Ask) -> None:
+        from dengine_sm.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse
+
+        named = [*dict.fromkeys(map(inputs.printable, ids))]
+        request = ChangeJobsRequest(kind=group.name, action=action, ids=named)
+        ask(lambda client: client._call(request, ChangeJobsResponse))
+        facts = [{"id": id, "result": done} for id in named]
+        print_result(as_json, facts, [(id, done) for id in named])
+
+
+_add_list(tasks, "List the tasks that have not succeeded.", "failures", "error")
+_add_change(tasks, "retry", "retried", "Attempt failing, failed or parked tasks now.", _TASK_ID)
+_add_change(tasks, "cancel", "cancelled", "Delete tasks; one that is running runs on.", _TASK_ID)
+_add_list(timers, "List the timers, with those of periodic commands.", "schedule")
+_add_change(timers, "retry", "retried", "Let parked timers run again.", "17")
+_add_change(timers, "cancel", "cancelled", "Delete timers that are not periodic.", "17 18")

@@ -1,0 +1,45 @@
+"""The calls for operators on tasks and timers; they need the role `root`."""
+
+from __future__ import annotations
+
+import json
+
+from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm.application import Application, Rejected
+from dengine_sm.application.internal import jobs
+from dengine_sm.node import Node
+from dengine_sm.node.serving import commit_own, read_machine
+from dengine_sm.rpc import RpcError, Status
+
+
+async def list_jobs(node: Node, request: node_pb.ListJobsRequest) -> node_pb.ListJobsResponse:
+    """Return a page of tasks or timers."""
+    node.machine_class  # noqa: B018 - refuses another kind of state machine
+    _require(request.kind, jobs.KINDS)
+
+    def read(application: Application) -> node_pb.ListJobsResponse:
+        with application.state.reading() as scope:
+            items, cursor = jobs.page(scope, request.kind, request.after)
+        return node_pb.ListJobsResponse(items_json=map(json.dumps, items), cursor=cursor)
+
+    try:
+        return await read_machine(node, read)
+    except Rejected as exc:
+        raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
+
+
+async def change_jobs(node: Node, request: node_pb.ChangeJobsRequest) -> node_pb.ChangeJobsResponse:
+    """Retry or cancel tasks or timers."""
+    node.machine_class  # noqa: B018 - as above
+    _require(request.kind, jobs.KINDS)
+    _require(request.action, jobs.ACTIONS)
+    result = await commit_own(node, jobs.order(request.kind, request.action, request.ids))
+    if not result.succeeded:
+        raise RpcError(Status.INVALID_ARGUMENT, (result.value or b"").decode()[:2000])
+    return node_pb.ChangeJobsResponse()
+
+
+def _require(word: str, known: tuple[str, ...]) -> None:
+    if word not in known:
+        text = f"expected {' or '.join(known)}, observed {word!r:.80}"
+        raise RpcError(Status.INVALID_ARGUMENT, text)

@@ -1,0 +1,208 @@
+"""Tasks that fail for good or kill their process, and what operators do with tasks and timers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from datetime import timedelta
+
+import pytest
+from click.testing import CliRunner
+from support.applications import builder
+
+from dengine_sm import (
+    Machine,
+    ManualClock,
+    PermanentError,
+    Timer,
+    after_commit,
+    command,
+    connect,
+    every,
+    query,
+    task,
+)
+from dengine_sm.application import pending_tasks
+from dengine_sm.application._runtime import jobs, runner
+from dengine_sm.cli import main
+
+broken = set()
+
+
+@pytest.fixture(autouse=True)
+def fresh(monkeypatch):
+    monkeypatch.setattr(runner, "_POLL_S", 0.01)
+    monkeypatch.setattr(jobs, "_PAGE_ITEMS", 2)
+    broken.update(["limited", "hopeless", "interrupted"])
+
+
+@task(attempts=2)
+def send(text: str) -> None:
+    if text in broken:
+        raise PermanentError("no such address") if text == "hopeless" else OSError("no route")
+
+
+class Office(Machine):
+    rung: list[str]
+
+    @command
+    def post(self, text: str) -> str:
+        return after_commit(send, text)
+
+    @command
+    def remind(self, text: str, delay: timedelta) -> Timer:
+        return self.call_later(delay, Office.ring, text)
+
+    @command
+    def ring(self, text: str) -> None:
+        if text in broken:
+            raise KeyboardInterrupt
+        self.rung.append(text)
+
+    @every(timedelta(days=36500))
+    @command
+    def sweep(self) -> None: ...
+
+    @query
+    def states(self) -> list[tuple[str, int]]:
+        return [(one.state, one.failures) for one in pending_tasks(self)]
+
+    @query
+    def heard(self) -> list[str]:
+        return self.rung
+
+
+async def until(node, expected):
+    async with asyncio.timeout(30):
+        async for states in node.watch(Office.states):
+            if states == expected:
+                return
+
+
+async def test_a_task_fails_for_good_at_its_limit_or_by_an_exception(tmp_path):
+    clock = ManualClock()
+    async with builder(Office, tmp_path).clock(clock).build() as node:
+        await node.execute(Office.post, "limited")
+        await node.execute(Office.post, "hopeless")
+        await until(node, [("failing", 1), ("failed", 1)])
+        clock.advance(1)
+        await until(node, [("failed", 2), ("failed", 1)])
+    broken.clear()
+
+    async with builder(Office, tmp_path).clock(clock).build() as node:
+        clock.advance(86400)
+        await node.execute(Office.post, "another")
+        await until(node, [("failed", 2), ("failed", 1)])
+
+        assert (await node.describe_machine())["tasks"]["failed"] == 2
+        with pytest.raises(TypeError, match="only nodes"):
+            await node.propose(jobs.order("timers", "cancel", ["1"]))
+
+
+@pytest.mark.parametrize("attempts", [0, True, 1.5])
+def test_a_wrong_limit_is_refused(attempts):
+    with pytest.raises(ValueError, match="expected 1 or more attempts"):
+        task(attempts=attempts)(send.function)
+
+
+def cli(directory, *words):
+    """Return the JSON that a command prints, or its error."""
+    result = CliRunner().invoke(main, [*map(str, words), "--json", "--target", str(directory)])
+    return result.stderr if result.exit_code else [*map(json.loads, result.stdout.splitlines())]
+
+
+def test_operators_list_retry_and_cancel_tasks(tmp_path):
+    with connect(Office, tmp_path) as office:
+        ids = [office.execute(Office.post, "hopeless") for _ in range(3)]
+        next(one for one in office.watch(Office.states) if one == [("failed", 1)] * 3)
+
+        listed = cli(tmp_path, "tasks", "list")
+        table = CliRunner().invoke(main, ["tasks", "list", "--target", str(tmp_path)]).stdout
+        assert "no task 'x'; nothing was changed" in cli(tmp_path, "tasks", "cancel", ids[0], "x")
+        assert cli(tmp_path, "tasks", "cancel", ids[0]) == [{"id": ids[0], "result": "cancelled"}]
+        broken.clear()
+        assert len(cli(tmp_path, "tasks", "retry", *ids[1:])) == 2
+        next(one for one in office.watch(Office.states) if not one)
+
+    same = {"name": "send", "arguments": {"text": '"hopeless"'}, "state": "failed", "due": None}
+    same |= {"failures": 1, "error": "PermanentError: no such address"}
+    assert listed == [{"id": id, **same} for id in ids]
+    assert 'send(text="hopeless")' in table
+
+
+def test_operators_list_retry_and_cancel_timers(tmp_path):
+    with connect(Office, tmp_path) as office:
+        parked = office.execute(Office.remind, "interrupted", timedelta())
+        later = office.execute(Office.remind, "later", timedelta.max)
+
+        listed = cli(tmp_path, "timers", "list")
+        assert "timer 1 is periodic" in cli(tmp_path, "timers", "cancel", 1, later)
+        assert f"timer {later} is not parked" in cli(tmp_path, "timers", "retry", later)
+        assert "no timer 'x'" in cli(tmp_path, "timers", "retry", "x")
+        broken.clear()
+        cli(tmp_path, "timers", "cancel", later)
+        cli(tmp_path, "timers", "retry", parked)
+
+        assert next(filter(None, office.watch(Office.heard))) == ["interrupted"]
+        assert cli(tmp_path, "timers", "list") == listed[:1]
+
+    assert [(one["name"], one["state"], one["schedule"]) for one in listed] == [
+        ("sweep", "pending", "every 36500 days, 0:00:00"),
+        ("ring", "parked", None),
+        ("ring", "pending", None),
+    ]
+    assert listed[0]["due"] == "2069-12-07T00:00:00+00:00"
+
+
+WORKER = """
+import os, sys, threading
+from dengine_sm import Machine, after_commit, command, connect, query, task
+from dengine_sm.application import pending_tasks
+
+has_begun, starts = threading.Event(), int(sys.argv[1])
+
+@task
+def innocent() -> None:
+    has_begun.set()
+    if starts < 2:
+        threading.Event().wait()
+
+@task
+def thumbnail() -> None:
+    if starts < 2:
+        has_begun.wait()
+    os.kill(os.getpid(), 9)
+
+class Photos(Machine):
+    @command
+    def upload(self) -> None:
+        after_commit(thumbnail)
+        after_commit(innocent)
+
+    @query
+    def left(self) -> list[str]:
+        return [f"{one.name} {one.state}" for one in pending_tasks(self)]
+
+with connect(Photos, "./data") as photos:
+    if not starts:
+        photos.execute(Photos.upload)
+    for left in photos.watch(Photos.left):
+        if all(one.endswith("parked") for one in left):
+            print(left)
+            break
+"""
+
+
+def test_a_task_that_kills_its_process_is_parked_until_it_is_edited(tmp_path):
+    runs = []
+    for number, source in enumerate([*[WORKER] * 4, WORKER.replace("os.kill(os.getpid(), 9)", "")]):
+        (tmp_path / "worker.py").write_text(source)
+        words = [sys.executable, "worker.py", str(number)]
+        runs.append(subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=60))
+
+    assert [one.returncode for one in runs] == [-9, -9, -9, 0, 0]
+    assert [one.stdout for one in runs[3:]] == ["['thumbnail parked']\n", "[]\n"]
+    assert [one.stderr.count("is parked") for one in runs] == [0, 0, 0, 1, 0]
+    assert "the task thumbnail" in runs[3].stderr
