@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 _TASK_ID = "6f1c2a9e-54d7-4b0a-9c3e-8d27f0b1a645"
 
 
-@click.group(epilog=example("dengine-sm tasks list --target ./data"))
+@click.group(epilog=example("dengine-sm tasks list --target ./data --json"))
 def tasks() -> None:
     """List, retry and cancel the tasks of an application; needs the role root."""
 
 
-@click.group(epilog=example("dengine-sm timers list --target ./data"))
+@click.group(epilog=example("dengine-sm timers list --target ./data --json"))
 def timers() -> None:
     """List, retry and cancel the timers of an application; needs the role root."""
 

@@ -16,7 +16,7 @@ from dengine_sm_nats.servers import InDoubtError
 from nats_machinery import Servers
 from support.site import site
 
-from dengine_sm import Machine, NodeBuilder, Rejected, UniqueViolation, command, query
+from dengine_sm import Machine, NodeBuilder, Rejected, UniqueViolation, command, every, query
 from dengine_sm.application import SchemaError
 from dengine_sm.application._model import offers
 from dengine_sm.application._runtime import deployer, evaluator
@@ -374,3 +374,32 @@ async def test_timers_that_outlast_a_turn_only_together_are_not_parked(start, mo
     await node.tick()
 
     assert len(await node.query(Notes.all)) == 50
+
+
+async def test_a_call_waits_for_the_timers_that_another_node_has_set(start):
+    first, second = await start("first"), await start("second")
+
+    await first.execute(Notes.add_soon, 100, 0.002)
+
+    assert await second.execute(Notes.add, "last") == 101
+
+
+class Beating(Notes, version=2):
+    @every(timedelta(milliseconds=50))
+    @command
+    def beat(self) -> None:
+        self.lines.append(str(round(self.now.timestamp() * 1000) // 50))
+
+
+async def test_a_periodic_command_runs_once_in_a_cluster(start):
+    await start("first", Beating)
+    second = await start("second", Beating)
+    before = len(await second.query(Beating.all))
+
+    async def has_run():
+        return len(await second.query(Beating.all)) > before + 5
+
+    await until(has_run)
+
+    beats = await second.query(Beating.all)
+    assert len(beats) == len({*beats})
