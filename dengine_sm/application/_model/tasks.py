@@ -382,12 +382,12 @@ class Tasks:
         holder, until_ms = self.runner()
         if node and (holder == node or until_ms <= now_ms):
             self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS])})
-        for key, error, never in outcomes:
+        for key, error, *never in outcomes:
             number, key = (key, key) if type(key) is int else (key[1], tuple(key))
             stored = self.table_of(key).pop(key, None)
             if stored is not None and error is not None:
                 pause_ms = min(_FIRST_PAUSE_MS << min(stored[4], 20), _LONGEST_PAUSE_MS)
-                self.failing[never or now_ms + pause_ms, number] = [
+                self.failing[max([now_ms + pause_ms, *never]), number] = [
                     *stored[:4],
                     stored[4] + 1,
                     error,
