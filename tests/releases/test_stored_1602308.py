@@ -57,11 +57,13 @@ def test_tables_that_sorted_enums_by_name_are_sorted_by_value_and_lose_no_row(tm
     names = ["one", "low", "two", "high"]
 
     with connect(Ranks, tmp_path / "data") as ranks:
-        assert ranks.all() == ([2, 1, 0], [0, 1], names)
+        assert ranks.query(Ranks.all) == ([1, 0, 2], [0], ["one", "two", "high", "low"])
+        ranks.execute(Ranks.put, 2, Row(1))  # deploys
+        assert ranks.query(Ranks.all) == ([2, 1, 0], [0, 1], names)
         with pytest.raises(UniqueViolation):
-            ranks.put(3, Row(0, "a"))
-        ranks.put(0, Row(0, "a"))
+            ranks.execute(Ranks.put, 3, Row(0, "a"))
+        ranks.execute(Ranks.put, 0, Row(0, "a"))
     with connect(Ranks, tmp_path / "data") as ranks:
-        assert ranks.all() == ([0, 2, 1], [0, 1], names)
-        ranks.put(1, None)
-        assert ranks.all() == ([0, 2], [0], names)
+        assert ranks.query(Ranks.all) == ([0, 2, 1], [0, 1], names)
+        ranks.execute(Ranks.put, 1, None)
+        assert ranks.query(Ranks.all) == ([0, 2], [0], names)

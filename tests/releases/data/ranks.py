@@ -46,7 +46,7 @@ class Ranks(Machine):
 if __name__ == "__main__":
     with connect(Ranks, sys.argv[1]) as ranks:
         for number, row in enumerate([Row(Rank.HIGH, "a"), Row(2, Code.FIRST), Row(Rank.LOW)]):
-            ranks.put(number, row)
+            ranks.execute(Ranks.put, number, row)
         for key, text in [(Rank.HIGH, "high"), (2, "two"), (Rank.LOW, "low"), (1, "one")]:
-            ranks.name(key, text)
-        print(ranks.all())
+            ranks.execute(Ranks.name, key, text)
+        print(ranks.query(Ranks.all))
