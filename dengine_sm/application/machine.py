@@ -104,7 +104,7 @@ class Part:
     __body__: ClassVar[definition.Body]
 
     now: datetime = cast("datetime", _Now())
-    """When the command runs; never before the time of an earlier one."""
+    """When the command runs; it goes back only if the clock jumps back by a minute."""
     __scope__: Scope
 
     def __init_subclass__(cls, *, dropped: Iterable[str] = (), **others: object) -> None:
