@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19\x64\x65ngine_sm/api/node.proto\x12\rdengine_sm.v1\"$\n\x05LogId\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\";\n\x14\x41pplyCommandsRequest\x12\x11\n\tclient_id\x18\x01 \x01(\r\x12\x10\n\x08\x63ommands\x18\x02 \x03(\x0c\"e\n\rCommandResult\x12\r\n\x05index\x18\x01 \x01(\x04\x12\'\n\x07outcome\x18\x02 \x01(\x0e\x32\x16.dengine_sm.v1.Outcome\x12\x12\n\x05value\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_value\"F\n\x15\x41pplyCommandsResponse\x12-\n\x07results\x18\x01 \x03(\x0b\x32\x1c.dengine_sm.v1.CommandResult\"K\n\nGetRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12/\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x1a.dengine_sm.v1.Consistency\"#\n\x05Value\x12\x11\n\x04\x64\x61ta\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x42\x07\n\x05_data\"3\n\x0bGetResponse\x12$\n\x06values\x18\x01 \x03(\x0b\x32\x14.dengine_sm.v1.Value\"X\n\x12\x43\x61llMachineRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\targuments\x18\x02 \x03(\t\x12\r\n\x05query\x18\x03 \x01(\x0c\x12\x12\n\nonly_query\x18\x04 \x01(\x08\"Q\n\x13\x43\x61llMachineResponse\x12\x0c\n\x04text\x18\x01 \x01(\t\x12,\n\x06result\x18\x02 \x01(\x0b\x32\x1c.dengine_sm.v1.CommandResult\"\"\n\x11WatchQueryRequest\x12\r\n\x05query\x18\x01 \x01(\x0c\"\x96\x01\n\x0bScanRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x12\n\x05limit\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\x0bstart_after\x18\x03 \x01(\x0cH\x01\x88\x01\x01\x12/\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x1a.dengine_sm.v1.ConsistencyB\x08\n\x06_limitB\x0e\n\x0c_start_after\"&\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\"w\n\x0cScanResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.dengine_sm.v1.KeyValue\x12*\n\x0clast_applied\x18\x02 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x11\n\ttruncated\x18\x03 \x01(\x08\"\x0f\n\rStatusRequest\"a\n\x10SnapshotMetadata\x12+\n\rlast_included\x18\x01 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x10\n\x08\x63hecksum\x18\x02 \x01(\x0c\x12\x0e\n\x06\x66ormat\x18\x03 \x01(\t\"\xc9\x04\n\x0eStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x62\x61\x63kend\x18\x02 \x01(\t\x12\x0f\n\x07running\x18\x03 \x01(\x08\x12*\n\x0clast_applied\x18\x04 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x14\n\x0c\x63ommit_index\x18\x05 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x06 \x01(\x04\x12\x36\n\x08snapshot\x18\x07 \x01(\x0b\x32\x1f.dengine_sm.v1.SnapshotMetadataH\x00\x88\x01\x01\x12\x14\n\x07\x66\x61ilure\x18\x08 \x01(\tH\x01\x88\x01\x01\x12\x1c\n\x0fshared_log_json\x18\t \x01(\tH\x02\x88\x01\x01\x12\x19\n\x0cmachine_json\x18\n \x01(\tH\x03\x88\x01\x01\x12\x1f\n\x0elegacy_failure\x18\x0b \x01(\tB\x02\x18\x01H\x04\x88\x01\x01\x12\'\n\x16legacy_shared_log_json\x18\x0c \x01(\tB\x02\x18\x01H\x05\x88\x01\x01\x12)\n\x0blast_log_id\x18\r \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x14\n\x07\x65ntries\x18\x0e \x01(\x04H\x06\x88\x01\x01\x12\x11\n\tin_flight\x18\x0f \x01(\x04\x12\x13\n\x0bstate_bytes\x18\x10 \x01(\x04\x42\x0b\n\t_snapshotB\n\n\x08_failureB\x12\n\x10_shared_log_jsonB\x0f\n\r_machine_jsonB\x11\n\x0f_legacy_failureB\x19\n\x17_legacy_shared_log_jsonB\n\n\x08_entries\"\x15\n\x13TakeSnapshotRequest\"I\n\x14TakeSnapshotResponse\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.dengine_sm.v1.SnapshotMetadata\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12\x14\n\x0c\x62\x65\x66ore_bytes\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x66ter_bytes\x18\x02 \x01(\x04\"\x0f\n\rBackupRequest\"\x1b\n\x0b\x42\x61\x63kupPiece\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\".\n\x0fListJobsRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\t\"6\n\x10ListJobsResponse\x12\x12\n\nitems_json\x18\x01 \x03(\t\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\">\n\x11\x43hangeJobsRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x0b\n\x03ids\x18\x03 \x03(\t\"\x14\n\x12\x43hangeJobsResponse*E\n\x0b\x43onsistency\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x00\x12\x18\n\x14\x43ONSISTENCY_EVENTUAL\x10\x01*h\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x13\n\x0fOUTCOME_APPLIED\x10\x01\x12\x14\n\x10OUTCOME_REJECTED\x10\x02\x12\x19\n\x11OUTCOME_DUPLICATE\x10\x03\x1a\x02\x08\x01\x32\xe7\x06\n\x0bNodeService\x12Z\n\rApplyCommands\x12#.dengine_sm.v1.ApplyCommandsRequest\x1a$.dengine_sm.v1.ApplyCommandsResponse\x12<\n\x03Get\x12\x19.dengine_sm.v1.GetRequest\x1a\x1a.dengine_sm.v1.GetResponse\x12?\n\x04Scan\x12\x1a.dengine_sm.v1.ScanRequest\x1a\x1b.dengine_sm.v1.ScanResponse\x12T\n\x0b\x43\x61llMachine\x12!.dengine_sm.v1.CallMachineRequest\x1a\".dengine_sm.v1.CallMachineResponse\x12N\n\nWatchQuery\x12 .dengine_sm.v1.WatchQueryRequest\x1a\x1c.dengine_sm.v1.CommandResult0\x01\x12\x45\n\x06Status\x12\x1c.dengine_sm.v1.StatusRequest\x1a\x1d.dengine_sm.v1.StatusResponse\x12W\n\x0cTakeSnapshot\x12\".dengine_sm.v1.TakeSnapshotRequest\x1a#.dengine_sm.v1.TakeSnapshotResponse\x12\x44\n\x06\x42\x61\x63kup\x12\x1c.dengine_sm.v1.BackupRequest\x1a\x1a.dengine_sm.v1.BackupPiece0\x01\x12Q\n\nDefragment\x12 .dengine_sm.v1.DefragmentRequest\x1a!.dengine_sm.v1.DefragmentResponse\x12K\n\x08ListJobs\x12\x1e.dengine_sm.v1.ListJobsRequest\x1a\x1f.dengine_sm.v1.ListJobsResponse\x12Q\n\nChangeJobs\x12 .dengine_sm.v1.ChangeJobsRequest\x1a!.dengine_sm.v1.ChangeJobsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19\x64\x65ngine_sm/api/node.proto\x12\rdengine_sm.v1\"$\n\x05LogId\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\";\n\x14\x41pplyCommandsRequest\x12\x11\n\tclient_id\x18\x01 \x01(\r\x12\x10\n\x08\x63ommands\x18\x02 \x03(\x0c\"e\n\rCommandResult\x12\r\n\x05index\x18\x01 \x01(\x04\x12\'\n\x07outcome\x18\x02 \x01(\x0e\x32\x16.dengine_sm.v1.Outcome\x12\x12\n\x05value\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_value\"F\n\x15\x41pplyCommandsResponse\x12-\n\x07results\x18\x01 \x03(\x0b\x32\x1c.dengine_sm.v1.CommandResult\"K\n\nGetRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12/\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x1a.dengine_sm.v1.Consistency\"#\n\x05Value\x12\x11\n\x04\x64\x61ta\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x42\x07\n\x05_data\"3\n\x0bGetResponse\x12$\n\x06values\x18\x01 \x03(\x0b\x32\x14.dengine_sm.v1.Value\"X\n\x12\x43\x61llMachineRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\targuments\x18\x02 \x03(\t\x12\r\n\x05query\x18\x03 \x01(\x0c\x12\x12\n\nonly_query\x18\x04 \x01(\x08\"Q\n\x13\x43\x61llMachineResponse\x12\x0c\n\x04text\x18\x01 \x01(\t\x12,\n\x06result\x18\x02 \x01(\x0b\x32\x1c.dengine_sm.v1.CommandResult\"\"\n\x11WatchQueryRequest\x12\r\n\x05query\x18\x01 \x01(\x0c\"\x96\x01\n\x0bScanRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x12\n\x05limit\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\x0bstart_after\x18\x03 \x01(\x0cH\x01\x88\x01\x01\x12/\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x1a.dengine_sm.v1.ConsistencyB\x08\n\x06_limitB\x0e\n\x0c_start_after\"&\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\"w\n\x0cScanResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.dengine_sm.v1.KeyValue\x12*\n\x0clast_applied\x18\x02 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x11\n\ttruncated\x18\x03 \x01(\x08\"\x0f\n\rStatusRequest\"a\n\x10SnapshotMetadata\x12+\n\rlast_included\x18\x01 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x10\n\x08\x63hecksum\x18\x02 \x01(\x0c\x12\x0e\n\x06\x66ormat\x18\x03 \x01(\t\"\xf1\x04\n\x0eStatusResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x62\x61\x63kend\x18\x02 \x01(\t\x12\x0f\n\x07running\x18\x03 \x01(\x08\x12*\n\x0clast_applied\x18\x04 \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x14\n\x0c\x63ommit_index\x18\x05 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x06 \x01(\x04\x12\x36\n\x08snapshot\x18\x07 \x01(\x0b\x32\x1f.dengine_sm.v1.SnapshotMetadataH\x00\x88\x01\x01\x12\x14\n\x07\x66\x61ilure\x18\x08 \x01(\tH\x01\x88\x01\x01\x12\x1c\n\x0fshared_log_json\x18\t \x01(\tH\x02\x88\x01\x01\x12\x19\n\x0cmachine_json\x18\n \x01(\tH\x03\x88\x01\x01\x12\x1f\n\x0elegacy_failure\x18\x0b \x01(\tB\x02\x18\x01H\x04\x88\x01\x01\x12\'\n\x16legacy_shared_log_json\x18\x0c \x01(\tB\x02\x18\x01H\x05\x88\x01\x01\x12)\n\x0blast_log_id\x18\r \x01(\x0b\x32\x14.dengine_sm.v1.LogId\x12\x14\n\x07\x65ntries\x18\x0e \x01(\x04H\x06\x88\x01\x01\x12\x11\n\tin_flight\x18\x0f \x01(\x04\x12\x13\n\x0bstate_bytes\x18\x10 \x01(\x04\x12&\n\x07history\x18\x11 \x01(\x0b\x32\x15.dengine_sm.v1.MomentB\x0b\n\t_snapshotB\n\n\x08_failureB\x12\n\x10_shared_log_jsonB\x0f\n\r_machine_jsonB\x11\n\x0f_legacy_failureB\x19\n\x17_legacy_shared_log_jsonB\n\n\x08_entries\"\x15\n\x13TakeSnapshotRequest\"I\n\x14TakeSnapshotResponse\x12\x31\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1f.dengine_sm.v1.SnapshotMetadata\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12\x14\n\x0c\x62\x65\x66ore_bytes\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x66ter_bytes\x18\x02 \x01(\x04\"\x0f\n\rBackupRequest\"\x1b\n\x0b\x42\x61\x63kupPiece\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"H\n\x06Moment\x12\x12\n\x05index\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x14\n\x07time_ms\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\x08\n\x06_indexB\n\n\x08_time_ms\"`\n\x12ReadHistoryRequest\x12$\n\x05since\x18\x01 \x01(\x0b\x32\x15.dengine_sm.v1.Moment\x12$\n\x05until\x18\x02 \x01(\x0b\x32\x15.dengine_sm.v1.Moment\"\x0e\n\x0cPurgeRequest\".\n\rPurgeResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06others\x18\x02 \x03(\t\".\n\x0fListJobsRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\t\"6\n\x10ListJobsResponse\x12\x12\n\nitems_json\x18\x01 \x03(\t\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\">\n\x11\x43hangeJobsRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x02 \x01(\t\x12\x0b\n\x03ids\x18\x03 \x03(\t\"\x14\n\x12\x43hangeJobsResponse*E\n\x0b\x43onsistency\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x00\x12\x18\n\x14\x43ONSISTENCY_EVENTUAL\x10\x01*h\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x13\n\x0fOUTCOME_APPLIED\x10\x01\x12\x14\n\x10OUTCOME_REJECTED\x10\x02\x12\x19\n\x11OUTCOME_DUPLICATE\x10\x03\x1a\x02\x08\x01\x32\xfb\x07\n\x0bNodeService\x12Z\n\rApplyCommands\x12#.dengine_sm.v1.ApplyCommandsRequest\x1a$.dengine_sm.v1.ApplyCommandsResponse\x12<\n\x03Get\x12\x19.dengine_sm.v1.GetRequest\x1a\x1a.dengine_sm.v1.GetResponse\x12?\n\x04Scan\x12\x1a.dengine_sm.v1.ScanRequest\x1a\x1b.dengine_sm.v1.ScanResponse\x12T\n\x0b\x43\x61llMachine\x12!.dengine_sm.v1.CallMachineRequest\x1a\".dengine_sm.v1.CallMachineResponse\x12N\n\nWatchQuery\x12 .dengine_sm.v1.WatchQueryRequest\x1a\x1c.dengine_sm.v1.CommandResult0\x01\x12\x45\n\x06Status\x12\x1c.dengine_sm.v1.StatusRequest\x1a\x1d.dengine_sm.v1.StatusResponse\x12W\n\x0cTakeSnapshot\x12\".dengine_sm.v1.TakeSnapshotRequest\x1a#.dengine_sm.v1.TakeSnapshotResponse\x12\x44\n\x06\x42\x61\x63kup\x12\x1c.dengine_sm.v1.BackupRequest\x1a\x1a.dengine_sm.v1.BackupPiece0\x01\x12N\n\x0bReadHistory\x12!.dengine_sm.v1.ReadHistoryRequest\x1a\x1a.dengine_sm.v1.BackupPiece0\x01\x12\x42\n\x05Purge\x12\x1b.dengine_sm.v1.PurgeRequest\x1a\x1c.dengine_sm.v1.PurgeResponse\x12Q\n\nDefragment\x12 .dengine_sm.v1.DefragmentRequest\x1a!.dengine_sm.v1.DefragmentResponse\x12K\n\x08ListJobs\x12\x1e.dengine_sm.v1.ListJobsRequest\x1a\x1f.dengine_sm.v1.ListJobsResponse\x12Q\n\nChangeJobs\x12 .dengine_sm.v1.ChangeJobsRequest\x1a!.dengine_sm.v1.ChangeJobsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,10 +37,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATUSRESPONSE'].fields_by_name['legacy_failure']._serialized_options = b'\030\001'
   _globals['_STATUSRESPONSE'].fields_by_name['legacy_shared_log_json']._loaded_options = None
   _globals['_STATUSRESPONSE'].fields_by_name['legacy_shared_log_json']._serialized_options = b'\030\001'
-  _globals['_CONSISTENCY']._serialized_start=2132
-  _globals['_CONSISTENCY']._serialized_end=2201
-  _globals['_OUTCOME']._serialized_start=2203
-  _globals['_OUTCOME']._serialized_end=2307
+  _globals['_CONSISTENCY']._serialized_start=2408
+  _globals['_CONSISTENCY']._serialized_end=2477
+  _globals['_OUTCOME']._serialized_start=2479
+  _globals['_OUTCOME']._serialized_end=2583
   _globals['_LOGID']._serialized_start=44
   _globals['_LOGID']._serialized_end=80
   _globals['_APPLYCOMMANDSREQUEST']._serialized_start=82
@@ -72,27 +72,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SNAPSHOTMETADATA']._serialized_start=1025
   _globals['_SNAPSHOTMETADATA']._serialized_end=1122
   _globals['_STATUSRESPONSE']._serialized_start=1125
-  _globals['_STATUSRESPONSE']._serialized_end=1710
-  _globals['_TAKESNAPSHOTREQUEST']._serialized_start=1712
-  _globals['_TAKESNAPSHOTREQUEST']._serialized_end=1733
-  _globals['_TAKESNAPSHOTRESPONSE']._serialized_start=1735
-  _globals['_TAKESNAPSHOTRESPONSE']._serialized_end=1808
-  _globals['_DEFRAGMENTREQUEST']._serialized_start=1810
-  _globals['_DEFRAGMENTREQUEST']._serialized_end=1829
-  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1831
-  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1894
-  _globals['_BACKUPREQUEST']._serialized_start=1896
-  _globals['_BACKUPREQUEST']._serialized_end=1911
-  _globals['_BACKUPPIECE']._serialized_start=1913
-  _globals['_BACKUPPIECE']._serialized_end=1940
-  _globals['_LISTJOBSREQUEST']._serialized_start=1942
-  _globals['_LISTJOBSREQUEST']._serialized_end=1988
-  _globals['_LISTJOBSRESPONSE']._serialized_start=1990
-  _globals['_LISTJOBSRESPONSE']._serialized_end=2044
-  _globals['_CHANGEJOBSREQUEST']._serialized_start=2046
-  _globals['_CHANGEJOBSREQUEST']._serialized_end=2108
-  _globals['_CHANGEJOBSRESPONSE']._serialized_start=2110
-  _globals['_CHANGEJOBSRESPONSE']._serialized_end=2130
-  _globals['_NODESERVICE']._serialized_start=2310
-  _globals['_NODESERVICE']._serialized_end=3181
+  _globals['_STATUSRESPONSE']._serialized_end=1750
+  _globals['_TAKESNAPSHOTREQUEST']._serialized_start=1752
+  _globals['_TAKESNAPSHOTREQUEST']._serialized_end=1773
+  _globals['_TAKESNAPSHOTRESPONSE']._serialized_start=1775
+  _globals['_TAKESNAPSHOTRESPONSE']._serialized_end=1848
+  _globals['_DEFRAGMENTREQUEST']._serialized_start=1850
+  _globals['_DEFRAGMENTREQUEST']._serialized_end=1869
+  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1871
+  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1934
+  _globals['_BACKUPREQUEST']._serialized_start=1936
+  _globals['_BACKUPREQUEST']._serialized_end=1951
+  _globals['_BACKUPPIECE']._serialized_start=1953
+  _globals['_BACKUPPIECE']._serialized_end=1980
+  _globals['_MOMENT']._serialized_start=1982
+  _globals['_MOMENT']._serialized_end=2054
+  _globals['_READHISTORYREQUEST']._serialized_start=2056
+  _globals['_READHISTORYREQUEST']._serialized_end=2152
+  _globals['_PURGEREQUEST']._serialized_start=2154
+  _globals['_PURGEREQUEST']._serialized_end=2168
+  _globals['_PURGERESPONSE']._serialized_start=2170
+  _globals['_PURGERESPONSE']._serialized_end=2216
+  _globals['_LISTJOBSREQUEST']._serialized_start=2218
+  _globals['_LISTJOBSREQUEST']._serialized_end=2264
+  _globals['_LISTJOBSRESPONSE']._serialized_start=2266
+  _globals['_LISTJOBSRESPONSE']._serialized_end=2320
+  _globals['_CHANGEJOBSREQUEST']._serialized_start=2322
+  _globals['_CHANGEJOBSREQUEST']._serialized_end=2384
+  _globals['_CHANGEJOBSRESPONSE']._serialized_start=2386
+  _globals['_CHANGEJOBSRESPONSE']._serialized_end=2406
+  _globals['_NODESERVICE']._serialized_start=2586
+  _globals['_NODESERVICE']._serialized_end=3605
 # @@protoc_insertion_point(module_scope)

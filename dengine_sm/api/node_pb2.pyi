@@ -148,7 +148,7 @@ class SnapshotMetadata(_message.Message):
     def __init__(self, last_included: _Optional[_Union[LogId, _Mapping]] = ..., checksum: _Optional[bytes] = ..., format: _Optional[str] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("name", "backend", "running", "last_applied", "commit_index", "first_index", "snapshot", "failure", "shared_log_json", "machine_json", "legacy_failure", "legacy_shared_log_json", "last_log_id", "entries", "in_flight", "state_bytes")
+    __slots__ = ("name", "backend", "running", "last_applied", "commit_index", "first_index", "snapshot", "failure", "shared_log_json", "machine_json", "legacy_failure", "legacy_shared_log_json", "last_log_id", "entries", "in_flight", "state_bytes", "history")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BACKEND_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
@@ -165,6 +165,7 @@ class StatusResponse(_message.Message):
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     STATE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     name: str
     backend: str
     running: bool
@@ -181,7 +182,8 @@ class StatusResponse(_message.Message):
     entries: int
     in_flight: int
     state_bytes: int
-    def __init__(self, name: _Optional[str] = ..., backend: _Optional[str] = ..., running: bool = ..., last_applied: _Optional[_Union[LogId, _Mapping]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ..., failure: _Optional[str] = ..., shared_log_json: _Optional[str] = ..., machine_json: _Optional[str] = ..., legacy_failure: _Optional[str] = ..., legacy_shared_log_json: _Optional[str] = ..., last_log_id: _Optional[_Union[LogId, _Mapping]] = ..., entries: _Optional[int] = ..., in_flight: _Optional[int] = ..., state_bytes: _Optional[int] = ...) -> None: ...
+    history: Moment
+    def __init__(self, name: _Optional[str] = ..., backend: _Optional[str] = ..., running: bool = ..., last_applied: _Optional[_Union[LogId, _Mapping]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ..., failure: _Optional[str] = ..., shared_log_json: _Optional[str] = ..., machine_json: _Optional[str] = ..., legacy_failure: _Optional[str] = ..., legacy_shared_log_json: _Optional[str] = ..., last_log_id: _Optional[_Union[LogId, _Mapping]] = ..., entries: _Optional[int] = ..., in_flight: _Optional[int] = ..., state_bytes: _Optional[int] = ..., history: _Optional[_Union[Moment, _Mapping]] = ...) -> None: ...
 
 class TakeSnapshotRequest(_message.Message):
     __slots__ = ()
@@ -214,6 +216,34 @@ class BackupPiece(_message.Message):
     DATA_FIELD_NUMBER: _ClassVar[int]
     data: bytes
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
+
+class Moment(_message.Message):
+    __slots__ = ("index", "time_ms")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    time_ms: int
+    def __init__(self, index: _Optional[int] = ..., time_ms: _Optional[int] = ...) -> None: ...
+
+class ReadHistoryRequest(_message.Message):
+    __slots__ = ("since", "until")
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
+    since: Moment
+    until: Moment
+    def __init__(self, since: _Optional[_Union[Moment, _Mapping]] = ..., until: _Optional[_Union[Moment, _Mapping]] = ...) -> None: ...
+
+class PurgeRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class PurgeResponse(_message.Message):
+    __slots__ = ("index", "others")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    OTHERS_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    others: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, index: _Optional[int] = ..., others: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListJobsRequest(_message.Message):
     __slots__ = ("kind", "after")

@@ -8,7 +8,7 @@ import re
 import ssl
 from base64 import b64encode
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
@@ -461,10 +461,17 @@ class Client:
 
         That takes the time that it needs, whatever `timeout_s` is.
         """
+        async with aclosing(self._pieces(node_pb.BackupRequest())) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def _pieces(self, request: Message) -> AsyncGenerator[bytes]:
+        """Yield the bytes from the streaming method that a request is named after."""
         await self.status()  # goes on to a server that answers
         async with AsyncExitStack() as stack:
-            call = await self.servers.stream(SERVICE + "Backup", stack)
-            await call.send(node_pb.BackupRequest().SerializeToString())
+            method = type(request).__name__.removesuffix("Request")
+            call = await self.servers.stream(SERVICE + method, stack)
+            await call.send(request.SerializeToString())
             call.end()
             async for piece in call:
                 yield node_pb.BackupPiece.FromString(piece).data
@@ -479,6 +486,8 @@ class Client:
 
 # For `connect`, which encodes calls in its callers' threads.
 execute_encoded, query_encoded = Client._execute, Client._query
+# For the commands of operators.
+call_service, stream_pieces = Client._call, Client._pieces
 
 
 async def send_keyed(client: Client, command: bytes) -> ApplyResult:

@@ -513,6 +513,24 @@ def segment_paths(directory: Path) -> list[Path]:
     return sorted(directory.glob("[0-9]" * 20 + ".log"))
 
 
+def first_id(directory: Path) -> LogId:
+    """Return the id of the entry before a log's first."""
+    return _read_header(segment_paths(directory)[0]).before
+
+
+def time_at(directory: Path, index: int) -> int:
+    """Return the time of an entry; if the log does not tell, that of the next one, or 0."""
+    paths = segment_paths(directory)
+    at = bisect_right(paths, directory / f"{index + 1:020}.log")
+    if not at:
+        raise PurgedError(f"the log begins after index {index}")
+    segment = _read_header(paths[at - 1])
+    if segment.before.index == index and segment.times[0]:
+        return segment.times[0]
+    blocks = read_segment(segment, max(index, segment.first_index))
+    return next((block.times[0][0] for block in blocks), 0)
+
+
 def is_unfinished(path: Path) -> bool:
     """Tell whether a file is what a crash left of a new log that had no segment yet."""
     if path.name == "SYNCED":

@@ -43,7 +43,7 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
 from dengine_sm.node.serving import read_machine, wait_applied
 from dengine_sm.rpc import Later, RpcError, Status
-from dengine_sm.server import _jobs
+from dengine_sm.server import _jobs, _past
 
 T = TypeVar("T")
 
@@ -432,6 +432,14 @@ class Calls:
         before = self._node.state_bytes()
         await self._node.defragment()
         return node_pb.DefragmentResponse(before_bytes=before, after_bytes=self._node.state_bytes())
+
+    async def ReadHistory(self, call: Any) -> None:
+        """Send a snapshot, and the entries after it."""
+        await _past.send_history(self._node, call)
+
+    async def Purge(self, _: node_pb.PurgeRequest) -> node_pb.PurgeResponse:
+        """Erase the history."""
+        raise NotImplementedError
 
     async def Backup(self, call: Any) -> None:
         """Take a snapshot, and send it as a tar archive."""

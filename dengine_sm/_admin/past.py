@@ -1,0 +1,239 @@
+"""The retained history: a snapshot and the log after it give the state at any position.
+
+All of it is read beside a node that may be running, and nothing is changed.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import tzinfo
+from pathlib import Path
+from typing import Protocol
+
+import attrs
+
+from dengine_sm._admin.backup import unpack_backup
+from dengine_sm._base.moments import Moment, shown
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError
+from dengine_sm.files import storage_errors
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.files import first_id, segment_paths, time_at
+from dengine_sm.log.tail import Tail
+from dengine_sm.node.formats import stored_formats
+from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+
+OLDEST = Moment(-1)
+"""Stands for the beginning of the retained history."""
+
+
+class OutsideHistoryError(ConfigError):
+    """A moment is not in the retained history."""
+
+
+@attrs.frozen
+class Point:
+    """A position, and the time of its entry; 0 if that is not known."""
+
+    index: int
+    time_ms: int
+
+    def shown(self, zone: tzinfo | None = None) -> str:
+        """Return both, as people read them."""
+        return f"position {self.index}" + (f" ({shown(self.time_ms, zone)})" * bool(self.time_ms))
+
+
+class Source(Protocol):
+    """Snapshots and a log."""
+
+    @property
+    def format(self) -> str:
+        """That of the machine's snapshots; empty if it is not known."""
+
+    def starts(self) -> list[LogId]:
+        """Return the states from which the log goes on, oldest first; `ZERO` is the empty one."""
+
+    def time_at(self, start: LogId) -> int:
+        """Return the time of a start; if that is not known, of the entry after it, or 0."""
+
+    def snapshot(self, start: LogId) -> PublishedSnapshot | None:
+        """Return the verified snapshot of a start."""
+
+    def blocks(self, start: LogId) -> Iterator[EntryBlock]:
+        """Yield the entries after a start, at least all that were acknowledged."""
+
+
+@attrs.frozen
+class Stretch:
+    """A snapshot, or the empty state, and the entries that lead from it to a position."""
+
+    snapshot: PublishedSnapshot | None
+    blocks: Iterator[EntryBlock]
+    """Read once."""
+    format: str
+    first: Point
+    """The position that was asked for; the snapshot may be older."""
+    last: Point
+    oldest: Point
+    """Where the retained history begins."""
+
+
+def stretch_of(source: Source, since: Moment | None, until: Moment | None) -> Stretch:
+    """Return what leads to the state at a moment, by way of an earlier one.
+
+    Args:
+        source: has the history.
+        since: None for the same as `until`. If it is before the history, that begins it.
+        until: None for the present.
+
+    Raises:
+        OutsideHistoryError, StorageError, SnapshotError: there is no such stretch.
+    """
+    with _read_errors():
+        if not (starts := source.starts()):
+            raise StorageError(
+                "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
+            )
+        oldest = Point(starts[0].index, source.time_at(starts[0]))
+        last = _point(source, starts, until)
+        if last is None or (until and _is_after(until, last)):
+            assert until is not None
+            newest = _point(source, starts, None) or oldest
+            raise OutsideHistoryError(
+                f"{until} is outside the retained history, which reaches from "
+                f"{oldest.shown(until.zone)} to {newest.shown(until.zone)}"
+            )
+        first = last if since is None else _point(source, starts, since) or oldest
+        first = min(first, last, key=lambda point: point.index)
+        *older, start = (one for one in starts if one.index <= first.index)
+        while True:
+            try:
+                snapshot = source.snapshot(start)
+                break
+            except SnapshotError:
+                if not older:
+                    raise
+                start = older.pop()
+        format = snapshot.metadata.format if snapshot else source.format
+        return Stretch(snapshot, _blocks(source, start, last.index), format, first, last, oldest)
+
+
+def _is_after(moment: Moment, last: Point) -> bool:
+    if moment.time_ms is None:
+        return moment.index != last.index
+    return moment.time_ms > max(last.time_ms, time.time_ns() // 10**6)
+
+
+def _point(source: Source, starts: list[LogId], moment: Moment | None) -> Point | None:
+    """Return the last position up to a moment; None if the history begins after that."""
+
+    def has_passed(index: int, time_ms: int) -> bool:
+        if moment is None:
+            return False
+        return time_ms > moment.time_ms if moment.time_ms is not None else index > moment.index  # type: ignore[operator]  # one is set
+
+    for start in reversed(starts):
+        found = start.index, source.time_at(start)
+        if has_passed(*found):
+            continue
+        for block in source.blocks(start):
+            if not has_passed(block.last_id.index, block.times[-1][0]):
+                found = block.last_id.index, block.times[-1][0]
+                continue
+            for index, (time_ms, _) in enumerate(block.times, block.first_index):
+                if has_passed(index, time_ms):
+                    return Point(*found)
+                found = index, time_ms
+        return Point(*found)
+    return None
+
+
+def _blocks(source: Source, start: LogId, last: int) -> Iterator[EntryBlock]:
+    if start.index == last:
+        return
+    with _read_errors():
+        for block in source.blocks(start):
+            yield EntryBlock.of(block[: last + 1 - block.first_index])
+            if block.last_id.index >= last:
+                return
+        raise PurgedError(f"the log ends before position {last}")
+
+
+@contextmanager
+def _read_errors() -> Iterator[None]:
+    try:
+        yield
+    except PurgedError as exc:
+        raise StorageError(f"the history has changed while it was read ({exc}); try again") from exc
+
+
+class InDirectory:
+    """The history in a data directory with the log `embedded`, in use or not."""
+
+    def __init__(self, path: Path) -> None:
+        self._log = path / "log"
+        if not segment_paths(self._log):
+            raise ConfigError(
+                f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
+                "cluster, name a running node or its configuration"
+            )
+        self.format = stored_formats(path).get(path / "STATE", "")
+        listed = SnapshotStore(path / "snapshots").list()
+        self._snapshots = {one.metadata.last_included: one for one in listed}
+
+    def starts(self) -> list[LogId]:
+        """Return the snapshots that the log reaches."""
+        first = first_id(self._log).index
+        return sorted(one for one in (LogId.ZERO, *self._snapshots) if one.index >= first)
+
+    def time_at(self, start: LogId) -> int:
+        """Read it in the log."""
+        return time_at(self._log, start.index)
+
+    def snapshot(self, start: LogId) -> PublishedSnapshot | None:
+        """Verify it."""
+        if found := self._snapshots.get(start):
+            found.verify()
+        return found
+
+    def blocks(self, start: LogId) -> Iterator[EntryBlock]:
+        """Read the log up to its synced end."""
+        return Tail(self._log, start).read()
+
+
+class InBackup:
+    """A backup is a history of one position."""
+
+    def __init__(self, path: Path, scratch: Path) -> None:
+        with storage_errors(path, "read"), open(path, "rb") as stream:
+            try:
+                self._snapshot = unpack_backup(stream, scratch / "backup")
+            except SnapshotError as exc:
+                raise SnapshotError(f"{path}: {exc}", path=path) from exc
+        self.format = self._snapshot.metadata.format
+
+    def starts(self) -> list[LogId]:
+        """Return its position."""
+        return [self._snapshot.metadata.last_included]
+
+    def time_at(self, start: LogId) -> int:
+        """Return 0: it is not known."""
+        return 0
+
+    def snapshot(self, start: LogId) -> PublishedSnapshot | None:
+        """Return it."""
+        return self._snapshot
+
+    def blocks(self, start: LogId) -> Iterator[EntryBlock]:
+        """Yield nothing."""
+        return iter(())
+
+
+def source_at(path: Path, scratch: Path) -> Source:
+    """Return the history in a data directory or a backup, which is unpacked into `scratch`."""
+    if not path.exists():
+        raise ConfigError(f"{path}: does not exist; expected a data directory or a backup")
+    return InDirectory(path) if path.is_dir() else InBackup(path, scratch)

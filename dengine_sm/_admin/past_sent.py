@@ -1,0 +1,64 @@
+"""Sends a `Stretch` from a node to a command, as CBOR items, each after its size.
+
+[format, first, last, oldest]             the points as [index, time]
+bytes                                     a piece of the snapshot's tar archive
+[first index, term, times, commands]      a block
+null                                      the end
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import attrs
+
+from dengine_sm._admin.backup import unpack_backup
+from dengine_sm._admin.past import Point, Stretch
+from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import StorageError
+from dengine_sm.snapshots import send_files
+
+_PIECE_BYTES = 1 << 20
+
+
+def pieces_of(stretch: Stretch) -> Iterator[bytes]:
+    """Yield what `stretch_in` reads."""
+    points = map(attrs.astuple, (stretch.first, stretch.last, stretch.oldest))
+    archive = send_files(stretch.snapshot.directory) if stretch.snapshot else ()
+    blocks = ([one.first_index, one.term, one.times, one.payloads] for one in stretch.blocks)
+    items: Iterator[Any] = chain([[stretch.format, *points]], archive, blocks, [None])
+    for item in map(encode, items):
+        data = len(item).to_bytes(8, "big") + item
+        yield from (data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES))
+
+
+def stretch_in(file: BinaryIO, scratch: Path) -> Stretch:
+    """Return the stretch in a file, which must stay open; the snapshot goes into `scratch`."""
+    items, snapshot = _items(file), None
+    format, *points = next(items)
+    with open(scratch / "sent.tar", "w+b") as archive:
+        while type(item := next(items, None)) is bytes:
+            archive.write(item)
+        if archive.tell():
+            archive.seek(0)
+            snapshot = unpack_backup(archive, scratch / "snapshots")
+    (scratch / "sent.tar").unlink()
+    blocks = (
+        EntryBlock(index, term, [*map(tuple, times)], commands)
+        for index, term, times, commands in chain([item] if item else [], items)
+    )
+    return Stretch(snapshot, blocks, format, *(Point(*one) for one in points))
+
+
+def _items(file: BinaryIO) -> Iterator[Any]:
+    while True:
+        size = int.from_bytes(file.read(8), "big")
+        if not size or len(data := file.read(size)) < size:
+            raise StorageError("the node has sent only a part of its history; try again")
+        if (item := decode_prefix(data)) is None:
+            return
+        yield item
