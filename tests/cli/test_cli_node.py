@@ -299,6 +299,9 @@ def test_a_second_node_is_refused(node: RunningNode, tmp_path: Path) -> None:
     )
     assert port.returncode == exit_codes.CONFIG
     assert "cannot listen on" in port.stderr
+    unit = (Path(__file__).parents[2] / "deploy/dengine-sm.service").read_text().splitlines()
+    restarts = [line for line in unit if line.startswith(("Restart", "SuccessExitStatus"))]
+    assert restarts == ["Restart=on-failure", "RestartSec=5"]  # the port can become free
 
 
 def test_a_full_disk_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
