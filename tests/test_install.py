@@ -176,6 +176,12 @@ def test_no_install_line_takes_our_names_from_an_index():
                 assert all((ROOT / one).is_dir() for one in folders if one.startswith("."))
 
 
+def test_the_image_has_every_plugin():
+    installed = re.findall(r"\./plugins/(\S+)", (ROOT / "deploy/Containerfile").read_text())
+
+    assert [one["name"] for one in PLUGINS] == installed
+
+
 def test_plugins_have_the_version_of_the_core():
     names = sorted([*bundled_plugins(), "legacy"])
     assert [one["name"] for one in PLUGINS] == [f"dengine-sm-{one}" for one in names]
