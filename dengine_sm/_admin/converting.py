@@ -132,13 +132,14 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
     records = _empty_history(state.compacted)
     for place, value in database.bucket(b"key"):
         revision, entry = int.from_bytes(place[:8], "big"), Message(value)
-        stored = stored_key(entry.data(1))
+        # `etcdutl snapshot restore --bump-revision` writes a row that has only a revision.
+        stored = stored_key(key) if (key := entry.data(1)) else _NO_KEY
         if revision > state.revision + 1:  # a history with a gap cannot be replayed
             state.compacted, records = revision, []
         if revision >= max(state.compacted, 2):
             records.append((revision, stored, rows.get(stored)))
         state.revision = max(state.revision, revision)
-        if place[17:] == b"t":  # a tombstone
+        if stored == _NO_KEY or place[17:] == b"t":  # 't' marks a tombstone
             rows.pop(stored, None)
         else:
             header = revision, revision - entry.number(2), entry.number(4), entry.number(6)

@@ -8,6 +8,7 @@ import http.client
 import io
 import json
 import os
+import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -21,9 +22,11 @@ from support.etcd import run_etcd
 from support.nodes import node_on
 
 from dengine_sm._admin.backup import check_backup, restore
+from dengine_sm._admin.bolt import database
 from dengine_sm._base.clock import ManualClock
 from dengine_sm.cli import main
 from dengine_sm.errors import RevisionError, SnapshotError
+from dengine_sm.etcd.kv import key_value
 from dengine_sm.etcd.snapshot import snapshot
 from dengine_sm.kv import GrantLease, KeyValue, Lease, Put, Range, RevokeLease, encode_command
 from dengine_sm.node import Node
@@ -54,6 +57,30 @@ async def test_our_own_export_is_restored(tmp_path: Path, revision: int) -> None
         assert await node.lease(9) == Lease(9, 60_000, 60_000, tuple(e.key for e in entries[1::2]))
         await node.propose(encode_command(RevokeLease(9)))
         assert await node.count() == 1000
+        await node.take_snapshot()
+
+
+@pytest.mark.parametrize("later", [0, 1])
+async def test_a_bump_by_etcdutl_is_a_revision_without_a_key(tmp_path: Path, later: int) -> None:
+    def place(revision: int) -> bytes:
+        return struct.pack(">QcQ", revision, b"_", 0)
+
+    entries = [KeyValue(b"%d" % n, b"v", n, n, 1, 0) for n in (2, 2003)[: 1 + later]]
+    rows = {place(one.mod_revision): key_value(one).SerializeToString() for one in entries}
+    rows |= {place(1002): b"", place(2002): b""}
+    meta = [(b"scheduledCompactRev", place(2002))]
+    data = database({b"key": sorted(rows.items()), b"meta": meta})
+
+    restore(io.BytesIO(data + hashlib.sha256(data).digest()), tmp_path)
+
+    async with node_on(tmp_path, "journal") as node:
+        assert await node.revisions() == (2002 + later, 2002)
+        assert await node.count() == len(entries)
+        assert [*(await node.range(ALL)).entries] == entries
+        await put(node, 100, 1)
+        assert [*(await node.range(Range(b"\0", b"\0", revision=2002))).entries] == entries[:1]
+        _, events = await anext(node.events(2002))
+        assert [one.key for one in events] == [b"2003"] * later + [b"100"]
         await node.take_snapshot()
 
 
