@@ -35,7 +35,10 @@ from typing_extensions import TypeAliasType
 from dengine_sm import Machine, Rejected, command
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._compat.machine_values import released_codec
+from dengine_sm.application._runtime.stored import json_in
 from dengine_sm.application._types import records
+from dengine_sm.application._types.json_writing import stored_json_of
+from dengine_sm.application._types.shapes import unfolded
 from dengine_sm.application._types.values import (
     JSON,
     MAX_NESTING,
@@ -222,6 +225,25 @@ def test_every_reference_of_a_schema_has_its_component(hint: Any) -> None:
     text = json.dumps([json_schema(type_of(hint, {}), components), components], allow_nan=False)
 
     assert {*components} == {*re.findall(r'"#/components/schemas/(\w+)"', text)}
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        *EXAMPLES,
+        (Login, Login(password="hidden")),
+        (dict[pydantic.SecretStr, int], {pydantic.SecretStr(text): 1 for text in ("a", "b", "")}),
+        (dict[int | str, set[int | None]], {1: {10, 9, None}, "1": set()}),
+        (list[Literal[Size.SMALL, b"\xff", 3]], [Size.SMALL, b"\xff", 3]),
+        (tuple[datetime, Decimal], (NOON.astimezone(ZoneInfo("Asia/Tokyo")), Decimal("1.50"))),
+    ],
+)
+def test_a_shape_alone_gives_the_json_of_a_dump(hint: Any, value: Any) -> None:
+    type_, expected = type_of(hint, {}), json.dumps(stored_json_of(value))
+
+    observed = json_in(unfolded(type_.shape()), call_codec(type_).encode(value))
+
+    assert json.dumps(observed) == expected.replace("eMail", "mail")  # only the class has aliases
 
 
 SEEDED = settings(

@@ -1,0 +1,217 @@
+"""Reads a state by its stored schema alone, without the application's code.
+
+Fields have their stored names: what `StoredAs` or an alias calls them is only in the code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from dengine_sm._base.codec import decode_prefix
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.containers import StateDict, StateList
+from dengine_sm.application._containers.table import Table
+from dengine_sm.application._model.schema import container_of
+from dengine_sm.application._types.json_text import dumps
+from dengine_sm.application._types.json_writing import _order, stored_json_of
+from dengine_sm.application._types.models import EXTRA
+from dengine_sm.application._types.scalars import SCALARS
+from dengine_sm.application._types.shapes import Shape, member_in, unfolded
+from dengine_sm.application._types.widening import kind_of, widened
+from dengine_sm.errors import ConfigError, CorruptionError
+from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage.rows import Rows
+
+MASK = "**********"
+"""What pydantic shows of a secret."""
+
+_SCALARS = {cls.__name__: codec.decode for cls, codec in SCALARS.items()}
+
+
+# Values
+
+
+def json_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
+    """Return stored data in the form that `stored_json_of` gives its value.
+
+    Args:
+        shape: a graph, as `unfolded` returns it.
+        data: decoded CBOR.
+        reveals: secrets are not masked.
+    """
+    if data is None:
+        return None
+    if (kind := shape["kind"]) == "union":
+        name, data = member_in(shape, data)
+        return json_in(shape["members"][name], data, reveals=reveals)
+    if kind == "JSON":
+        return data["j"] if type(data) is dict else data
+    if "fields" in shape:
+        return _record(shape, data, reveals)
+    if kind == "dict of any":
+        return _object(shape, data, reveals)
+    if "parts" in shape:
+        parts = shape["parts"] * len(data) if kind.endswith("any") else shape["parts"]
+        items = [json_in(*pair, reveals=reveals) for pair in zip(parts, data, strict=True)]
+        return sorted(items, key=_order) if shape["name"] in ("set", "frozenset") else items
+    return stored_json_of(scalar_in(shape, data, reveals=reveals))
+
+
+def scalar_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
+    """Return a value without parts: a built-in one as it is, and any other as text."""
+    if decode := _SCALARS.get(kind := kind_of(shape)):
+        return decode(data if kind == shape["kind"] else widened(kind, data))
+    if kind == "enum":
+        return data
+    if kind == "flag":
+        return "|".join(map(str, data or [0]))
+    if kind == "literal":
+        return data["e"].partition(".")[2] if type(data) is dict else data
+    if type(data) is list:  # of a subclass of `str`
+        return data[0]
+    # A shape has only the name of the class, and a subclass of `SecretStr` may have any.
+    return data if reveals or not data or kind.endswith("Url") else MASK
+
+
+def fields_of(shape: Shape) -> dict[str, Shape]:
+    """Return the fields of a record, without the private attributes of a pydantic model."""
+    fields = shape["fields"]
+    names: Any = shape.get("order", fields)
+    return {name: fields[name] for name in names if name[:1] != "_" or "unset" not in shape}
+
+
+def filled(shape: Shape, data: dict[str, Any]) -> dict[str, Any]:
+    """Return the data of a record without dropped fields, and with those that were added since."""
+    if dropped := shape.get("dropped"):  # a new field may have the name of one
+        data = {name: one for name, one in data.items() if name not in dropped}
+    return data | shape["fills"] | data if shape["fills"] else data
+
+
+def is_root(shape: Shape) -> bool:
+    """Tell whether a shape is that of a `RootModel`, which stands for its only field."""
+    return "unset" in shape and fields_of(shape).keys() == {"root"}
+
+
+def _record(shape: Shape, data: dict[str, Any], reveals: bool) -> Any:
+    fields = fields_of(shape)
+    found = {
+        name: json_in(fields[name], one, reveals=reveals)
+        for name, one in filled(shape, data).items()
+        if name in fields
+    }
+    if "unset" not in shape:
+        return found
+    extra = found.pop(EXTRA, {})
+    return found["root"] if is_root(shape) else found | extra | found
+
+
+def _object(shape: Shape, data: list[list[Any]], reveals: bool) -> Any:
+    """Return an object; or pairs, if the keys as text could not be told apart."""
+    keys, values = shape["parts"]
+    pairs = [
+        [json_in(keys, key, reveals=reveals), json_in(values, value, reveals=reveals)]
+        for key, value in data
+    ]
+    found = {key if type(key) is str else dumps(key): value for key, value in pairs}
+    raw = (member_in(keys, key)[1] if keys["kind"] == "union" else key for key, _ in data)
+    is_binary = any(type(key) is bytes and type(stored_json_of(key)) is dict for key in raw)
+    return pairs if is_binary or len(found) < len(pairs) else found
+
+
+# Fields
+
+
+class _Packed(layout.Column):
+    """Leaves a value as it is stored: its stamp, then CBOR."""
+
+    def _unpack(self, row: bytes) -> bytes:
+        return row
+
+
+_PACKED = _Packed(layout.PLAIN.codec)
+
+
+class StoredField:
+    """A field of a state.
+
+    Args:
+        rows: of the whole state.
+        name: the stored one.
+        entry: of the field in the schema.
+        version: of the schema.
+    """
+
+    def __init__(self, rows: Rows, name: str, entry: dict[str, Any], version: int) -> None:
+        self.name, self.version = name, version
+        self.kind = container_of(entry)
+        """`Table`, `dict`, `set` or `list`; None for a single value."""
+        *keys, self.shape = map(unfolded, entry["types"])
+        self.key_shape: Shape | None = keys[0] if keys else None
+        """That of a list is `int`; a set and a single value have none."""
+        self._rows, self._key = Overlay(rows), layout.field_key(name)
+        self._stamps = {entry["stamp"]: (version, self.shape)} | {
+            stamp: (since, unfolded(shape)) for stamp, (since, shape) in entry["earlier"].items()
+        }
+        arguments = self._rows, self._key, _PACKED
+        self.container: Any = None
+        """Reads the rows; its keys and values stay packed. That of a set is a dict."""
+        if self.kind == "list":
+            self.container, self.key_shape = StateList(*arguments), {"kind": "int", "name": "int"}
+        elif self.kind:
+            self.container = (Table if self.kind == "Table" else StateDict)(
+                *arguments, keys=_PACKED
+            )
+
+    @property
+    def size(self) -> int:
+        """The number of `items`."""
+        return len(self.container) if self.kind else 1
+
+    def unpack(self, packed: bytes) -> tuple[int, Shape, Any]:
+        """Return the version, shape and data of a value; an earlier version awaits a converter."""
+        return *self._stamps[packed[0]], decode_prefix(packed[1:])
+
+    def items(self) -> Iterator[tuple[Any, Shape, Any]]:
+        """Yield the data of each key, with the shape and the data of its value.
+
+        A shape other than `shape` has the same fields, of which the data may lack some.
+
+        Raises:
+            ConfigError: a value is not converted yet, which only the application's code can do.
+        """
+        for key, packed in self._packed_items():
+            version, shape, data = self.unpack(packed)
+            if version != self.version:
+                raise ConfigError(
+                    f"{self.name}: at this position, values of version {version} are still being "
+                    f"converted to version {self.version}, which needs the application's code; "
+                    "choose a moment before the deploy, or after the node has converted them"
+                )
+            yield key, shape, data
+
+    def _packed_items(self) -> Iterator[tuple[Any, bytes]]:
+        if self.kind is None:
+            if (row := self._rows.get(self._key)) is None:
+                raise CorruptionError(f"the row of the field {self.name!r} is missing")
+            return iter([(None, row)])
+        if self.kind == "list":
+            return enumerate(self.container)
+        if self.kind == "set":
+            return ((None, packed) for packed in self.container)
+        return ((decode_prefix(key[1:]), packed) for key, packed in self.container.items())
+
+
+def version_in(rows: Rows) -> int | None:
+    """Return the version in force; None before the first deploy."""
+    version: int | None = layout.read(rows, layout.SCHEMA, {}).get("version")
+    return version
+
+
+def fields_in(rows: Rows) -> dict[str, StoredField]:
+    """Return the fields of a state by their stored names."""
+    schema = layout.read(rows, layout.SCHEMA, {"fields": {}})
+    return {
+        name: StoredField(rows, name, entry, schema["version"])
+        for name, entry in schema["fields"].items()
+    }
