@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -13,6 +14,7 @@ import attrs
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message_factory import GetMessageClass
 
+from dengine_sm.etcd._long import convert_answer
 from dengine_sm.etcd.messages import SERVICES
 from dengine_sm.etcd.services import VERSION
 from dengine_sm.etcd.space import Space
@@ -64,7 +66,7 @@ _HTTP_STATUSES = {
 _MOST_COMMAS = 10_000
 """In a body, which bounds its values: converting them keeps the event loop busy."""
 _LONG_BYTES = 256 << 10
-"""Longer responses are converted in a thread."""
+"""Longer responses are converted in a thread, and in parts."""
 _SPACE = re.compile(r"\s*")
 _LINE_BREAK = re.compile(r"[\r\n]")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
@@ -177,11 +179,21 @@ class Gateway:
         handler = self._unary.get(call.path)
         if handler is None:
             raise RpcError(Status.UNIMPLEMENTED, f"no method {call.path!r}")
+        is_converted = False
+
+        def convert(data: bytes) -> bytes:
+            nonlocal is_converted
+            is_converted, text = True, io.BytesIO()
+            text.writelines(_json_parts(called.output_type, memoryview(data)))
+            return text.getvalue()
+
+        convert_answer.set(convert)
         response = handler(request, call)
         data = response if isinstance(response, bytes) else await response
-        if len(data) > _LONG_BYTES:
-            return await asyncio.to_thread(lambda: _json(200, _decode(called, data)))
-        return _json(200, _decode(called, data))
+        if not is_converted:
+            is_long = len(data) > _LONG_BYTES
+            data = await asyncio.to_thread(convert, data) if is_long else convert(data)
+        return 200, _JSON, data
 
 
 async def _stream(handler: StreamHandler, call: Any, called: Any) -> AsyncIterator[bytes]:
@@ -198,7 +210,7 @@ async def _stream(handler: StreamHandler, call: Any, called: Any) -> AsyncIterat
     task = asyncio.create_task(run())
     try:
         while type(response := await call.responses.get()) is bytes:
-            yield _line({"result": _decode(called, response)})
+            yield _line({"result": _decode(called.output_type, response)})
         if response is not None:
             yield _line({"error": _describe(response)})
     finally:
@@ -246,9 +258,46 @@ def _check_bytes(kind: Any, value: Any) -> None:
                     value[name] = text
 
 
-def _decode(called: Any, data: bytes) -> dict[str, Any]:
-    response = GetMessageClass(called.output_type).FromString(data)
-    return MessageToDict(response, preserving_proto_field_name=True)
+def _decode(kind: Any, data: bytes) -> dict[str, Any]:
+    return MessageToDict(GetMessageClass(kind).FromString(data), preserving_proto_field_name=True)
+
+
+def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
+    """Yield a message as JSON. At once, a long one would take eight times its size."""
+    if len(data) <= _LONG_BYTES:
+        yield _line(_decode(kind, bytes(data)))[:-1]
+        return
+    plain, at = bytearray(), 0
+    inner: dict[int, list[tuple[int, int]]] = {}
+    while at < len(data):
+        first = at
+        tag, at = _varint(data, at)
+        number, at = _varint(data, at)  # etcd's messages have only varints and lengths
+        start, at = at, at + (number if tag & 7 else 0)
+        if kind.fields_by_number[tag >> 3].message_type is None:
+            plain += data[first:at]
+        else:
+            inner.setdefault(tag >> 3, []).append((start, at))
+    members = _line(_decode(kind, bytes(plain)))[1:-2]
+    yield b"{" + members
+    for count, (number, places) in enumerate(sorted(inner.items())):
+        field = kind.fields_by_number[number]
+        is_list = not field.has_presence
+        yield b"," * bool(members or count) + f'"{field.name}":'.encode() + b"[" * is_list
+        for index, (start, end) in enumerate(places):
+            yield b"," * (index > 0)
+            yield from _json_parts(field.message_type, data[start:end])
+        yield b"]" * is_list
+    yield b"}"
+
+
+def _varint(data: memoryview, at: int) -> tuple[int, int]:
+    """Return the number at a position, and the position after it."""
+    number = shift = 0
+    while data[at] > 0x7F:
+        number |= (data[at] & 0x7F) << shift
+        at, shift = at + 1, shift + 7
+    return number | data[at] << shift, at + 1
 
 
 def _line(value: Any) -> bytes:

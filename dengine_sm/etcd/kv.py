@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from dengine_sm.api import encode_long
@@ -21,6 +21,7 @@ from dengine_sm.kv import (
     TransactionAnswer,
 )
 from dengine_sm.kv.commands import Operation
+from dengine_sm.kv.results import Answer
 from dengine_sm.rpc import RpcError, Status
 
 _MOST_OPERATIONS = 128
@@ -30,6 +31,9 @@ _SORT_TARGETS = ("key", "version", "create", "mod", "value")
 _RELATIONS = ("=", ">", "<", "!=")
 _TARGETS = ("version", "create", "mod", "value", "lease")
 _OPERANDS = ("version", "create_revision", "mod_revision", "value", "lease")
+_PART_KEYS = 256
+_RESPONSE_FIELDS = {RangeAnswer: 1, PutAnswer: 2, DeleteAnswer: 3, TransactionAnswer: 4}
+"""Of `ResponseOp`."""
 
 
 # Requests
@@ -216,3 +220,40 @@ def transaction_response(answer: TransactionAnswer, header: Any = None) -> Any:
                 )
         responses.append(response)
     return pb.TxnResponse(header=header, succeeded=answer.succeeded, responses=responses)
+
+
+def encode_in_parts(answer: Answer, header: Any) -> list[bytes]:
+    """Return a long answer as etcd's, encoded. As one message it would be copied at each level."""
+    match answer:
+        case RangeAnswer():
+            rest = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
+            parts = [pb.RangeResponse(kvs=one).SerializeToString() for one in _cut(answer.entries)]
+        case DeleteAnswer():
+            rest = pb.DeleteRangeResponse(header=header, deleted=answer.deleted)
+            parts = [
+                pb.DeleteRangeResponse(prev_kvs=one).SerializeToString()
+                for one in _cut(answer.previous)
+            ]
+        case TransactionAnswer():
+            rest, parts = pb.TxnResponse(header=header, succeeded=answer.succeeded), []
+            for one in answer.answers:
+                revision = 0 if isinstance(one, TransactionAnswer) else one.revision
+                inner = encode_in_parts(one, pb.ResponseHeader(revision=revision))
+                parts += _as_field(3, _as_field(_RESPONSE_FIELDS[type(one)], inner))
+        case _:
+            assert isinstance(answer, PutAnswer)
+            rest, parts = put_response(answer, header), []
+    return [rest.SerializeToString(), *parts]
+
+
+def _cut(entries: Sequence[KeyValue]) -> Iterator[list[Any]]:
+    return (_key_values(entries[at : at + _PART_KEYS]) for at in range(0, len(entries), _PART_KEYS))
+
+
+def _as_field(number: int, parts: list[bytes]) -> list[bytes]:
+    """Put the tag and the length before an encoded message."""
+    head, size = bytearray([number << 3 | 2]), sum(map(len, parts))
+    while size > 0x7F:
+        head.append(size & 0x7F | 0x80)
+        size >>= 7
+    return [bytes([*head, size]), *parts]

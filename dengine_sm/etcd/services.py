@@ -17,13 +17,14 @@ import attrs
 from google.protobuf.text_format import MessageToString
 
 from dengine_sm.contract import ApplyResult, ReadConsistency
-from dengine_sm.errors import RevisionError
+from dengine_sm.etcd._long import LongAnswers, repeats_keys, transact_and_read
 from dengine_sm.etcd.auth import Auth, Logins
 from dengine_sm.etcd.errors import error, rejection
 from dengine_sm.etcd.kv import (
     delete_of,
     delete_response,
     encode_entry,
+    encode_in_parts,
     encode_range,
     put_of,
     put_response,
@@ -41,7 +42,6 @@ from dengine_sm.etcd.store import Store, number_of, value_of
 from dengine_sm.etcd.watch import WatchStream
 from dengine_sm.kv import (
     Compact,
-    Delete,
     DeleteAnswer,
     GrantLease,
     KeepAlive,
@@ -57,7 +57,7 @@ from dengine_sm.kv import (
 )
 from dengine_sm.kv.commands import encode_put
 from dengine_sm.kv.reads import operations_in
-from dengine_sm.kv.results import TOO_LARGE
+from dengine_sm.kv.results import TOO_LARGE, Answer
 from dengine_sm.node import Node
 from dengine_sm.node.serving import read_barrier
 from dengine_sm.rpc import Later, RpcError, Status
@@ -65,8 +65,6 @@ from dengine_sm.rpc import Later, RpcError, Status
 VERSION = "3.7.0"
 """The etcd whose behaviour ours has; clients choose by it what they use."""
 _SHORT_RANGE_BYTES = 64 << 10
-_PAGE_BYTES = 1 << 30
-"""Most that a range with a limit returns: Kubernetes asks for 10,000 objects of any size."""
 _TRANSACTION_BYTES = 32 << 20
 """A transaction that writes may return so much, so one that only reads may, too."""
 _CHUNK_BYTES = 1 << 20
@@ -91,8 +89,9 @@ class Etcd(Recipes, Auth):
     Args:
         node: runs a key-value machine; may stop and start meanwhile.
         logins: checks passwords.
-        max_answer_bytes: that a range without a limit may have; more is refused.
-        wait_for_room: returns when an answer that is larger than that can be sent.
+        max_answer_bytes: above which an answer is oversized; those are sent one at a time.
+        wait_for_room: returns when an oversized answer can be sent.
+        max_range_bytes: of the keys and values in an oversized answer; more is refused.
     """
 
     def __init__(
@@ -101,11 +100,12 @@ class Etcd(Recipes, Auth):
         logins: Logins,
         max_answer_bytes: int,
         wait_for_room: Callable[[], Awaitable[None]],
+        max_range_bytes: int = 1 << 30,
     ) -> None:
-        self._wait_for_room = wait_for_room
-        self._large_page = asyncio.Lock()
+        self._long = LongAnswers(max_answer_bytes, wait_for_room)
         self._max_answer_bytes = max_answer_bytes
-        self._long_range = asyncio.Lock()
+        self._max_range_bytes = max(max_range_bytes, max_answer_bytes)
+        self._hashing = asyncio.Lock()
         self._logins = logins
         self._node = node
         self._store = Store(node)
@@ -166,16 +166,10 @@ class Etcd(Recipes, Auth):
             del answer  # see `encode_long`
             return await asyncio.to_thread(encode_range, response, entries)
 
-        most = self._max_answer_bytes
-        async with self._long_range:  # one at a time takes little memory, and time from others
-            encoded = await encode(most)
-        if encoded is None and wanted.limit and most < _PAGE_BYTES:
-            async with self._large_page:
-                encoded = await encode(most := _PAGE_BYTES)
-                await self._wait_for_room()
+        encoded = await self._long.make(encode, most := self._max_range_bytes)
         if encoded is None:
             advice = "lower the limit" if wanted.limit else "set a limit"
-            text = f"the range has more than {most} bytes: {advice}"
+            text = f"the range has more than {most} bytes: {advice}, or raise max_range_bytes"
             raise RpcError(Status.RESOURCE_EXHAUSTED, text)
         return encoded
 
@@ -238,34 +232,31 @@ class Etcd(Recipes, Auth):
         try:
             (answer,) = (await self._store.transact(delete)).answers
         except RpcError as exc:
-            if not delete.returns_previous or exc.message != rejection(TOO_LARGE).message:
-                raise
-            return await self._delete_large(delete)
+            return await self._transact_large(exc, Transaction((), (delete,)), is_delete=True)
         assert isinstance(answer, DeleteAnswer)
         return delete_response(answer, self._store.header(answer.revision))
 
-    async def _delete_large(self, delete: Delete) -> bytes:
-        """Delete more than the result of a log entry can return, and read it from the history."""
-        keys, most = Range(delete.key, delete.end), self._max_answer_bytes
-        async with self._long_range:
-            if (await self._node.range(keys, max_bytes=most)).more:
-                raise rejection(TOO_LARGE)
-            (answer,) = (await self._store.transact(Delete(delete.key, delete.end))).answers
-            assert isinstance(answer, DeleteAnswer)
-            if answer.deleted:
-                try:
-                    before = attrs.evolve(keys, revision=answer.revision - 1)
-                    previous = (await self._node.range(before, consistency=_EVENTUAL)).entries
-                except RevisionError as exc:
-                    text = "the keys are deleted, but their values were compacted meanwhile"
-                    raise RpcError(Status.INTERNAL, text) from exc
-                answer = attrs.evolve(answer, previous=previous)
-            return await self._encode(delete_response, answer)
+    async def _transact_large(
+        self, refusal: RpcError, transaction: Transaction, *, is_delete: bool = False
+    ) -> bytes:
+        """Execute a transaction that the log refused for the size of its answer; else raise."""
+        if refusal.message != rejection(TOO_LARGE).message or repeats_keys(transaction):
+            raise refusal
 
-    async def _encode(self, respond: Callable[[Any, Any], Any], answer: Any) -> bytes:
+        async def encode(max_bytes: int) -> bytes | None:
+            answer = await transact_and_read(self._store, transaction, max_bytes)
+            if answer is None:
+                return None
+            return await self._encode(answer.answers[0] if is_delete else answer)
+
+        if encoded := await self._long.make_oversized(encode, self._max_range_bytes):
+            return encoded
+        raise refusal
+
+    async def _encode(self, answer: Answer) -> bytes:
         """Encode a long answer in a thread."""
         header = self._store.header(answer.revision)
-        return await asyncio.to_thread(lambda: respond(answer, header).SerializeToString())
+        return await asyncio.to_thread(lambda: b"".join(encode_in_parts(answer, header)))
 
     async def Txn(self, request: Any) -> Any:
         """Execute a transaction; one that only reads bypasses the log."""
@@ -275,7 +266,10 @@ class Etcd(Recipes, Auth):
             is_eventual = {one.request_range.serializable for one in operations} == {True}
             with suppress(NotImplementedError):
                 return await self._read_transaction(transaction, consistency_of(is_eventual))
-        answer = decode_answer(await self._store.execute(transaction))
+        try:
+            answer = decode_answer(await self._store.execute(transaction))
+        except RpcError as exc:
+            return await self._transact_large(exc, transaction)
         assert isinstance(answer, TransactionAnswer)
         return transaction_response(answer, self._store.header(answer.revision))
 
@@ -285,9 +279,14 @@ class Etcd(Recipes, Auth):
         read = partial(self._node.read_transaction, transaction, consistency=consistency)
         if answer := await read(_SHORT_RANGE_BYTES):
             return transaction_response(answer, self._store.header(answer.revision))
-        async with self._long_range:
-            if answer := await read(max(self._max_answer_bytes, _TRANSACTION_BYTES)):
-                return await self._encode(transaction_response, answer)
+
+        async def encode(max_bytes: int) -> bytes | None:
+            answer = await read(max_bytes)
+            return None if answer is None else await self._encode(answer)
+
+        most = self._max_answer_bytes if repeats_keys(transaction) else self._max_range_bytes
+        if encoded := await self._long.make(encode, max(most, _TRANSACTION_BYTES)):
+            return encoded
         raise rejection(TOO_LARGE)
 
     async def Compact(self, request: Any) -> Any:
@@ -436,7 +435,7 @@ class Etcd(Recipes, Auth):
     async def HashKV(self, request: Any) -> Any:
         """Return a checksum of all keys as of a revision."""
         everything = Range(b"\0", b"\0", revision=max(0, request.revision))
-        async with self._long_range:
+        async with self._hashing:
             answer = await self._node.range(everything)
             revision, entries = answer.revision, [*answer.entries]
             del answer  # see `encode_long`

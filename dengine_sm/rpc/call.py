@@ -295,8 +295,8 @@ class Call(Stream):
     def _answer_slowly(self, message: bytes, request: bytes | None) -> None:
         if self.is_closed or self.ending:
             return
-        unread, limit = self.connection.unsent_bytes, self.connection.limits.output_bytes
-        is_long = len(message) > MAX_FRAME and unread > 0
+        unread, limit = self.connection.backlog_bytes, self.connection.limits.output_bytes
+        is_long = len(message) > MAX_FRAME and self.connection.unsent_bytes > 0
         if is_long and request is not None and self.connection.is_full:
             self._request = request
             self.connection.late[self] = None

@@ -15,6 +15,8 @@ from dengine_sm.rpc.stream import Stream
 
 _WRITE = 256 << 10
 """Bytes to send at once."""
+_VIEW_SHARE = 8
+"""The rest of a message is copied when it is less than this part: a view keeps all its bytes."""
 _GATHERED = 50
 """Writes that wait for the end of a turn of the event loop, at most."""
 _RENEW_BYTES = MAX_WINDOW // 4
@@ -419,6 +421,11 @@ class Connection(asyncio.Protocol, Generic[H]):
             self.loop.call_soon(self._answer_late)
 
     @property
+    def backlog_bytes(self) -> int:
+        """The unsent bytes that count against `output_bytes`."""
+        return self.unsent_bytes
+
+    @property
     def is_full(self) -> bool:
         """Whether the peer has to read before it gets another long answer."""
         return self.unsent_bytes > 0 and self._total.unsent > self.limits.output_bytes // 4
@@ -461,6 +468,8 @@ class Connection(asyncio.Protocol, Generic[H]):
             self.write(FRAME_HEAD.pack(size << 8, 0, stream.id))
             self.write(data)
             if stream.unsent:
+                if _VIEW_SHARE * len(stream.unsent) < len(memoryview(stream.unsent.obj)):
+                    stream.unsent = memoryview(bytes(stream.unsent))
                 self._make_ready(stream)
             else:
                 self.drop_unsent(stream)  # an empty view keeps all its bytes

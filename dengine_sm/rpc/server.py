@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+import time
 from collections.abc import Mapping
 from typing import Self
+
+import attrs
 
 from dengine_sm.rpc.call import Call, Handler, Request, StreamHandler, parse_request
 from dengine_sm.rpc.connection import Connection
@@ -17,6 +20,24 @@ from dengine_sm.rpc.messages import RpcError, Status
 from dengine_sm.rpc.stream import Stream
 from dengine_sm.rpc.unix import path_in
 from dengine_sm.rpc.web import Http1Connection, Http1Reader, WebCall, WebHandler, not_found
+
+_SLOWEST_BYTES_PER_S = 4 << 20
+"""At which a client may read an oversized answer while others wait."""
+
+
+@attrs.frozen
+class _Oversized:
+    """An answer of more than a quarter of `output_bytes`."""
+
+    sender: ServerConnection | Http1Connection
+    rest: Stream | Http1Connection
+    size: int
+    deadline: float
+
+    @property
+    def unsent_bytes(self) -> int:
+        rest = self.rest
+        return len(rest.unsent) if isinstance(rest, Stream) else min(self.size, rest.unsent_bytes)
 
 
 class ServerConnection(Connection[Request]):
@@ -67,8 +88,13 @@ class ServerConnection(Connection[Request]):
 
     def send(self, stream: Stream, data: bytes) -> None:
         """Send data, and make room for it before."""
-        self._server.make_room(self, len(data))
+        self._server.make_room(self, len(data), stream)
         super().send(stream, data)
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The unsent bytes, without those of the server's one oversized answer."""
+        return self._server.backlog_bytes(self)
 
     def cancel(self) -> None:
         """Cancel the calls; their clients are told."""
@@ -114,7 +140,7 @@ class Server:
         self.connections: set[ServerConnection | Http1Connection | _Door] = set()
         self._ssl_context = ssl_context
         self._listener: Listener | None = None
-        self._oversized: tuple[ServerConnection | Http1Connection, int] | None = None
+        self._oversized: _Oversized | None = None
         self._ticking: asyncio.TimerHandle | None = None
         self._one_closed = asyncio.Event()
 
@@ -175,31 +201,48 @@ class Server:
         if sum(one.unsent_bytes for one in stalled) > self.limits.output_bytes // 4:
             max(stalled, key=lambda one: one.unsent_bytes).abort()
 
-    def make_room(self, sender: ServerConnection | Http1Connection, size: int) -> None:
+    def make_room(
+        self, sender: ServerConnection | Http1Connection, size: int, stream: Stream | None = None
+    ) -> None:
         """Close the connection that leaves most unread, if there is too much of it.
 
         One oversized answer at a time does not count, or it could never be delivered.
         """
         unsent, limit = self.memory.unsent, self.limits.output_bytes
         if unsent > limit and unsent - self._oversized_bytes() > limit:
-            max(self.connections, key=lambda one: one.unsent_bytes).abort()
-        if size > limit // 4 and size > self._oversized_bytes():
-            self._oversized = sender, size
+            max(self.connections, key=self.backlog_bytes).abort()
+        if size > limit // 4:
+            rest = sender if isinstance(sender, Http1Connection) else stream
+            present = self._present_oversized()
+            if rest is not None and (present is None or size > present.size):
+                allowed_s = self.limits.unread_s + size / _SLOWEST_BYTES_PER_S
+                self._oversized = _Oversized(sender, rest, size, time.monotonic() + allowed_s)
+
+    def _present_oversized(self) -> _Oversized | None:
+        """Return the oversized answer until its last byte is sent, which keeps all in memory."""
+        one = self._oversized
+        if one is not None and not (one.sender in self.connections and one.unsent_bytes):
+            self._oversized = None
+        return self._oversized
 
     def _oversized_bytes(self) -> int:
-        if self._oversized is not None:
-            sender, size = self._oversized
-            if sender in self.connections and sender.unsent_bytes > self.limits.output_bytes // 4:
-                return min(size, sender.unsent_bytes)
-            self._oversized = None
-        return 0
+        one = self._present_oversized()
+        return 0 if one is None else one.unsent_bytes
+
+    def backlog_bytes(self, connection: ServerConnection | Http1Connection | _Door) -> int:
+        """Return the unsent bytes of a connection, without those of the oversized answer."""
+        is_sender = self._oversized is not None and self._oversized.sender is connection
+        return connection.unsent_bytes - (self._oversized_bytes() if is_sender else 0)
 
     async def wait_for_room(self) -> None:
-        """Return when no answer of more than a quarter of `output_bytes` is being sent."""
+        """Return when no oversized answer is being sent; disconnect a reader that is too slow."""
         while True:
             await asyncio.sleep(0.05)  # first, so that an answer that was just returned is seen
-            if not self._oversized_bytes():
+            one = self._present_oversized()
+            if one is None:
                 return
+            if one.sender.stalled_s > self.limits.unread_s or time.monotonic() > one.deadline:
+                one.sender.abort()
 
     def forget(self, connection: ServerConnection | Http1Connection | _Door) -> None:
         """Take note that a connection is closed."""

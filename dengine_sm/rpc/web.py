@@ -96,7 +96,8 @@ class WebCall(Call):
         if request.method == "HEAD":
             return
         if isinstance(body, bytes):
-            await self.send_data(body)
+            if not self.is_closed:  # without waiting, which would keep all of it in memory
+                self.connection.send(self, body)
             return
         try:
             async for part in body:
@@ -210,6 +211,7 @@ class Http1Connection:
                     with self._while_connected():
                         answer = await _answer(self._server.web, *request)
                     await self._send(request[0], answer)
+                    del answer  # it can be large, and the connection idle for long
                     self._memory.release(self._memory.held)
                     if self._http.our_state is self._http.their_state is h11.DONE:
                         self._http.start_next_cycle()

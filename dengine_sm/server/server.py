@@ -65,6 +65,7 @@ class NodeServer:
             the server listens.
         max_request_bytes: of a request; a larger one is refused.
         max_answer_bytes: of what is read at once; more is refused.
+        max_range_bytes: of the keys and values in an answer to an etcd client, if that is more.
         access: encrypts, and checks who is calling.
     """
 
@@ -82,6 +83,7 @@ class NodeServer:
         advertise: str | None = "",
         max_request_bytes: int = 4 << 20,
         max_answer_bytes: int = 20 << 20,
+        max_range_bytes: int = 1 << 30,
         access: Access | None = None,
     ) -> None:
         self.address = listen
@@ -94,7 +96,9 @@ class NodeServer:
         self._following: asyncio.Task[None] | None = None
         self._traffic = Traffic()
         self._monitoring = Monitoring(node, self._traffic)
-        self._etcd = Etcd(node, self._access, max_answer_bytes, self._wait_for_room)
+        self._etcd = Etcd(
+            node, self._access, max_answer_bytes, self._wait_for_room, max_range_bytes
+        )
         self._calls = Calls(node, self._etcd.feed, self._etcd.space, max_answer_bytes)
         self._server: rpc.Server | None = None
 

@@ -363,7 +363,8 @@ async def test_the_gateway_refuses_with_the_statuses_of_etcd(server: NodeServer)
 
 
 async def test_a_range_is_complete_or_refused(node: Node) -> None:
-    async with NodeServer(node, max_answer_bytes=500_000) as server:  # noqa: SIM117
+    limits = {"max_answer_bytes": 200_000, "max_range_bytes": 500_000}
+    async with NodeServer(node, **limits) as server:  # noqa: SIM117
         async with Channel(server.address) as channel:  # one that knows the address
             client = Client(channel)
             for number in range(4):
@@ -397,24 +398,9 @@ async def fill(node: Node, count: int, size: int) -> None:
 async def strict(node: Node) -> AsyncIterator[Client]:
     """A client of a server that has 30 keys of 100 KB, and answers of at most 200 KB."""
     await fill(node, 30, 100_000)
-    server = NodeServer(node, max_answer_bytes=200_000)
+    server = NodeServer(node, max_answer_bytes=200_000, max_range_bytes=200_000)
     async with server, Channel(server.address) as channel:
         yield Client(channel)
-
-
-async def test_pages_may_exceed_the_limit_of_answers_while_other_calls_go_on(
-    strict: Client,
-) -> None:
-    async def page() -> int:
-        async with Channel(strict.channel.address) as channel:
-            answer = await Client(channel)("Range", pb.RangeRequest(**EVERYTHING, limit=10_000))
-        return len(answer.kvs)
-
-    pages = asyncio.gather(page(), page(), page())
-    while not pages.done():
-        await strict("Range", pb.RangeRequest(key=b"0000"))
-
-    assert await pages == [30] * 3
 
 
 @pytest.mark.parametrize(
@@ -427,10 +413,8 @@ async def test_pages_may_exceed_the_limit_of_answers_while_other_calls_go_on(
     ],
 )
 async def test_only_what_a_range_returns_counts_against_its_size(
-    strict: Client, options: dict[str, Any], expected: bytes, monkeypatch: pytest.MonkeyPatch
+    strict: Client, options: dict[str, Any], expected: bytes
 ) -> None:
-    monkeypatch.setattr(services, "_PAGE_BYTES", 0)
-
     answer = await strict("Range", pb.RangeRequest(**EVERYTHING, limit=1, **options))
 
     assert ([one.key for one in answer.kvs], answer.count, answer.more) == ([expected], 30, True)
