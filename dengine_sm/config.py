@@ -112,6 +112,16 @@ class SnapshotSection:
     """A snapshot is due when the log since the last one exceeds this, and that one's size."""
 
 
+@attrs.frozen
+class HistorySection:
+    """`[history]`: how far back snapshots and log reach; without a limit, two snapshots."""
+
+    max_age_s: float = attrs.field(default=0.0, validator=ge(0))
+    """Keep the history for so long, such as `30d`, unless it exceeds `max_bytes`."""
+    max_bytes: int = attrs.field(default=0, validator=ge(0))
+    """Keep so much of snapshots and log, such as `10GB`, unless it is older than `max_age_s`."""
+
+
 def host_and_port(_section: Any, attribute: Any, value: str) -> None:
     """Accept `HOST:PORT`; an IPv6 host stands in brackets.
 
@@ -225,6 +235,7 @@ class NodeConfig:
     log: LogSection = attrs.field(factory=LogSection)
     snapshot: SnapshotSection = SnapshotSection()
     server: ServerSection = ServerSection()
+    history: HistorySection = HistorySection()
 
 
 def load_config(

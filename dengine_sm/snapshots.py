@@ -185,6 +185,10 @@ class PublishedSnapshot:
     directory: Path
     size_bytes: int
 
+    def files(self) -> list[Path]:
+        """Return its files, without those that others may have added."""
+        return _own_files(self.directory)
+
     def verify(self) -> None:
         """Read everything and compare it with the checksum.
 
@@ -270,8 +274,8 @@ class SnapshotStore:
                 logger.warning("this snapshot is not used: %s", exc)
         return sorted(found, key=lambda one: one.metadata.last_included, reverse=True)
 
-    def keep(self, count: int) -> int:
-        """Delete what is older than the newest snapshots; only sound ones count.
+    def keep(self, count: int, also: PublishedSnapshot | None = None) -> int:
+        """Delete what is older than the newest snapshots, and than `also`; only sound ones count.
 
         Returns:
             The index that the oldest one kept ends with; 0 if there are fewer.
@@ -286,6 +290,8 @@ class SnapshotStore:
                 break
         else:
             return 0
+        if also is not None and also.directory < snapshot.directory:
+            snapshot = also
         with storage_errors(self.directory, "delete old snapshots"):
             for path in self.paths():
                 if path < snapshot.directory:

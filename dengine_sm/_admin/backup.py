@@ -7,7 +7,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -99,6 +99,19 @@ def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> Sn
         StorageError: the directory holds data already, or the disk refused.
         ConfigError: the revision cannot be bumped.
     """
+    with filling(data_dir) as (directory, store):
+        snapshot = unpack_backup(backup, store.directory)
+        if bump_revision:
+            snapshot = with_bumped_revision(
+                snapshot, bump_revision, store.directory, is_entry=False
+            )
+        create_log(directory.log, snapshot.metadata.last_included, (0, 0))
+        return snapshot.metadata
+
+
+@contextmanager
+def filling(data_dir: Path) -> Iterator[tuple[DataDirectory, SnapshotStore]]:
+    """Lock a new or empty data directory for a restore; after an error it is empty again."""
     with closing(DataDirectory(data_dir)) as directory:
         with storage_errors(data_dir, "open"):
             if directory.is_empty():  # otherwise not even a lock file is written
@@ -110,15 +123,10 @@ def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> Sn
             )
         store = SnapshotStore(directory.snapshots)
         try:
-            snapshot = unpack_backup(backup, store.directory)
-            if bump_revision:
-                snapshot = with_bumped_revision(
-                    snapshot, bump_revision, store.directory, is_entry=False
-                )
-            metadata = snapshot.metadata
-            create_log(directory.log, metadata.last_included, (0, 0))
+            yield directory, store
         except BaseException:
-            for path in store.paths():  # so that it can be repeated
+            (data_dir / "STATE").unlink(missing_ok=True)
+            for path in store.paths():
                 remove_directory(path)
             store.open()
             with suppress(OSError):  # it is a link or a mount point, or has others' files
@@ -126,7 +134,6 @@ def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> Sn
             raise
         finally:
             hand_to_owner(data_dir)
-        return metadata
 
 
 def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:

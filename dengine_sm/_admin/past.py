@@ -5,6 +5,7 @@ All of it is read beside a node that may be running, and nothing is changed.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -28,6 +29,9 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 OLDEST = Moment(-1)
 """Stands for the beginning of the retained history."""
+_NO_START = "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
+
+logger = logging.getLogger("dengine_sm.snapshots")
 
 
 class OutsideHistoryError(ConfigError):
@@ -94,9 +98,7 @@ def stretch_of(source: Source, since: Moment | None, until: Moment | None) -> St
     """
     with _read_errors():
         if not (starts := source.starts()):
-            raise StorageError(
-                "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
-            )
+            raise StorageError(_NO_START)
         oldest = Point(starts[0].index, source.time_at(starts[0]))
         last = _point(source, starts, until)
         if last is None or (until and _is_after(until, last)):
@@ -108,17 +110,21 @@ def stretch_of(source: Source, since: Moment | None, until: Moment | None) -> St
             )
         first = last if since is None else _point(source, starts, since) or oldest
         first = min(first, last, key=lambda point: point.index)
-        *older, start = (one for one in starts if one.index <= first.index)
-        while True:
-            try:
-                snapshot = source.snapshot(start)
-                break
-            except SnapshotError:
-                if not older:
-                    raise
-                start = older.pop()
+        start, snapshot = sound_start(source, [one for one in starts if one.index <= first.index])
         format = snapshot.metadata.format if snapshot else source.format
         return Stretch(snapshot, _blocks(source, start, last.index), format, first, last, oldest)
+
+
+def sound_start(source: Source, starts: list[LogId]) -> tuple[LogId, PublishedSnapshot | None]:
+    """Return the last of some starts that is not damaged, with its snapshot."""
+    for start in reversed(starts):
+        try:
+            return start, source.snapshot(start)
+        except SnapshotError as exc:
+            if start == starts[0]:
+                raise
+            logger.warning("trying an older snapshot: %s", exc)
+    raise StorageError(_NO_START)
 
 
 def _is_after(moment: Moment, last: Point) -> bool:

@@ -49,11 +49,11 @@ def moment(given: At) -> Moment:
     """
     if isinstance(given, datetime):
         return _of_time(given)
-    if type(given) is int and given >= 0:
+    if type(given) is int and 0 <= given < 1 << 63:
         return Moment(given)
     if isinstance(given, str) and len(given) < 100:
         text = " ".join(inputs.unquote(given).split())
-        if text.isascii() and text.isdecimal():
+        if text.isascii() and text.isdecimal() and len(text) < 19:
             return Moment(int(text))
         if found := _relative(text.lower()) or _absolute(text):
             return _of_time(found)

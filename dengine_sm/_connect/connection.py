@@ -7,10 +7,14 @@ import math
 import ssl
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
 
+import attrs
+
 from dengine_sm._base.bridge import is_own_thread
+from dengine_sm._base.moments import At, moment
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.forwarded import Forwarded, NotLocalError
 from dengine_sm._connect.opener import Opener
@@ -25,6 +29,7 @@ from dengine_sm.application.internal import (
     decimals,
     own_method,
 )
+from dengine_sm.config import HistorySection
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ConfigError
 
@@ -48,6 +53,8 @@ def connect(
     ssl_context: ssl.SSLContext | None = None,
     readonly: bool = False,
     local_queries: bool | None = None,
+    at: int | str | datetime | None = None,
+    history: HistorySection | None = None,
 ) -> Connection[M]:
     """Return a blocking connection to a `Machine`; it opens at its first use.
 
@@ -64,6 +71,9 @@ def connect(
             never hosts, and changes no file. `where` is a directory, in use or not, or a backup.
         local_queries: whether queries run in the caller's process. By default they do where that
             takes little memory; True keeps a copy of the state if need be, False asks the host.
+        at: with `readonly`, show the state at a position or a time in the retained history, such
+            as `1234`, `"2030-01-31 14:05"` or `"10m ago"`. A time without a zone is local.
+        history: what a directory retains. The directory remembers it for all its processes.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
@@ -77,6 +87,8 @@ def connect(
         ssl_context=ssl_context,
         readonly=readonly,
         local_queries=local_queries,
+        at=at,
+        history=history,
     )
     return (_Reading if readonly else Connection)(machine, opener, timeout_s)
 
@@ -91,6 +103,8 @@ def connect_async(
     ssl_context: ssl.SSLContext | None = None,
     readonly: bool = False,
     local_queries: bool | None = None,
+    at: int | str | datetime | None = None,
+    history: HistorySection | None = None,
 ) -> AsyncConnection[M]:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
     opener = _opener(
@@ -102,6 +116,8 @@ def connect_async(
         ssl_context=ssl_context,
         readonly=readonly,
         local_queries=local_queries,
+        at=at,
+        history=history,
     )
     return (_AsyncReading if readonly else AsyncConnection)(machine, opener, timeout_s)
 
@@ -113,13 +129,15 @@ def _opener(
     *,
     readonly: bool,
     local_queries: bool | None,
+    at: At | None,
+    history: HistorySection | None,
     **settings: Any,
 ) -> Opener:
     if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
         raise TypeError(f"expected a subclass of Machine, observed {machine!r:.80}")
     if not 0 < timeout_s < threading.TIMEOUT_MAX:
         raise ConfigError(f"timeout_s: expected a finite, positive number, observed {timeout_s!r}")
-    place = resolve(where, may_be_file=readonly)
+    place = _with_past(resolve(where, may_be_file=readonly), readonly, at, history)
     if not isinstance(local_queries, bool | None) or (readonly and local_queries is False):
         expected = "True or None with readonly=True" if readonly else "True, False or None"
         raise ConfigError(f"local_queries: expected {expected}, observed {local_queries!r:.80}")
@@ -142,6 +160,26 @@ def _opener(
             f"{', '.join(given)}: only for addresses; file permissions protect {str(place.path)!r}"
         )
     return Opener(machine, place, new_client, local_queries)
+
+
+def _with_past(
+    place: Directory | tuple[str, ...], readonly: bool, at: At | None, history: object
+) -> Directory | tuple[str, ...]:
+    if at is not None and not readonly:
+        raise ConfigError("at: expected readonly=True as well")
+    if not isinstance(history, HistorySection | None):
+        raise ConfigError(f"history: expected a HistorySection, observed {history!r:.80}")
+    if history and (readonly or not isinstance(place, Directory) or place.is_configured):
+        raise ConfigError(
+            "history: only for the path of a directory, without readonly; a configuration has "
+            "[history]"
+        )
+    if not isinstance(place, Directory):
+        return place
+    try:
+        return attrs.evolve(place, at=None if at is None else moment(at), history=history)
+    except ValueError as exc:
+        raise ConfigError(f"at: {exc}") from None
 
 
 class _Base(Generic[M]):

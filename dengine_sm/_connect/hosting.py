@@ -37,7 +37,7 @@ from dengine_sm.files import storage_errors
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node.builder import ON
 from dengine_sm.node.directory import DataDirectory, stored_by
-from dengine_sm.node.serving import machine_of, share
+from dengine_sm.node.serving import machine_of, retain, share
 from dengine_sm.rpc import unix
 from dengine_sm.rpc.listener import Listener
 from dengine_sm.server import Access, NodeServer
@@ -255,6 +255,7 @@ class Hosting:
                 f"{self.directory.path}: holds {host.data_name}, not {self._code.data_name}"
             )
         self.presence.enter()
+        self.directory.keep_history()
         self._host_code, self._had_data = host, True
         self._1602308_until_s = 0.0 if CLASS in host.modules else math.inf
         self._is_superseded = host.supersedes(self._code)
@@ -316,6 +317,8 @@ class Hosting:
     async def _start(self, stack: AsyncExitStack) -> Node:
         node, servers = self._build(), list[NodeServer]()
         share(node, self)
+        if not self.directory.is_configured:
+            retain(node, self.directory.kept_history)
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free
@@ -338,6 +341,7 @@ class Hosting:
             sockets[0].parent.mkdir(mode=0o700, exist_ok=True)
             sockets[0].parent.chmod(0o700)
             self.presence.enter()
+            self.directory.keep_history()
             self.presence.count()
             for socket in sockets:
                 socket.unlink(missing_ok=True)

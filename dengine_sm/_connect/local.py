@@ -103,7 +103,8 @@ class LocalReader:
             NotLocalError: never for a read-only connection.
         """
         hosting, attempts = self._hosting, _ATTEMPTS
-        present, thread = PRESENT.set((time.time_ns() // 1_000_000, 0)), threading.get_ident()
+        now_ms = at.time_ms or 0 if (at := self._directory.at) else time.time_ns() // 1_000_000
+        present, thread = PRESENT.set((now_ms, 0)), threading.get_ident()
         try:
             self.running[thread] = None
             while True:
@@ -171,7 +172,7 @@ class LocalReader:
             state = TailedState(machine, path, own.state.view, lambda: own.state.is_open)
             return lambda: state
         if self._hosting is None:
-            return Replica(machine, path).current
+            return Replica(machine, path, at=self._directory.at).current
         if not (backend := stored_by(path)):
             raise NotLocalError  # the first host is starting
         if ON in backend and self._may_share:

@@ -14,19 +14,18 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._admin.backup import unpack_backup
+from dengine_sm._admin import past
 from dengine_sm._base.bridge import run_in_new_loop
 from dengine_sm._base.greenlets import separate_loops
+from dengine_sm._base.moments import Moment
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application import Application, Machine
 from dengine_sm.application.internal import ReadableState
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
-from dengine_sm.files import storage_errors
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.files import segment_paths
 from dengine_sm.log.tail import Tail
 from dengine_sm.node.formats import stored_formats
-from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage.memory import MemoryEngine
 
 _LOADS = 3
@@ -58,10 +57,17 @@ class Replica:
         machine: the class.
         path: of a data directory, in use or not, or of a backup.
         max_bytes: of memory.
+        at: the state stays that of this moment.
     """
 
-    def __init__(self, machine: type[Machine], path: Path, max_bytes: float = math.inf) -> None:
-        self._machine, self._path, self._max_bytes = machine, path, max_bytes
+    def __init__(
+        self,
+        machine: type[Machine],
+        path: Path,
+        max_bytes: float = math.inf,
+        at: Moment | None = None,
+    ) -> None:
+        self._machine, self._path, self._max_bytes, self._at = machine, path, max_bytes, at
         self._lock = threading.RLock()
         self._loaded: tuple[Application, Tail | None] | None = None
         self._loading: Future[tuple[Application, Tail | None]] | None = None
@@ -113,30 +119,17 @@ class Replica:
 
     def _load(self) -> tuple[Application, Tail | None]:
         path = self._path
-        if not path.exists():
-            raise ConfigError(f"{path}: does not exist; expected a data directory or a backup")
-        if path.is_file():
-            with (
-                tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch,
-                storage_errors(path, "read"),
-                open(path, "rb") as stream,
-            ):
-                try:
-                    return self._installed(unpack_backup(stream, Path(scratch))), None
-                except SnapshotError as exc:
-                    raise SnapshotError(f"{path}: {exc}", path=path) from exc
-        if not segment_paths(path / "log"):
-            raise ConfigError(
-                f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
-                "cluster, read a backup"
-            )
-        for snapshot in SnapshotStore(path / "snapshots").list():
-            try:
-                application = self._installed(snapshot)
-                return application, Tail(path / "log", snapshot.metadata.last_included)
-            except SnapshotError as exc:
-                logger.warning("trying an older snapshot: %s", exc)
-        return self._installed(None), Tail(path / "log")
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+            source = past.source_at(path, Path(scratch))
+            if self._at is not None:
+                stretch = past.stretch_of(source, None, self._at)
+                logger.info("%s: %s is %s", path, self._at, stretch.last.shown(self._at.zone))
+                application = self._installed(stretch.snapshot)
+                for block in stretch.blocks:
+                    _finish(application.apply_chunk(block))
+                return application, None
+            start, snapshot = past.sound_start(source, source.starts())
+            return self._installed(snapshot), Tail(path / "log", start) if path.is_dir() else None
 
     def _installed(self, snapshot: PublishedSnapshot | None) -> Application:
         path = self._path
@@ -151,7 +144,6 @@ class Replica:
         if snapshot is not None:
             if snapshot.size_bytes > self._max_bytes:
                 raise TooLargeError(f"the snapshot has {snapshot.size_bytes} bytes")
-            snapshot.verify()
             run_in_new_loop(
                 application.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
             )

@@ -5,14 +5,25 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
 import attrs
 
 from dengine_sm._base import inputs
-from dengine_sm.config import NodeConfig, NodeSection, ServerSection, SnapshotSection, load_config
-from dengine_sm.errors import ConfigError
+from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.moments import Moment
+from dengine_sm.config import (
+    HistorySection,
+    NodeConfig,
+    NodeSection,
+    ServerSection,
+    SnapshotSection,
+    load_config,
+)
+from dengine_sm.errors import ConfigError, StorageError
+from dengine_sm.files import read_file, write_file
 
 _REPLAYED_BYTES = 16 << 20
 """A takeover replays the log since the last snapshot; so much takes about a second."""
@@ -21,6 +32,7 @@ Where: TypeAlias = str | os.PathLike[str] | Sequence[str] | NodeConfig
 
 _PRIVATE = ".connect"
 """Nodes ignore names with a dot in their directory."""
+_HISTORY = "history"
 
 
 @attrs.frozen
@@ -30,6 +42,10 @@ class Directory:
     config: NodeConfig
     is_configured: bool
     """False if the caller gave only the path."""
+    at: Moment | None = None
+    """What a read-only connection shows in place of the present."""
+    history: HistorySection | None = None
+    """What the caller wants retained, beside a path."""
 
     @property
     def path(self) -> Path:
@@ -55,6 +71,19 @@ class Directory:
     def peers_socket(self) -> Path:
         """Where the host tells the other processes which code it runs."""
         return self.path / _PRIVATE / "peers"
+
+    def keep_history(self) -> None:
+        """Store the caller's retention, so that a host that was given only the path has it too."""
+        wanted = self.config.history if self.is_configured else self.history
+        if wanted is not None and wanted != attrs.evolve(self, history=None).kept_history():
+            with suppress(StorageError):  # another process may be writing the same
+                write_file(self.path / _PRIVATE / _HISTORY, encode(attrs.astuple(wanted)))
+
+    def kept_history(self) -> HistorySection:
+        """Return the retention that was stored last; without one, the caller's."""
+        with suppress(StorageError):
+            return HistorySection(*decode_prefix(read_file(self.path / _PRIVATE / _HISTORY)))
+        return self.history or HistorySection()
 
 
 def socket_of(data_dir: Path) -> Path:

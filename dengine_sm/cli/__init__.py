@@ -8,6 +8,7 @@ from dengine_sm._base.deprecation import loaded
 from dengine_sm.cli._cluster import cluster
 from dengine_sm.cli._jobs import tasks, timers
 from dengine_sm.cli._plan import plan
+from dengine_sm.cli._purge import purge
 from dengine_sm.cli.app import CommandGroup, example
 from dengine_sm.cli.backup import backup, restore, verify
 from dengine_sm.cli.client import call, cas, defrag, delete, get, put, query, scan, snapshot, status
@@ -41,7 +42,7 @@ def main() -> None:
 
 for _command in (
     *(run, recover, record, put, get, delete, cas, scan, call, query, load, dump, status, snapshot),
-    *(defrag, tasks, timers),
+    *(defrag, purge, tasks, timers),
     *(watch, lock, elect, lease),
     *(backup, verify, restore, plan, cluster),
     *(backends, check, conformance, new, config, user),

@@ -200,7 +200,7 @@ def seed(
         term = run_async(seed_log(log, snapshot))
     last = snapshot.metadata.last_included
     if archive and bump_revision is None:
-        _warn_of_old_revisions(snapshot.metadata, "seed a new log")
+        _warn_of_old_revisions(snapshot.metadata.format, "seed a new log")
     stream = getattr(options, "stream", None)  # scripts of earlier releases read it
     kind, name = ("stream", stream) if stream else ("log", engine)
     text = f"the {kind} {name!r} starts after {last}; start the nodes"

@@ -36,7 +36,7 @@ class Past:
     """Where the history is: in a directory, a backup or a configuration, or else at a node."""
 
     path: Path | None
-    ask: Ask
+    ask: Ask | None = None
 
     @contextmanager
     def stretch(self, since: Moment | None, until: Moment | None) -> Iterator[tuple[Stretch, Path]]:
@@ -46,6 +46,7 @@ class Past:
         with ExitStack() as stack:
             scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
             if self.path is None:
+                assert self.ask is not None
                 file = stack.enter_context(open(scratch / "sent", "w+b"))
                 with storage_errors(scratch, "write"):
                     self.ask(lambda client: _receive(client, since, until, file.write))

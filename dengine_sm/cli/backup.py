@@ -15,7 +15,8 @@ import click
 
 from dengine_sm._connect.where import socket_of
 from dengine_sm.cli import exit_codes
-from dengine_sm.cli._types import EXISTING_FILE, InputFile, OutputFile, UserPath, as_typed
+from dengine_sm.cli._past import Past, moment_option
+from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed
 from dengine_sm.cli.app import example, run_async
 from dengine_sm.cli.output import _progress, open_with_progress, print_json, print_result
 from dengine_sm.cli.run import load_node_config, machine_of_stopped
@@ -24,6 +25,7 @@ from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageL
 from dengine_sm.files import storage_errors, sync_path
 
 if TYPE_CHECKING:
+    from dengine_sm._base.moments import Moment
     from dengine_sm.config import NodeConfig
     from dengine_sm.contract import SnapshotMetadata
     from dengine_sm.snapshots import ByteStream
@@ -167,8 +169,8 @@ _bump_option = click.option(
 )
 
 
-def _warn_of_old_revisions(metadata: SnapshotMetadata, remedy: str) -> None:
-    if metadata.format.startswith("kv/"):
+def _warn_of_old_revisions(format: str, remedy: str) -> None:
+    if format.startswith("kv/"):
         click.echo(
             "warning: if the store was changed after this backup, its revisions are used again: "
             f"fencing tokens repeat, and watchers miss changes. To prevent that, {remedy} with "
@@ -181,9 +183,11 @@ def _warn_of_old_revisions(metadata: SnapshotMetadata, remedy: str) -> None:
     epilog=example(
         "dengine-sm restore monday.tar --data-dir /var/lib/dengine",
         "dengine-sm restore monday.tar --config node.toml",
+        "dengine-sm restore ./data --until '10m ago' --data-dir ./before",
     )
 )
-@click.argument("file", type=EXISTING_FILE)
+@click.argument("file", type=InputFile(exists=True))
+@moment_option("--until", "Restore the state of this moment in the history.")
 @click.option(
     "--data-dir",
     type=UserPath(file_okay=False),
@@ -199,6 +203,7 @@ def _warn_of_old_revisions(metadata: SnapshotMetadata, remedy: str) -> None:
 @json_option
 def restore(
     file: Path,
+    until: Moment | None,
     data_dir: Path | None,
     config_file: Path | None,
     bump_revision: int | None,
@@ -206,8 +211,9 @@ def restore(
 ) -> None:
     """Make a data directory of a backup, a snapshot of etcd, or a .dsnap snapshot file.
 
-    FILE may be a pipe, or - for standard input. The directory is for a single node; `dengine-sm
-    cluster seed` restores a cluster.
+    FILE may be a pipe, or - for standard input. It may also be a data directory, in use or not, or
+    the .toml file of a node, also of a cluster: that is only read, now or --until a moment. The new
+    directory is for a single node; `dengine-sm cluster seed` restores a cluster.
     """
     from dengine_sm._admin.backup import restore as restore_from
     from dengine_sm._admin.backup import unopened_log
@@ -232,10 +238,16 @@ def restore(
             f"{engine!r}; to restore a cluster, run: {command}",
             err=True,
         )
-    with open_backup(file) as stream:
-        metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
-    last = metadata.last_included
+    if until is not None or file.is_dir() or file.suffix.lower() == ".toml":
+        from dengine_sm.cli._rewind import rewind
+
+        facts, lines, format = rewind(Past(file), until, data_dir, bump_revision)
+    else:
+        with open_backup(file) as stream:
+            metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
+        facts = {"data_dir": str(data_dir), "last_applied": metadata.last_included.index}
+        lines, format = [], metadata.format
     if bump_revision is None:
-        _warn_of_old_revisions(metadata, "restore into an empty directory")
-    text = f"{data_dir}: has everything up to entry {last.index}; start a node there"
-    print_result(as_json, {"data_dir": str(data_dir), "last_applied": last.index}, text)
+        _warn_of_old_revisions(format, "restore into an empty directory")
+    text = f"{data_dir}: has everything up to entry {facts['last_applied']}; start a node there"
+    print_result(as_json, facts, "\n".join([text, *lines]))

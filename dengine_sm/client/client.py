@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from dengine_sm._base import inputs
 from dengine_sm._base.deprecation import loaded, old_parameters
+from dengine_sm._base.moments import shown
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Command, Part, Query, require, result_of
 from dengine_sm.application.failures import as_wrong_call
@@ -436,6 +437,7 @@ class Client:
             "in_flight": status.in_flight if is_recent else None,
             "state_bytes": status.state_bytes,
             "snapshot": attrs.asdict(newest) if newest.index else None,
+            "history": _history(status.history) if status.HasField("history") else None,
             "failure": status.failure or None,
             "shared_log": json.loads(status.shared_log_json or "null"),
             "machine": json.loads(status.machine_json or "null"),
@@ -482,6 +484,10 @@ class Client:
         """Call the method of our service that a request is named after."""
         method = type(request).__name__.removesuffix("Request")
         return await self.servers.call(SERVICE + method, request, response_type, **options)
+
+
+def _history(start: node_pb.Moment) -> dict[str, Any]:
+    return {"position": start.index, "since": shown(start.time_ms) if start.time_ms else None}
 
 
 # For `connect`, which encodes calls in its callers' threads.

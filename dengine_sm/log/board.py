@@ -1,13 +1,13 @@
 """Snapshots that nodes publish to each other: blobs of a store, and its manifest.
 
-The manifest names the newest snapshot and the one before it, and only when all of one is stored.
+The manifest names the retained snapshots, the newest first, and one only when all of it is stored.
 """
 
 from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
 from pathlib import Path
@@ -27,7 +27,8 @@ from dengine_sm.log.store import LogStore
 from dengine_sm.snapshots import receive_files, send_files
 
 _CHUNK_BYTES = 512 << 10
-_KEPT = 2
+_MOST_KEPT = 200
+"""So that the manifest fits into the smallest record."""
 
 
 @attrs.frozen
@@ -44,10 +45,32 @@ class Published:
 
 
 class SnapshotBoard:
-    """The published snapshots of one log."""
+    """The published snapshots of one log; `count_retained` gets their times."""
 
-    def __init__(self, store: LogStore, patience: Patience) -> None:
-        self._store, self._ask = store, patience.ask
+    def __init__(
+        self,
+        store: LogStore,
+        patience: Patience,
+        count_retained: Callable[[Sequence[int]], int] = lambda _: 2,
+    ) -> None:
+        self._store, self._ask, self._count_retained = store, patience.ask, count_retained
+
+    def retained(self, published: list[Published]) -> int:
+        """Return how many are kept; one more than there are if the log before them is, too."""
+        return min(self._count_retained([one.position.time_ms for one in published]), _MOST_KEPT)
+
+    async def cut(self) -> list[Published]:
+        """Delete the snapshots that are no longer retained, and return the others."""
+        published, version = await self._read()
+        while (count := self.retained(published)) < len(published):
+            swap = partial(self._store.swap_manifest, _pack(published[:count]), version)
+            await self._ask("delete old snapshots", swap)
+            published, version = await self._read()
+            await self._trim_blobs(published[-1])
+        return published
+
+    async def _trim_blobs(self, oldest: Published) -> None:
+        await self._ask("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))
 
     async def published(self) -> list[Published]:
         """Return what is published, the newest first."""
@@ -87,9 +110,10 @@ class SnapshotBoard:
                 break  # it is there now, or another node was faster with a newer one
             if published:
                 new = attrs.evolve(new, origin=published[0].origin)
-            swap = partial(self._store.swap_manifest, _pack([new, *published][:_KEPT]), version)
+            kept = [new, *published][: self.retained([new, *published])]
+            swap = partial(self._store.swap_manifest, _pack(kept), version)
             await self._ask("publish a snapshot", swap)
-        await self._ask("delete old snapshots", partial(self._store.trim_blobs, published[-1].blob))
+        await self._trim_blobs(published[-1])
         return encode(published[0].blob) == encode(new.blob)
 
     async def fetch(self, published: Published, directory: Path) -> None:

@@ -29,11 +29,11 @@ import struct
 import time
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
-from operator import call
+from itertools import groupby, pairwise
+from operator import call, itemgetter
 from pathlib import Path
 
 import attrs
@@ -402,6 +402,17 @@ class FileLog:
                 write_at(self._fd, _ZEROS, offset)
                 self._reserved = offset + len(_ZEROS)
 
+    async def begin_file(self) -> None:
+        """Go on in a new file, so that a purge can delete all entries up to here."""
+        if self._worker is not None:
+            await self._worker.run(self._begin_file)
+
+    def _begin_file(self) -> None:
+        old = self._segments[-1]
+        if old.next_index > old.first_index and not (self._has_pieces or self._broken):
+            self.require_in_place()
+            self._begin_segment(old)
+
     def _begin_segment(self, old: _Segment) -> _Segment:
         with storage_errors(self.directory, "begin a file of the log"):
             segment = _create_segment(self.directory, old.term, old.last_id, old.times)
@@ -489,10 +500,12 @@ def _unknown(exc: StorageError) -> ProposalOutcomeUnknown:
 # The files
 
 
-def create_log(directory: Path, last: LogId, times: tuple[int, int]) -> None:
-    """Replace the log in a directory by an empty one, whose first entry will follow `last`.
+def create_log(
+    directory: Path, last: LogId, times: tuple[int, int], blocks: Iterable[EntryBlock] = ()
+) -> None:
+    """Replace the log in a directory by one that follows `last`, and has only these entries.
 
-    Its entries get a higher term, so that their ids differ from any that were lost.
+    Later entries get a higher term, so that their ids differ from any that were lost.
     """
     with storage_errors(directory, "create the log"):
         # One that exists may be a link or a mount point, or have others' files: it is not replaced.
@@ -501,11 +514,39 @@ def create_log(directory: Path, last: LogId, times: tuple[int, int]) -> None:
         make_directory(filled := directory if is_there else aside)
         for path in segment_paths(filled):
             path.unlink()
+        try:
+            last, times = _write_segments(filled, last, times, iter(blocks))
+        except BaseException:
+            for path in segment_paths(filled):
+                path.unlink()
+            raise
         _create_file(filled / "SYNCED", _pack_synced(last.index + 1, _HEADER.size))
         _create_segment(filled, last.term + 1, last, times)
         if not is_there:
             os.replace(aside, directory)
             sync_path(directory.parent)
+
+
+def _write_segments(
+    directory: Path, last: LogId, times: tuple[int, int], blocks: Iterator[EntryBlock]
+) -> tuple[LogId, tuple[int, int]]:
+    """Write entries into new files; return the id and the times of the last one."""
+    block, most_bytes = next(blocks, None), FileLogOptions().segment_bytes
+    while block:
+        segment = _create_segment(directory, block.term, last, times)
+        with open(segment.path, "ab") as file:
+            while block and block.term == segment.term and file.tell() < most_bytes:
+                for times, run in groupby(
+                    zip(block.times, block.payloads, strict=True), itemgetter(0)
+                ):
+                    commands = [command for _, command in run]
+                    payload, count = encode((*times, commands)), len(commands)
+                    crc = _checksum(payload, segment.salt, file.tell(), count)
+                    file.write(_FRAME.pack(len(payload), count, crc) + payload)
+                last, block = block.last_id, next(blocks, None)
+            file.flush()
+            sync(file.fileno())
+    return last, times
 
 
 def segment_paths(directory: Path) -> list[Path]:

@@ -76,6 +76,8 @@ class SharedLog:
 
     def __init__(self, directory: Path, store: LogStore, *, timeout_s: float = 30.0) -> None:
         self.store = store
+        self.count_retained: Callable[[Sequence[int]], int] = lambda _: 2
+        """The node sets it: how many snapshots to keep, given their times, the newest first."""
         self._directory, self._timeout_s = directory, timeout_s
         self._is_open = False
         self._is_applying = False
@@ -97,7 +99,7 @@ class SharedLog:
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Connect, and find or make the log."""
         self._clock, self._patience = clock, Patience(self._timeout_s)
-        self._board = SnapshotBoard(self.store, self._patience)
+        self._board = SnapshotBoard(self.store, self._patience, self.count_retained)
         self._progress, self._turn = asyncio.Event(), asyncio.Lock()
         self._announce_now, self._outage = asyncio.Event(), Outage()
         self._loss: DataLossError | None = None
@@ -247,7 +249,12 @@ class SharedLog:
     @property
     def first_index(self) -> int:
         """The oldest index from which the log can be followed."""
-        return self._starts()[-1].index + 1
+        return self.oldest.index + 1
+
+    @property
+    def oldest(self) -> Position:
+        """That of the oldest published snapshot."""
+        return self._starts()[-1]
 
     @property
     def _position(self) -> Position:
@@ -477,10 +484,10 @@ class SharedLog:
             return self._fetched
 
     async def purge(self, up_to: int) -> None:
-        """Drop what the older published snapshot makes superfluous."""
-        self._published = await self._board.published()
-        if len(self._published) > 1 and self._published[-1].position.index <= up_to:
-            await self._trim(self._published[-1])
+        """Drop what the oldest retained snapshot makes superfluous."""
+        self._published = kept = await self._board.cut()
+        if self._board.retained(kept) <= len(kept) and kept[-1].position.index <= up_to:
+            await self._trim(kept[-1])
 
     async def _trim(self, published: Published) -> None:
         trim = partial(self.store.trim, published.position.sequence)

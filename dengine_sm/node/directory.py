@@ -249,6 +249,10 @@ class DataDirectory:
         place = _boot_id(), status.st_dev, status.st_ino
         self._write(_Record(path.name, backend, 0, *place, format, *attrs.astuple(self.reached)))
 
+    def expect(self, backend: str, format: str) -> None:
+        """Record what a new directory is for; the first node builds the state."""
+        self._write(_Record("state-0", backend, 0, "", 0, 0, format))
+
     def note_reached(self, applied: LogId) -> None:
         """Record that the state in use has applied an entry."""
         if self._record is not None:
@@ -278,7 +282,7 @@ def hand_to_owner(data_dir: Path) -> None:
     if os.geteuid() or not owner.st_uid:
         return
     digits = "[0-9]" * 20
-    names = "LOCK", "STATES", "log", "log/SYNCED", f"log/{digits}.log", "snapshots"
+    names = "LOCK", "STATE", "STATES", "log", "log/SYNCED", f"log/{digits}.log", "snapshots"
     for pattern in (*names, f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"):
         for path in data_dir.glob(pattern):
             if not path.lstat().st_uid:

@@ -96,6 +96,7 @@ class Node:
         self._shutdown_event = shutdown_event
         self._processes: object = None
         self._is_copy = False
+        self._history = lambda: self.config.history
         self.config = config
         self._source = source
         self._log = log
@@ -131,6 +132,7 @@ class Node:
             self._log,
             self._store,
             min_log_bytes=self.config.snapshot.min_log_bytes,
+            history=self._history,
             on_damage=self._follower.on_damage,
         )
         self._tasks: set[asyncio.Task[Any]] = set()

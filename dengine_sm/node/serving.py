@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, TypeVar
 
+from dengine_sm.config import HistorySection
 from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.node._shared_rows import SharedRows as SharedRows
 from dengine_sm.node._shared_rows import open_shared_rows as open_shared_rows
@@ -36,6 +39,32 @@ def commit_own(node: Node, request: bytes) -> Awaitable[ApplyResult]:
     if node._committer is None:
         raise node._refusal()
     return node._committer.enqueue(request)
+
+
+@contextmanager
+def least_history(node: Node) -> Iterator[None]:
+    """Let the snapshots within the block delete all that they can."""
+    snapshotter = node._snapshotter
+    snapshotter.purges += 1
+    try:
+        yield
+    finally:
+        snapshotter.purges -= 1
+
+
+def retain(node: Node, limits: Callable[[], HistorySection]) -> None:
+    """Before the start, let a function say what is retained, in place of the configuration."""
+    node._history = limits
+
+
+def state_directory(node: Node) -> Path | None:
+    """Return the directory of the state in use."""
+    return node._directory.state
+
+
+def log_of(node: Node) -> Any:
+    """Return the commit log."""
+    return node._log
 
 
 def read_barrier(node: Node) -> Awaitable[None]:

@@ -4,22 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, cast
 
 from dengine_sm._base.loops import cancel_all, settle
 from dengine_sm._base.threads import in_thread
+from dengine_sm.config import HistorySection
 from dengine_sm.contract import SnapshotMetadata
-from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, SnapshotError
-from dengine_sm.files import remove_directory
+from dengine_sm.errors import (
+    CorruptionError,
+    DEngineError,
+    NotRunningError,
+    SnapshotError,
+    StorageError,
+)
+from dengine_sm.files import remove_directory, storage_errors
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node.host import MachineHost, format_of
+from dengine_sm.node.retention import LEAST, kept_count
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _POLL_S = 0.5
 _RETRY_S = 30.0
-_KEPT = 2
+_PER_AGE = 4
+"""Snapshots within the retained time, if little is written; older history goes only with one."""
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
@@ -33,6 +43,7 @@ class Snapshotter:
         store: where snapshots are published.
         min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
             size of that snapshot, so that the cost stays in proportion to what is written.
+        history: returns what is retained.
         on_damage: told of damage that was found in the state.
     """
 
@@ -43,9 +54,15 @@ class Snapshotter:
         store: SnapshotStore,
         *,
         min_log_bytes: int,
+        history: Callable[[], HistorySection],
         on_damage: Callable[[CorruptionError], None],
     ) -> None:
         self.newest: PublishedSnapshot | None = None
+        self._history = history
+        self.purges = 0
+        """While there are any, the least is retained."""
+        if hasattr(log, "count_retained"):
+            log.count_retained = self._count_published
         self._host = host
         self._log = log
         self._store = store
@@ -105,7 +122,17 @@ class Snapshotter:
             return True  # snapshots were lost: only the state has what came before the log
         size_bytes = self.newest.size_bytes if self.newest else 0
         due_bytes = min(max(self._min_log_bytes, size_bytes), self._log.max_bytes / 3)
-        return self._log.bytes_since(index) > due_bytes
+        return self._log.bytes_since(index) > due_bytes or self._is_due_by_age(index)
+
+    def _limits(self) -> HistorySection:
+        return HistorySection() if self.purges else self._history()
+
+    def _is_due_by_age(self, index: int) -> bool:
+        if self._log.last_log_id.index > index and (max_age_s := self._limits().max_age_s):
+            with suppress(OSError):  # the directory changes with each snapshot
+                age_s = time.time() - self._store.directory.stat().st_mtime
+                return age_s > max_age_s / _PER_AGE
+        return False
 
     async def take(self) -> PublishedSnapshot:
         """Take a snapshot now; of a shared log at its next mark, so that all nodes take the same.
@@ -176,6 +203,9 @@ class Snapshotter:
                         await self._publish(newest)
                         await self._log.purge(newest.metadata.last_included.index)
                     return newest
+            if begin_file := getattr(self._log, "begin_file", None):
+                with suppress(StorageError):  # then the entries before it are purged later
+                    await begin_file()
             directory = await in_thread(self._store.new_directory, "taken")
             try:
                 async with self._host.turn:
@@ -212,9 +242,33 @@ class Snapshotter:
         await log.publish_snapshot(snapshot.metadata, snapshot.directory)
 
     async def _purge(self) -> None:
-        """Keep two snapshots, and the log behind the older one."""
-        if index := await in_thread(self._store.keep, _KEPT):
+        """Keep the retained snapshots, and the log behind the oldest."""
+        listed, count = await in_thread(self._store.list), LEAST
+        if not self._log.is_shared:  # whose servers have the history
+            with storage_errors(self._store.directory, "read"):
+                count = kept_count(self._limits(), self._starts(listed))
+        if count > len(listed):
+            return
+        if index := await in_thread(self._store.keep, LEAST, listed[count - 1]):
             await self._log.purge(index)
+
+    def _starts(self, listed: Sequence[PublishedSnapshot]) -> Iterator[tuple[float, int]]:
+        now_s, size_bytes = time.time(), 0
+        for one in listed:
+            size_bytes += one.size_bytes
+            log_bytes = self._log.bytes_since(one.metadata.last_included.index)
+            yield now_s - one.directory.stat().st_mtime, size_bytes + log_bytes
+        if self._log.first_index == 1:
+            yield 0, size_bytes + self._log.bytes_since(0)
+
+    def _count_published(self, times_ms: Sequence[int]) -> int:
+        """Return how many snapshots of a shared log are retained; sizes are estimates."""
+        size_bytes = self.newest.size_bytes if self.newest else 0
+        size_bytes += max(size_bytes, self._min_log_bytes)
+        ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
+        return kept_count(
+            self._limits(), ((age, size_bytes * n) for n, age in enumerate(ages_s, 1))
+        )
 
 
 def _hand_on(

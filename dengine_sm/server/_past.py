@@ -1,21 +1,54 @@
-"""Sends a stretch of a node's history."""
+"""The calls on a node's history."""
 
 from __future__ import annotations
 
 from collections.abc import Generator
+from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from dengine_sm._admin.past import stretch_of
+from dengine_sm._admin import erasing
+from dengine_sm._admin.past import InDirectory, stretch_of
 from dengine_sm._admin.past_sent import pieces_of
 from dengine_sm._admin.past_shared import configured_source
+from dengine_sm._base.inputs import printable
 from dengine_sm._base.moments import Moment
-from dengine_sm._base.threads import Worker
+from dengine_sm._base.threads import Worker, in_thread
 from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.errors import ConfigError
+from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.log.files import time_at
 from dengine_sm.node import Node
+from dengine_sm.node.serving import log_of, state_directory
 from dengine_sm.rpc import RpcError, Status
+
+
+async def purge(node: Node) -> node_pb.PurgeResponse:
+    """Answer `Purge`."""
+    index = await erasing.purge(node)
+    others = await in_thread(erasing.others_in, node.config.node.data_dir, state_directory(node))
+    return node_pb.PurgeResponse(index=index, others=map(printable, others))
+
+
+async def history_start(node: Node) -> node_pb.Moment | None:
+    """Return where the retained history begins, if the log tells."""
+    if oldest := getattr(log_of(node), "oldest", None):
+        return node_pb.Moment(index=oldest.index, time_ms=oldest.time_ms)
+    with suppress(DEngineError, OSError, IndexError):  # another log, or it is being purged
+        return await in_thread(_start_in, node.config.node.data_dir, node.cluster_id)
+    return None
+
+
+def _start_in(data_dir: Path, cluster_id: int) -> node_pb.Moment:
+    index = InDirectory(data_dir).starts()[0].index
+    time_ms = _time_at(data_dir, cluster_id, index) or time_at(data_dir / "log", index)
+    return node_pb.Moment(index=index, time_ms=time_ms)
+
+
+@lru_cache(8)
+def _time_at(data_dir: Path, cluster_id: int, index: int) -> int:
+    return time_at(data_dir / "log", index)
 
 
 async def send_history(node: Node, call: Any) -> None:

@@ -415,6 +415,7 @@ class Calls:
             entries=await self._count(),
             in_flight=status.in_flight,
             state_bytes=self._node.state_bytes(),
+            history=await _past.history_start(self._node) if status.running else None,
         )
 
     async def _count(self) -> int | None:
@@ -439,7 +440,7 @@ class Calls:
 
     async def Purge(self, _: node_pb.PurgeRequest) -> node_pb.PurgeResponse:
         """Erase the history."""
-        raise NotImplementedError
+        return await _past.purge(self._node)
 
     async def Backup(self, call: Any) -> None:
         """Take a snapshot, and send it as a tar archive."""

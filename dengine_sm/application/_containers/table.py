@@ -385,6 +385,12 @@ class Table(MappingContainer[K, V]):
             if len(entries) > 1 and _entry(fields, sort) in entries:
                 raise UniqueViolation(index=self._in_force[name].label)
 
+    def _renew_bounds(self) -> None:
+        changes = Changes()
+        for prefix in self._trees()[0].values():
+            self._tree(prefix, changes).renew_bounds()
+        self._rows.update(changes)
+
     def clear(self) -> None:
         """Remove everything, in constant time."""
         if self._has_numbers():

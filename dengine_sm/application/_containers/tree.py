@@ -162,6 +162,20 @@ class Tree:
             del children[at], entries[max(at - 1, 0) : max(at, 1)]
         self._store(number, (entries, children))
 
+    def renew_bounds(self, number: int = _ROOT) -> bytes:
+        """Replace the bounds that stem from removed entries; return the least entry."""
+        _, (entries, children) = self._page(number)
+        if not children:
+            return entries[0] if entries else b""
+        least, *others = map(self.renew_bounds, children)
+        bounds = [
+            bound if one.startswith(bound) else one[: len(commonprefix([bound, one])) + 1]  # noqa: RUF071 - no paths
+            for bound, one in zip(entries, others, strict=True)
+        ]
+        if bounds != entries:
+            self._store(number, (bounds, children))
+        return least
+
     def walk(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
         """Return an iterator of the entries with `start <= entry < stop`."""
         return chain.from_iterable(self._leaves(_ROOT, start, stop, -1 if reverse else 1))

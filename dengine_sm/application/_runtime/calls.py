@@ -30,6 +30,8 @@ from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec
 
 ORDER = b"\xffJ1"
 """Begins an operator's request, `[kind, action, ids]`, which only a server makes; see `jobs.py`."""
+ERASE = b"\xffX1"
+"""Likewise; see `erasing.py`."""
 _FORMS: dict[tuple[Any, ...], bool] = {
     (int, str, list): False,
     (int, str, list, int, int): False,
@@ -161,7 +163,7 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
     is_announcement = type(item) is list and item[:1] == ["node"]
     if (
         is_announcement
-        or data.startswith((effects.MAGIC, TASK_REPORT, ORDER))
+        or data.startswith((effects.MAGIC, TASK_REPORT, ORDER, ERASE))
         or effects.switch_version(item) is not None
     ):
         raise TypeError("only nodes write this kind of entry; nothing was proposed")

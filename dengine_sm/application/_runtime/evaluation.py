@@ -34,7 +34,7 @@ from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks
 from dengine_sm.application._model.timers import Backlog, Reader, Scheduled
-from dengine_sm.application._runtime import calls, jobs
+from dengine_sm.application._runtime import calls, erasing, jobs
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.idempotency import IdempotencyKeys
 from dengine_sm.application._runtime.watchdog import Watchdog
@@ -83,7 +83,7 @@ class Evaluation:
         self.rows = Overlay(OwnRows())
         self.sessions = StateDict[int, list[Any]](self.rows, SESSIONS)
         """By last use: its time, the sequence, whether the command succeeded, and its answer."""
-        self._keys = IdempotencyKeys(self.rows, newest)
+        self.keys = IdempotencyKeys(self.rows, newest)
         self.note_timer: Callable[[int], None] = lambda number: None
         """Told the number of a timer before it runs, and 0 after."""
         self.may_run_timers = True
@@ -178,6 +178,8 @@ class Evaluation:
             elif request.startswith(TASK_REPORT):
                 Tasks(rows).report(request, self.elapsed_ms)
                 answers.append((True, None))
+            elif request.startswith(calls.ERASE):
+                answers.append(erasing.execute(self, request))
             elif request.startswith(calls.ORDER):
                 answers.append(jobs.execute(self.scope, request))
             else:
@@ -194,7 +196,7 @@ class Evaluation:
         operation = cls.operations.get(call.name)
         if operation is None or operation.is_read_only or call.version > cls.version:
             return False, self.not_in_force(call)
-        if call.key and (answer := self._keys.answer(call, self.elapsed_ms)):
+        if call.key and (answer := self.keys.answer(call, self.elapsed_ms)):
             return answer
         if call.version != cls.version:
             old_calls = layout.read(self.rows, OLD_CALLS, {}) | {call.version: self.elapsed_ms}
@@ -215,7 +217,7 @@ class Evaluation:
             self.check_failure(exc, operation)
             answer = False, answer_of(exc, operation.function, call.codec_of)
         if call.key:
-            self._keys.remember(call, self.elapsed_ms, *answer)
+            self.keys.remember(call, self.elapsed_ms, *answer)
         return answer
 
     def not_in_force(self, call: Call) -> bytes:
@@ -386,7 +388,7 @@ class Evaluation:
         if not 0 <= self.elapsed_ms - self._swept_ms < 1000:
             self._swept_ms = self.elapsed_ms
             self.expire_sessions(_UPKEEP_ITEMS)
-            self._keys.expire(self.elapsed_ms)
+            self.keys.expire(self.elapsed_ms)
         if rows.get(GARBAGE):
             collect(rows, 4 * _UPKEEP_ITEMS + len(rows.changes))  # faster than it can arise
         self.convert(_UPKEEP_ITEMS)

@@ -37,6 +37,9 @@ class IdempotencyKeys:
         used = self._used.get(call.key)
         if used is None or self._has_expired(used, now_ms):
             return None
+        if not used[1]:
+            text = f"the key {call.key!r} was used, and a purge has erased its result"
+            return False, answer_of(IdempotencyKeyReused(text), None)
         if used[1] == self._digest(call) or self._was_edited(call, used):
             return used[2], used[3]
         text = f"the key {call.key!r} was used for another command or other arguments"
@@ -81,6 +84,14 @@ class IdempotencyKeys:
 
     def _has_expired(self, used: list[Any], now_ms: int) -> bool:
         return bool(used[0] + self._newest.__key_retention_ms__ <= now_ms)
+
+    def erase(self, position: int, most: int, until_ms: int) -> int | None:
+        """Forget arguments and results, but not that a key was used; return where to go on."""
+        items, resume = self._used._page(position, most, most)
+        for key, used in items:
+            if used[0] <= until_ms and used[1]:
+                self._used[key] = [used[0], b"", False, None]
+        return resume
 
     def expire(self, now_ms: int) -> None:
         """Delete old keys, faster than new ones come."""

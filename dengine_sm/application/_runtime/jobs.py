@@ -10,11 +10,13 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._model import periodic
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, state_of
-from dengine_sm.application._model.timers import MILLISECOND, Reader, Scheduled
+from dengine_sm.application._model.timers import MILLISECOND, Reader, Scheduled, Timers, name_in
 from dengine_sm.application._runtime import browse
 from dengine_sm.application._runtime.browse import Json
 from dengine_sm.application._runtime.calls import ORDER
 from dengine_sm.application._types.scalars import EPOCH
+from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage.rows import Rows
 
 KINDS, ACTIONS = ("tasks", "timers"), ("retry", "cancel")
 _PAGE_ITEMS = 100
@@ -61,6 +63,25 @@ def _time(scope: Scope, by_wall_clock: int, due_ms: int) -> str | None:
         return (EPOCH + time_ms * MILLISECOND).isoformat(timespec="seconds")
     except OverflowError:
         return None
+
+
+def pending_in(rows: Rows) -> dict[str, list[Json]]:
+    """Name the tasks and timers that a node would run on some rows; needs no application code."""
+    overlay = Overlay(rows)
+    tasks, timers = Tasks(overlay), Timers(overlay)
+    waiting = [*tasks.new.items(), *tasks.failing.items()]
+    return {
+        "tasks": [
+            {"id": row[0], "name": row[2]}
+            for key, row in waiting
+            if state_of(key) in ("pending", "failing")
+        ],
+        "timers": [
+            {"id": str(number), "name": name_in(timer)}
+            for number, timer in timers.items()
+            if number not in timers.parked
+        ],
+    }
 
 
 def order(kind: str, action: str, ids: Sequence[str]) -> bytes:

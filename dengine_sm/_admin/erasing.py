@@ -1,0 +1,77 @@
+"""Erases a running node's history, and with it what is left of deleted values.
+
+Each step may be repeated, so an interrupted purge is finished by the next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+
+from dengine_sm.application import Application
+from dengine_sm.application.internal import erasing
+from dengine_sm.errors import SnapshotError
+from dengine_sm.files import is_clutter
+from dengine_sm.kv import Compact, Delete, Put, encode_command
+from dengine_sm.node import Node
+from dengine_sm.node.host import format_of
+from dengine_sm.node.serving import commit_own, least_history, machine_of
+
+_ROUNDS = 12
+_OWN_KEY = b"\0dengine-sm purge"
+_OWN_FILES = re.compile(
+    r"LOCK|CLUSTER_ID|STATES?|TIMER|TASKS|\.connect|log|snapshots|snapshots/[0-9]{20}-[0-9]{20}"
+    r"|log/([0-9]{20}\.log|SYNCED|NODE|STREAM|PLACE)"
+)
+
+
+async def purge(node: Node) -> int:
+    """Return the position after which the history begins now.
+
+    Raises:
+        DEngineError: it is not complete.
+    """
+    await _erase_in_state(node)
+    erased = (await node.propose(b"")).index
+    with least_history(node):
+        # Two snapshots are kept, so both have to be newer. In a cluster, others publish them.
+        for round_ in range(_ROUNDS):
+            await node.take_snapshot()
+            if round_ and node.status().first_index > erased:
+                break
+            await asyncio.sleep(round_ / 4)
+            await node.propose(b"")
+        else:
+            raise SnapshotError(
+                "the log is not purged yet, as no snapshot was published; repeat it"
+            )
+        await node.defragment()  # engines leave deleted rows in their files
+    return node.status().first_index - 1
+
+
+async def _erase_in_state(node: Node) -> None:
+    machine = machine_of(node)
+    if isinstance(machine, Application):
+        request: bytes | None = erasing.FIRST_REQUEST
+        while request is not None:
+            result = await commit_own(node, request)
+            if not result.succeeded:
+                raise SnapshotError(f"nothing was purged: {(result.value or b'').decode()}")
+            request = result.value
+    elif format_of(machine).startswith("kv/"):
+        # A compaction keeps what the change of its revision has overwritten.
+        await node.propose(encode_command(Put(_OWN_KEY, b"")))
+        await node.propose(encode_command(Delete(_OWN_KEY)))
+        await node.propose(encode_command(Compact((await node.revisions())[0])))
+
+
+def others_in(data_dir: Path, state: Path | None) -> list[str]:
+    """Name what is in a data directory and no purge deletes, such as what a recovery has kept."""
+    paths = [one for folder in ("", "log/", "snapshots/") for one in data_dir.glob(f"{folder}*")]
+    names = [
+        str(one.relative_to(data_dir))
+        for one in paths
+        if one != state and not is_clutter(one.name) and one.suffix not in (".new", ".tmp")
+    ]
+    return sorted(name for name in names if not _OWN_FILES.fullmatch(name))

@@ -1,0 +1,67 @@
+"""Removes what the rows still have of deleted values, a step for each request.
+
+A request is `ERASE` and CBOR `[when it began, step, position]`; its answer is the next request.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.containers import collect
+from dengine_sm.application._containers.table import Table
+from dengine_sm.application._model import schema
+from dengine_sm.application._runtime.calls import ERASE
+from dengine_sm.kv.results import SEQUENCE_PASSED
+
+if TYPE_CHECKING:
+    from dengine_sm.application._runtime.evaluation import Evaluation
+
+FIRST_REQUEST = ERASE + encode([None, 0, 0])
+_ITEMS = 2000
+
+
+def execute(evaluation: Evaluation, request: bytes) -> tuple[bool, bytes | None]:
+    """Do a part; answer with the next request, with None at the end, or with why it cannot."""
+    began_ms, step, position = decode_prefix(request[len(ERASE) :])
+    began_ms = evaluation.elapsed_ms if began_ms is None else began_ms
+    position = _STEPS[step](evaluation, position, began_ms)
+    if position is not None and evaluation.conversion_error:
+        return False, f"old values are not converted yet: {evaluation.conversion_error}".encode()
+    if position is None and (step := step + 1) == len(_STEPS):
+        return True, None
+    return True, ERASE + encode([began_ms, step, position or 0])
+
+
+def _forget_answers(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
+    items, resume = evaluation.sessions._page(position, _ITEMS, _ITEMS)
+    for session, (used_ms, sequence, _, answer) in items:
+        if used_ms <= began_ms and answer is not None:
+            evaluation.sessions[session] = [used_ms, sequence, False, SEQUENCE_PASSED]
+    return resume
+
+
+def _forget_keyed_calls(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
+    return evaluation.keys.erase(position, _ITEMS, began_ms)
+
+
+def _finish_conversions(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
+    evaluation.convert(_ITEMS)
+    return 0 if evaluation.rows.get(layout.CONVERTING) else None
+
+
+def _collect_cleared(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
+    return 0 if collect(evaluation.rows, _ITEMS) else None
+
+
+def _renew_bounds(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
+    fields = layout.read(evaluation.rows, layout.SCHEMA, {}).get("fields", {})
+    tables = sorted(name for name in fields if schema.container_of(fields[name]) == Table.__name__)
+    if position >= len(tables):
+        return None
+    Table(evaluation.rows, layout.field_key(tables[position]))._renew_bounds()
+    return position + 1
+
+
+_STEPS = _forget_answers, _forget_keyed_calls, _finish_conversions, _collect_cleared, _renew_bounds

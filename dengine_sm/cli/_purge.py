@@ -1,0 +1,52 @@
+"""`purge`: erase the history of a running node."""
+
+from __future__ import annotations
+
+import click
+from click.core import ParameterSource
+
+from dengine_sm.cli.app import example
+from dengine_sm.cli.output import _progress, print_result
+from dengine_sm.cli.target import Ask, json_option, node_options
+
+_OUT_OF_REACH = [
+    "backups, exports, restored directories, and what the application has logged",
+    "blocks that the file system or the disk has not overwritten yet",
+]
+_OF_A_CLUSTER = [
+    "the directories of the other nodes: purge each of them",
+    "the files and backups of the log's servers",
+]
+_NO_LIMIT_S = 10**8
+
+
+@click.command(epilog=example("dengine-sm purge --target ./data --yes"))
+@click.confirmation_option(
+    prompt="All history is erased, so no earlier change can be undone. Go on?"
+)
+@node_options
+@json_option
+def purge(ask: Ask, as_json: bool) -> None:
+    """Erase all history, and every byte of deleted values.
+
+    The node serves meanwhile. It needs room for two snapshots and a second copy of the state, and
+    there is no --timeout unless you give one. If the purge is interrupted, repeat it.
+    """
+    from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
+    from dengine_sm.client.client import call_service
+
+    is_default = (
+        click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT
+    )
+    is_shared = ask(lambda client: client.status())["shared_log"] is not None
+    timeout_s = _NO_LIMIT_S if is_default else None
+    with _progress() as progress:
+        progress.add_task("purging", total=None)
+        done = ask(
+            lambda one: call_service(one, PurgeRequest(), PurgeResponse, timeout_s=timeout_s)
+        )
+    left = [f"{name} in the data directory" for name in done.others]
+    left += _OF_A_CLUSTER * is_shared + _OUT_OF_REACH
+    text = f"the history now begins at position {done.index}. A purge cannot reach:"
+    facts = {"position": done.index, "not_reached": left}
+    print_result(as_json, facts, "\n  ".join([text, *left]))

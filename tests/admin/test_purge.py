@@ -1,0 +1,145 @@
+"""After a purge, no file of the directory has a deleted value."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+from pathlib import Path
+
+import attrs
+import pytest
+from admin.test_past import cli, files_in
+from support.applications import config_of, python
+from support.nodes import BACKENDS
+from support.site import site
+
+from dengine_sm import NodeBuilder, connect
+from dengine_sm._admin import erasing
+from dengine_sm.application import IdempotencyKeyReused
+from dengine_sm.config import HistorySection
+from dengine_sm.kv import Delete, Put, encode_command
+
+MARKER = "forget-me"
+EDITS = (
+    ("= table()", "= table(indexes=['name'])"),
+    ("code: str) -> None:\n        exec", "code: str) -> str:\n        exec"),
+)
+ECHO = (
+    '(code, globals() | {"self": self})\n\n    @query',
+    '(code, globals() | {"self": self})\n        return code\n\n    @query',
+)
+SITE = site(*EDITS, ECHO)
+UNCOMPRESSED = {"rocksdb": {"compression": "none"}}
+ENGINES = [one for one in BACKENDS if one not in ("journal", "memory")]
+
+
+def holders(directory):
+    return [path.name for path, data in files_in(directory).items() if MARKER.encode() in data]
+
+
+def configured(directory, backend):
+    config = config_of(directory, backend=backend, options=UNCOMPRESSED.get(backend, {}))
+    server = attrs.evolve(config.server, enabled=False)
+    return attrs.evolve(config, server=server, history=HistorySection(max_age_s=3600))
+
+
+def write_and_delete(live, directory):
+    """Leave the marker in rows, keys, bounds of an index, a cleared dict, results and snapshots."""
+    live.execute(SITE.do, "for n in range(0, 600, 100): self.users[n] = User('zoe')")
+    live.execute(SITE.do, "for n in range(0, 9): self.users[n - 9] = User('ada')")
+    live.execute(
+        SITE.do,
+        f"for n in range(1, 3000): self.users[1000 + n] = User(f'{MARKER}{{n}}' if n % 50 else 'zoe')\n"
+        f"for n in range(9000): self.named[f'{MARKER}{{n}}'] = User('{MARKER}')",
+    )
+    cli("snapshot", "--target", directory)
+    live.once("key").execute(SITE.do, f"self.owner = User('{MARKER}')")
+    live.execute(
+        SITE.do,
+        f"for k, u in self.users.items(): '{MARKER}' in u.name and self.users.pop(k)\n"
+        "self.named.clear(); self.owner = None",
+    )
+
+
+@pytest.mark.parametrize("backend", ENGINES)
+def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
+    config = configured(tmp_path, backend)
+    with connect(SITE, config) as host, connect(SITE, config) as live:
+        host.execute(SITE.do, "pass")
+        write_and_delete(live, tmp_path)
+        (tmp_path / "before-recovery-1").mkdir()
+        assert holders(tmp_path)
+
+        said = json.loads(cli("purge", "--yes", "--json", "--target", tmp_path).stdout)
+
+        assert holders(tmp_path) == []
+        assert [one for one in said["not_reached"] if "directory" in one.split()] == [
+            "before-recovery-1 in the data directory"
+        ]
+        with pytest.raises(IdempotencyKeyReused, match="a purge has erased its result"):
+            live.once("key").execute(SITE.do, f"self.owner = User('{MARKER}')")
+        live.execute(SITE.do, "self.users.add(User('max'))")
+    with connect(SITE, config) as live:
+        names = "[self.users.index('name').find(n).count() for n in ('ada', 'max', 'zoe')]"
+        assert live.query(SITE.show, names) == "[9, 1, 65]"
+    cli("verify", tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("backend", "step"),
+    [
+        ("file", "log.files FileLog._purge"),
+        ("sqlite", "node.host _Backlog.apply_to"),
+        ("lmdb", "snapshots SnapshotStore._remove"),
+        ("rocksdb", "node.host MachineHost._use"),
+    ],
+)
+def test_a_purge_that_was_killed_is_finished_by_the_next(tmp_path, backend, step):
+    if backend not in ENGINES:
+        pytest.skip(f"the backend {backend} is not installed")
+    with python(
+        "-c",
+        "import sys, admin.test_purge as t; t.be_killed(*sys.argv[1:])",
+        str(tmp_path),
+        backend,
+        *step.split(),
+    ) as process:
+        assert process.wait() == -signal.SIGKILL
+    assert holders(tmp_path)
+
+    with connect(SITE, configured(tmp_path, backend)) as live:
+        assert live.query(SITE.show, "len(self.users)") == "74"
+        cli("purge", "--yes", "--target", tmp_path)
+
+    assert holders(tmp_path) == []
+
+
+def be_killed(directory, backend, module, method):
+    with connect(SITE, configured(Path(directory), backend)) as live:
+        write_and_delete(live, directory)
+        pytest.MonkeyPatch().setattr(
+            f"dengine_sm.{module}.{method}", lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+        )
+        cli("purge", "--yes", "--target", directory)
+
+
+@pytest.mark.parametrize("backend", ENGINES)
+async def test_a_key_value_store_forgets_deleted_keys_while_it_is_written(tmp_path, backend):
+    async def write():
+        while True:
+            await node.propose(encode_command(Put(b"busy", b"")))
+
+    marker = MARKER.encode()
+    async with NodeBuilder(configured(tmp_path, backend)).build() as node:
+        await node.propose_many([*map(encode_command, [Put(marker, marker), Put(b"k", marker)])])
+        await node.take_snapshot()
+        await node.propose_many([*map(encode_command, [Put(b"k", b"new"), Delete(marker)])])
+        writing = asyncio.create_task(write() if backend == "file" else asyncio.sleep(0))
+
+        await erasing.purge(node)
+
+        writing.cancel()
+        assert await node.read(b"k") == b"new"
+        assert holders(tmp_path) == []
