@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-from attrs.validators import ge, min_len
+from attrs.validators import ge, lt, min_len
 
 from dengine_sm._base import inputs
 from dengine_sm._base.settings import Retired, retired
@@ -193,6 +193,8 @@ class ServerSection:
     """Let other machines connect without TLS or without login."""
     quota_bytes: int = attrs.field(default=0, validator=ge(0))
     """Size of the stored data above which writes that add data are refused; 0 is no quota."""
+    max_range_bytes: int = attrs.field(default=1 << 30, validator=[ge(1024), lt(1 << 31)])
+    """Largest answer to an etcd client that reads keys, if more than `max_answer_bytes`."""
 
     def __attrs_post_init__(self) -> None:
         """Refuse settings that do not go together.

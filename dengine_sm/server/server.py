@@ -296,6 +296,7 @@ def configured_server(node: Node) -> NodeServer:
         advertise=section.advertise,
         max_request_bytes=section.max_request_bytes,
         max_answer_bytes=section.max_answer_bytes,
+        max_range_bytes=section.max_range_bytes,
         access=Access(section, node),
     )
 

@@ -13,11 +13,14 @@ from etcd.test_etcd import EVERYTHING, METHODS, Client, fill
 from google.protobuf.json_format import MessageToDict, ParseDict
 from support.nodes import node_on
 
+from dengine_sm import NodeBuilder, NodeConfig
+from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.etcd import gateway, services
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import execution
 from dengine_sm.rpc import Channel, Limits, RpcError, Server
 from dengine_sm.server import NodeServer
+from dengine_sm.server.server import configured_server
 
 READ = {"request_range": EVERYTHING}
 PUT = {"request_put": {"key": b"new"}}
@@ -126,6 +129,16 @@ async def test_a_transaction_that_returns_too_much_writes_nothing(
             await client("Txn", pb.TxnRequest(success=operations))
 
         assert (await client("Range", pb.RangeRequest(key=b"new"))).header.revision == 31
+
+
+async def test_the_limit_of_ranges_is_a_setting(tmp_path):
+    section = ServerSection(listen="127.0.0.1:0", max_answer_bytes=1024, max_range_bytes=70_000)
+    config = NodeConfig(node=NodeSection(data_dir=tmp_path), server=section)
+    async with NodeBuilder(config).build() as node, configured_server(node) as server:
+        await fill(node, 8, 10_000)
+        async with Channel(server.address) as channel:
+            with pytest.raises(RpcError, match=r"more than 70000 bytes.*raise max_range_bytes"):
+                await Client(channel)("Range", pb.RangeRequest(**EVERYTHING))
 
 
 async def test_one_connection_gets_usual_answers_beside_oversized_ones(tmp_path):
