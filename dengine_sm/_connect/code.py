@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import sysconfig
+from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -74,11 +75,11 @@ class Code:
         return self.is_newer_than(other)
 
     def _extends(self, other: Code) -> bool:
-        """Tell whether this is the same code with more methods, so that it can serve both."""
+        """Tell whether this is the same code with methods added or overridden."""
         own, others = ({*one.modules.get(_METHODS, "").split()} for one in (self, other))
         shared = self.modules.keys() & other.modules.keys()
         differing = {name for name in shared if self.modules[name] != other.modules[name]}
-        return own > others and differing == {_METHODS}
+        return own > others and differing <= {_METHODS, _MAIN[0]}
 
     def _schema(self) -> str:
         return self.modules.get(CLASS, "").partition(" ")[0]
@@ -109,12 +110,23 @@ def code_of(machine: type[Machine], directory: Directory) -> Code:
     modules[CLASS] = offer_of(machine)[machine.version].hex() + (
         "" if is_known else f" {id(machine)}"
     )
-    # A script's subclass may add commands, in a module that the host has not loaded.
-    modules[_METHODS] = " ".join(sorted(machine.operations))
+    # A script's subclass may add or override methods, in a module that the host has not loaded.
+    modules[_METHODS] = " ".join(sorted([*machine.operations, *_classes_of(machine)]))
     # The token is left out of the configuration's repr.
     settings = repr((directory.config, directory.config.server.root_token)).encode()
     digest = _digest(settings) if directory.is_configured else ""
     return Code(machine.data_name, machine.version, boot_time_ns(), modules, digest, 0, False)
+
+
+def _classes_of(machine: type[Machine]) -> Iterator[str]:
+    """Name each base that defines something, by its file's content: it may run as `__main__`."""
+    for cls in {*machine.__mro__} - {*Machine.__mro__}:
+        members = vars(cls)["__body__"].members if "__body__" in vars(cls) else vars(cls)
+        if any(not name.startswith("__") for name in members):
+            source = b""
+            with suppress(KeyError, OSError, TypeError):  # it has no file
+                source = Path(vars(sys.modules[cls.__module__])["__file__"]).read_bytes()
+            yield f"{cls.__qualname__}@{_digest(source)}"
 
 
 def _digest(data: bytes) -> str:

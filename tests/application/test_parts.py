@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from abc import abstractmethod
 from datetime import timedelta
+from importlib import import_module
 from typing import Annotated, Protocol
 
 import pytest
@@ -268,6 +270,36 @@ def test_a_subclass_keeps_hosting_when_its_base_connects_later(tmp_path):
             site.execute(Users.add, "bob")
 
             assert more.execute(More.count) == 2
+
+
+@pytest.mark.parametrize("overridden", ["@command\n    def who", "def name"])
+def test_the_override_of_a_script_runs_beside_the_service(tmp_path, monkeypatch, overridden):
+    (tmp_path / "greeter.py").write_text(
+        "from dengine_sm import Machine, command\n"
+        "class Greeter(Machine):\n"
+        "    def name(self) -> str: return 'service'\n"
+        "    @command\n"
+        "    def who(self) -> str: return self.name()\n"
+    )
+    (tmp_path / "fix.py").write_text(
+        "import greeter\nfrom dengine_sm import command\n"
+        f"class Greeter(greeter.Greeter):\n    {overridden}(self) -> str: return 'script'\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    fix = import_module("fix").Greeter
+    try:
+        with connect(base := fix.__base__, tmp_path / "data") as service:
+            answers = [service.execute(base.who)]
+            with connect(fix, tmp_path / "data") as script:
+                answers.append(script.execute(fix.who))
+                with connect(base, tmp_path / "data") as restarted:
+                    restarted.execute(base.who)
+                    answers.append(script.execute(fix.who))
+            answers.append(service.execute(base.who))
+    finally:
+        del sys.modules["fix"], sys.modules["greeter"]
+
+    assert answers == ["service", "script", "script", "service"]
 
 
 def test_a_part_declares_what_it_needs_from_one_that_it_cannot_inherit():
