@@ -21,7 +21,7 @@ from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.deprecation import warn
 from dengine_sm._base.loops import cancel_all, require_loop, running_loop
 from dengine_sm._base.threads import in_thread
-from dengine_sm.config import NodeConfig
+from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import (
     ApplyResult,
     LogId,
@@ -96,7 +96,7 @@ class Node:
         self._shutdown_event = shutdown_event
         self._processes: object = None
         self._is_copy = False
-        self._history = lambda: self.config.history
+        self._history: Callable[[], HistorySection] = lambda: config.history
         self.config = config
         self._source = source
         self._log = log

@@ -51,7 +51,8 @@ def write_and_delete(live, directory):
     live.execute(SITE.do, "for n in range(0, 9): self.users[n - 9] = User('ada')")
     live.execute(
         SITE.do,
-        f"for n in range(1, 3000): self.users[1000 + n] = User(f'{MARKER}{{n}}' if n % 50 else 'zoe')\n"
+        "for n in range(1, 3000):\n"
+        f"    self.users[1000 + n] = User(f'{MARKER}{{n}}' if n % 50 else 'zoe')\n"
         f"for n in range(9000): self.named[f'{MARKER}{{n}}'] = User('{MARKER}')",
     )
     cli("snapshot", "--target", directory)

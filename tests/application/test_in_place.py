@@ -183,6 +183,35 @@ def test_a_rollback_restores_the_arguments_that_are_state_and_no_others():
     assert machine.outer() == ([], ["no"])
 
 
+@pytest.mark.parametrize("kind", ["@dataclasses.dataclass", "@attrs.define"])
+def test_an_inner_query_may_fill_a_cached_property(kind):
+    machine = program(f"""
+        from functools import cached_property
+
+        {kind}
+        class Order:
+            items: list[int]
+
+            @cached_property
+            def total(self):
+                return sum(self.items)
+
+        class App(Machine):
+            orders: dict[int, Order]
+
+            @command
+            def pay(self) -> int:
+                self.orders[0], self.orders[1] = Order([1]), Order([2])
+                return self.total(self.orders[1])
+
+            @query
+            def total(self, order: Order) -> int:
+                return self.orders[0].total + order.total
+    """).App()
+
+    assert machine.pay() == 3
+
+
 def test_a_unique_index_holds_for_the_end_of_a_command(box):
     box.do("swap")
 

@@ -29,6 +29,12 @@ class Mode(IntFlag):
     WRITE = 2
 
 
+class Other:
+    class Level(IntEnum):
+        LOW = 5
+        HIGH = 5
+
+
 class Plain(Enum):
     ONE = 1
 
@@ -84,6 +90,32 @@ def test_members_that_equal_values_sort_and_collide_as_those():
     assert [*blog.counts.items()] == [((State.NEW, 1), 2)]
     with pytest.raises(UniqueViolation):
         blog.add(Post(state="z"))
+
+
+def test_enums_of_one_name_keep_their_own_values():
+    class Two(Machine):
+        one: Table[Level, Other.Level]
+        both: Table[tuple[Level, Other.Level], int]
+        flags: dict[Mode, int]
+
+    two = Two()
+    for level in Level:
+        two.one[level], two.both[level, Other.Level.LOW] = Other.Level.LOW, 0
+    two.flags[Mode.READ | Mode.WRITE] = 1
+
+    assert ([*two.one], len(two.both), two.flags.get(6)) == ([1, 10], 2, 1)
+
+
+def test_a_value_that_was_freed_in_place_long_ago_can_be_assigned():
+    blog = Blog()
+    blog.posts.update({number: Post(state=str(number)) for number in range(100)})
+    held = [*blog.posts.values()]
+    assert blog.posts.index("state").find("0")
+    held[0].state = None
+
+    blog.posts[100] = Post(state="0")
+
+    assert [*blog.posts.index("state").find("0").keys()] == [100]
 
 
 async def test_an_edited_value_of_a_member_sorts_its_rows_again(tmp_path):

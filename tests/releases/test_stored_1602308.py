@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from releases.data.ranks import Ranks, Row
+from releases.data.ranks import BOOKING, Ranks, Row
 from releases.data.read_1602308 import CASES, SMALL_SEGMENTS, assert_whole
 
 from dengine_sm import ManualClock, UniqueViolation, connect
@@ -67,3 +67,5 @@ def test_tables_that_sorted_enums_by_name_are_sorted_by_value_and_lose_no_row(tm
         assert ranks.query(Ranks.all) == ([0, 2, 1], [0, 1], names)
         ranks.execute(Ranks.put, 1, None)
         assert ranks.query(Ranks.all) == ([0, 2], [0], names)
+        assert ranks.execute(Ranks.forget) == 0
+        assert ranks.once("key").execute(Ranks.book, BOOKING) == 0

@@ -176,9 +176,10 @@ class Loans:
         """Tell whether the inner call has changed a part of the state in place."""
         call = self._calls[-1]
         lent = [self._held.get(slot) for slot, before in call.loans.items() if before is None]
-        if call.objects.changed() or any(loan and loan.has_changed() for loan in lent):
+        if call.objects.changed_beyond_caches() or any(one and one.has_changed() for one in lent):
             return True
-        return bool((changed := call.arguments.changed()) and changed.keys() & self._objects())
+        changed = call.arguments.changed_beyond_caches()
+        return bool(changed and changed & self._objects())
 
     def _objects(self) -> KeysView[int]:
         found = Snapshots()

@@ -17,6 +17,7 @@ from dengine_sm.application._types import models, records
 from dengine_sm.application._types.base import dict_contents
 
 _UNSET: Any = object()
+_ATOMS = frozenset([int, str, float, bool, bytes, type(None)])
 
 
 class Snapshots(dict[int, tuple[Any, tuple[Any, ...]]]):
@@ -29,7 +30,7 @@ class Snapshots(dict[int, tuple[Any, tuple[Any, ...]]]):
             value = waiting.pop()
             if id(value) not in self and (contents := _contents(value)) is not None:
                 self[id(value)] = value, contents
-                waiting += contents
+                waiting += [one for one in contents if type(one) not in _ATOMS]
 
     def changed(self) -> Snapshots:
         """Return the present contents of the objects that have changed."""
@@ -39,6 +40,27 @@ class Snapshots(dict[int, tuple[Any, tuple[Any, ...]]]):
             if len(now) != len(before) or not all(map(is_, now, before)):
                 found[key] = value, now
         return found
+
+    def changed_beyond_caches(self) -> set[int]:
+        """Return the objects that have changed by more than a new attribute, as a cache is."""
+        changed = self.changed()
+        if not changed:
+            return set()
+        records = {key for key, (value, _) in self.items() if _slots(type(value))}  # type: ignore[arg-type]  # classes are hashable
+        dicts = {id(getattr(self[key][0], "__dict__", None)) for key in records}
+        for key, (value, now) in [*changed.items()]:
+            before = self[key][1]
+            if key in dicts:
+                half = len(before) // 2
+                before, now = (
+                    before[half:],
+                    tuple(value.get(name, _UNSET) for name in before[:half]),
+                )
+            elif key not in records:
+                continue
+            if all(old is new or old is _UNSET for old, new in zip(before, now, strict=True)):
+                del changed[key]
+        return {*changed}
 
     def restore(self, keys: Iterable[int]) -> None:
         """Give some objects their contents back."""

@@ -121,8 +121,13 @@ class Table(MappingContainer[K, V]):
         except TypeError:
             hash(key)
             return b"", None
-        prefix = self._trees()[0].get("")
-        return sort, None if prefix is None else self._rows.get(_item_key(prefix, sort))
+        if (prefix := self._trees()[0].get("")) is None:
+            return sort, None
+        row = self._rows.get(_item_key(prefix, sort))
+        if row is None and self._orders[""].values:  # it may be the twin that `_rekey` has kept
+            twin = self._rows.get(_item_key(prefix, sort + b"\0"))
+            return (sort + b"\0", twin) if twin else (sort, None)
+        return sort, row
 
     def _value(self, sort: bytes, packed: bytes) -> V:
         value: V
@@ -374,7 +379,12 @@ class Table(MappingContainer[K, V]):
 
     def _enter(self, name: str, tree: Tree, sort: bytes, fields: bytes, is_unique: bool) -> None:
         entry = self._entry_of(name, fields, sort)
-        if is_unique and any(other != entry for other in tree.walk(fields, fields + END)):
+        others = (
+            [one for one in tree.walk(fields, fields + END) if one != entry] if is_unique else ()
+        )
+        if others:
+            if self._loans is not None:  # see `__setitem__`
+                self._loans.note_indexed(self._key, sort_key_in(others[0]))
             raise UniqueViolation(index=self._in_force[name].label)
         tree.add(entry)
 

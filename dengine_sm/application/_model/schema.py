@@ -55,7 +55,8 @@ def with_enums(entry: dict[str, Any], field: Field) -> dict[str, Any]:
     if "enums" not in entry and not enums.sort_values(sorted_by):
         return entry
     # All of them: other code may keep an index that this class lacks.
-    return entry | {"container": BY_VALUE, "enums": enums.sort_values(field.types)}
+    values = enums.sort_values(field.types) | enums.sort_values(sorted_by)
+    return entry | {"container": BY_VALUE, "enums": dict(sorted(values.items()))}
 
 
 def container_of(entry: dict[str, Any]) -> str | None:

@@ -6,13 +6,15 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any
 
+import attrs
+
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import IDEMPOTENCY_KEYS
 from dengine_sm.application._containers.table import IndexNotReady
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._runtime.calls import Call, caller_of
-from dengine_sm.application._types.exchange import essence
+from dengine_sm.application._types.exchange import essence, without_zones
 from dengine_sm.application.failures import Rejected, answer_of
 from dengine_sm.storage.overlay import Overlay
 
@@ -78,7 +80,9 @@ class IdempotencyKeys:
         """Tell whether a call is the one that a key was used for, in code with other types."""
         if len(used) == 4:  # of release 1602308
             operation = caller_of(self._newest, call.version, call.name)
-            return bool(used[1] == _digest_of(call.name, operation.plainest(call.values)))
+            plain = attrs.evolve(call, values=[*map(without_zones, operation.types, call.values)])
+            plainest = _digest_of(call.name, operation.plainest(call.values))
+            return used[1] in (self._digest(plain), plainest)
         (values, tags), (old_values, old_tags) = self._essence(call), used[4]
         return bool(values == old_values and (tags == old_tags or not (tags and old_tags)))
 

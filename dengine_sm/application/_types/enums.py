@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from functools import reduce
 from itertools import product
-from operator import or_
+from operator import itemgetter, or_
 from typing import Any, TypeAlias
 
 from dengine_sm.application._types.base import Type
@@ -44,18 +44,27 @@ def classes_in(types: Iterable[Type]) -> list[Any]:
 
 def sort_values(types: Iterable[Type]) -> SortValues:
     """Return those of the enums within some types that must not sort by their members' names."""
-    values: SortValues = {}
+    of: dict[type, dict[str, Any]] = {}
     for part in (part for one in types for part in one.reachable()):
         enums = [cls for cls in part.classes if issubclass(cls, Enum)]
         # In a union, members of two classes may have one name.
         names = Counter(name for cls in enums if not is_mixed(cls) for name in cls.__members__)
         for cls in enums:
-            members = sorted(cls.__members__.items())
+            members = cls.__members__
             if is_mixed(cls):
-                values[cls.__name__] = {name: value_of(one) for name, one in members}
-            elif any(names[name] > 1 for name, _ in members):
-                values[cls.__name__] = {name: [f"{name} {cls.__name__}"] for name, _ in members}
-    return dict(sorted(values.items()))
+                of[cls] = {name: value_of(one) for name, one in members.items()}
+            elif any(names[name] > 1 for name in members):
+                of[cls] = {name: [f"{name} {cls.__name__}"] for name in members}
+            else:
+                of.setdefault(cls, dict.fromkeys(members))
+    # Shapes have only the name of a class, which another class may have too.
+    values: SortValues = {}
+    for name in sorted({cls.__name__ for cls in of}):
+        pairs = [pair for cls in of if cls.__name__ == name for pair in of[cls].items()]
+        merged = dict(sorted(pairs, key=itemgetter(0)))
+        if all(merged[member] == value for member, value in pairs):
+            values[name] = {member: value for member, value in merged.items() if value is not None}
+    return {name: known for name, known in values.items() if known}
 
 
 def sortable(member: Member, values: SortValues) -> Any:

@@ -58,11 +58,13 @@ def _defaults_of(type_: Structure) -> dict[str, Any]:
     return defaults
 
 
-def without_defaults(type_: Type, data: Any) -> Any:
-    """Return an argument's data without the record fields that have their defaults.
+def without_zones(type_: Type, data: Any) -> Any:
+    """Return an argument's data without the names of time zones, as release 1602308 had it."""
+    return without_zone(data) if type_.kind == "datetime" else _mapped(type_, data, without_zones)
 
-    Nor has it the names of time zones, which release 1602308 left out.
-    """
+
+def without_defaults(type_: Type, data: Any) -> Any:
+    """Return an argument's data without names of zones, and record fields with their defaults."""
     if type_.kind == "datetime":
         return without_zone(data)
     if isinstance(type_, Structure) and type(data) is dict:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from enum import Enum, Flag
+from enum import Enum, Flag, IntFlag
 from functools import reduce
 from math import isfinite
 from operator import or_
@@ -97,6 +97,9 @@ class Choice(Type):
         def identify(value: Any) -> Any:
             if type(value) is not cls:  # a member of a `StrEnum` equals its text
                 equal = [one for one in cls if one == value]
+                if not equal and issubclass(cls, IntFlag) and isinstance(value, int) and value >= 0:
+                    with suppress(ValueError):  # a combination of bits
+                        equal = [one for one in [cls(value)] if one == value]
                 value = checker(cls)(equal[0] if equal else value)
             return {"e": names(value)}
 
