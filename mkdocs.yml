@@ -81,6 +81,8 @@ nav:
       - howto/write-a-log.md
   - Operate:
       - howto/operate-a-node.md
+      - howto/undo-a-mistake.md
+      - howto/erase-data.md
       - howto/serve-other-machines.md
       - howto/choose-a-log.md
       - howto/run-a-cluster.md

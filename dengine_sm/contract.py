@@ -20,7 +20,7 @@ a machine may lose its state, but it must never present a wrong one.
 - NODE-6: it refuses to start when something would be lost, and names the way out.
 - NODE-7: it refuses an empty data directory where data is expected.
 - NODE-8: it stops when a machine raises an undocumented error. No entry is skipped.
-- NODE-9: it keeps the log back to the second-newest snapshot.
+- NODE-9: it keeps the log back to the second-newest snapshot, at least.
 - NODE-10: settings that change results or state are in the log, equal for all replicas.
 
 **What a machine promises**

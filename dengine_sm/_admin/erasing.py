@@ -16,7 +16,7 @@ from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, Put, encode_command
 from dengine_sm.node import Node
 from dengine_sm.node.host import format_of
-from dengine_sm.node.serving import commit_own, least_history, machine_of
+from dengine_sm.node.serving import commit_own, least_history, log_of, machine_of
 
 _ROUNDS = 12
 _OWN_KEY = b"\0dengine-sm purge"
@@ -34,6 +34,8 @@ async def purge(node: Node) -> int:
     """
     await _erase_in_state(node)
     erased = (await node.propose(b"")).index
+    for _ in range(getattr(getattr(log_of(node), "store", None), "trim_records", 0)):
+        await node.propose(b"")
     with least_history(node):
         # Two snapshots are kept, so both have to be newer. In a cluster, others publish them.
         for round_ in range(_ROUNDS):

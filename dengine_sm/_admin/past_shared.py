@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from dengine_sm._admin.backup import unopened_log
-from dengine_sm._admin.past import InDirectory, Source
+from dengine_sm._admin.past import Source, source_at
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
@@ -33,7 +33,7 @@ def configured_source(config: NodeConfig, scratch: Path) -> Iterator[Source]:
     directory = config.node.data_dir
     log, _ = unopened_log(config, directory / "log")
     if not log.is_shared:
-        yield InDirectory(directory)
+        yield source_at(directory, scratch)
         return
     if not getattr(log, "has_log_store", False):
         raise ConfigError(f"the log {config.log.engine!r} is no SharedLog, so it has no history")

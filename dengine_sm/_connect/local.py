@@ -26,7 +26,7 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._connect.forwarded import NotLocalError
-from dengine_sm._connect.replica import Replica, TooLargeError
+from dengine_sm._connect.replica import PastReplica, Replica, TooLargeError
 from dengine_sm._connect.tailed import TailedState
 from dengine_sm._connect.where import Directory
 from dengine_sm.application import Machine
@@ -171,8 +171,10 @@ class LocalReader:
         if own:
             state = TailedState(machine, path, own.state.view, lambda: own.state.is_open)
             return lambda: state
+        if at := self._directory.at:
+            return PastReplica(machine, self._directory.config, at).current
         if self._hosting is None:
-            return Replica(machine, path, at=self._directory.at).current
+            return Replica(machine, path).current
         if not (backend := stored_by(path)):
             raise NotLocalError  # the first host is starting
         if ON in backend and self._may_share:

@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._admin import past
+from dengine_sm._admin.past_shared import configured_source
 from dengine_sm._base.bridge import run_in_new_loop
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.moments import Moment
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application import Application, Machine
 from dengine_sm.application.internal import ReadableState
+from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.tail import Tail
@@ -57,17 +59,10 @@ class Replica:
         machine: the class.
         path: of a data directory, in use or not, or of a backup.
         max_bytes: of memory.
-        at: the state stays that of this moment.
     """
 
-    def __init__(
-        self,
-        machine: type[Machine],
-        path: Path,
-        max_bytes: float = math.inf,
-        at: Moment | None = None,
-    ) -> None:
-        self._machine, self._path, self._max_bytes, self._at = machine, path, max_bytes, at
+    def __init__(self, machine: type[Machine], path: Path, max_bytes: float = math.inf) -> None:
+        self._machine, self._path, self._max_bytes = machine, path, max_bytes
         self._lock = threading.RLock()
         self._loaded: tuple[Application, Tail | None] | None = None
         self._loading: Future[tuple[Application, Tail | None]] | None = None
@@ -121,13 +116,6 @@ class Replica:
         path = self._path
         with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
             source = past.source_at(path, Path(scratch))
-            if self._at is not None:
-                stretch = past.stretch_of(source, None, self._at)
-                logger.info("%s: %s is %s", path, self._at, stretch.last.shown(self._at.zone))
-                application = self._installed(stretch.snapshot)
-                for block in stretch.blocks:
-                    _finish(application.apply_chunk(block))
-                return application, None
             start, snapshot = past.sound_start(source, source.starts())
             return self._installed(snapshot), Tail(path / "log", start) if path.is_dir() else None
 
@@ -148,6 +136,26 @@ class Replica:
                 application.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
             )
         return application
+
+
+class PastReplica(Replica):
+    """Stays at a moment in the history of a directory, a backup or a shared log."""
+
+    def __init__(self, machine: type[Machine], config: NodeConfig, at: Moment) -> None:
+        super().__init__(machine, config.node.data_dir)
+        self._config, self._at = config, at
+
+    def _load(self) -> tuple[Application, Tail | None]:
+        with (
+            tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch,
+            configured_source(self._config, Path(scratch)) as source,
+        ):
+            stretch = past.stretch_of(source, None, self._at)
+            logger.info("%s: %s is %s", self._path, self._at, stretch.last.shown(self._at.zone))
+            application = self._installed(stretch.snapshot)
+            for block in stretch.blocks:
+                _finish(application.apply_chunk(block))
+            return application, None
 
 
 def _catch_up(application: Application, tail: Tail) -> None:

@@ -104,7 +104,8 @@ class LogStore(Protocol):
     Any other `DEngineError` is final, and from `append` it means that this call stored nothing.
 
     A store that polls may add `def hurry(self) -> None`, which is called when the node begins to
-    wait for a record of another node.
+    wait for a record of another node. If `trim` deletes only whole groups of records, the attribute
+    `trim_records` has their size, so that `dengine-sm purge` can fill the last one.
     """
 
     @property

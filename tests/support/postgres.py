@@ -30,7 +30,7 @@ def postgres_dsn() -> Iterator[str]:
     with tempfile.TemporaryDirectory(prefix="dengine-sm-postgres-") as root:
         server = LocalServer(Path(root), _free_port())
         server.create()
-        server.start(fsync="off")
+        server.start()
         try:
             yield server.dsn()
         finally:

@@ -294,6 +294,11 @@ class EtcdStore:
             raise PurgedError(f"the records after {after.position} were trimmed")
         return [_record(*one) for one in enumerate(entries, after.position + 1)]
 
+    @property
+    def trim_records(self) -> int:
+        """How many records are deleted together."""
+        return _PAGE
+
     async def trim(self, position: int) -> None:
         """Delete the full pages up to a position, the oldest first."""
         end = min(position, (await self._head(Place()))[0]) // _PAGE
