@@ -174,11 +174,12 @@ class Part:
     else:
 
         def cancel(self, timer: Timer) -> bool:
-            """Forget a scheduled command; return False if it has run already.
+            """Forget a scheduled command; return False if it has run already, or is periodic.
 
             A class with a `cancel` of its own calls `super().cancel(timer)`.
             """
-            return self.timers.pop(timer, None) is not None
+            timers = self.__scope__.timers
+            return timer not in timers.periodic() and timers.pop(timer, None) is not None
 
 
 class Machine(Part):

@@ -119,6 +119,38 @@ async def test_a_new_version_brings_its_schedules(tmp_path):
         assert (code.runs, len(application_of(node).machine.timers)) == (["01 01:00"], 1)
 
 
+async def test_an_override_keeps_the_schedule_or_gives_another(tmp_path):
+    override = "class Jobs(Jobs):\n    %s\n    @command\n    def sweep(self%s) -> None: %s"
+    clock, base = clock_at(START), SOURCE % (HOURLY, "sweep", "")
+    for schedule, expected in [("", ["01 01:00"]), ("@cron('30 * * * *')", ["01 01:30"])]:
+        code = program(base, override % (schedule, "", "super().sweep()"))
+
+        assert expected == await run_for(code, tmp_path, clock, 2)
+
+    with pytest.raises(TypeError, match="sweep: expected no parameters"):
+        program(base, override % ("", ", n: int = 0", "..."))
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "self.timers.clear()",
+        "[self.cancel(one) for one in [*self.timers]]",
+        "self.timers.popitem()\n        with raises(ValueError): self.timers.popitem()",
+    ],
+)
+async def test_a_command_cancels_no_periodic_timer(tmp_path, statement):
+    body = f"\n        self.call_later(timedelta(days=1), Jobs.sweep)\n        {statement}"
+    source = (SOURCE % (HOURLY, "sweep", "")).replace(" ...", body)
+    code, clock = program("from pytest import raises", source), clock_at(START)
+    async with builder(code.Jobs, tmp_path).clock(clock).build() as node:
+        await node.execute(code.Jobs.touch)
+        clock.advance(3600)
+        await node.tick()
+
+        assert (code.runs, await node.query(code.Jobs.planned)) == (["01 01:00"], 1)
+
+
 def test_a_host_that_has_only_queried_changes_no_schedule(tmp_path):
     for machine, expected in [(jobs(HOURLY).Jobs, [0, 1]), (jobs("", name="other").Jobs, [1, 0])]:
         with connect(machine, tmp_path) as connection:

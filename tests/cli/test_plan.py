@@ -7,6 +7,7 @@ from itertools import count
 
 import pytest
 from click.testing import CliRunner
+from support.applications import program
 from support.site import site, source, version_2
 
 from dengine_sm import connect
@@ -87,3 +88,15 @@ def test_reads_a_directory_in_use_a_running_node_and_a_backup(data, plan, tmp_pa
     assert observed == [expected] * 3
     assert "CANNOT be rolled back" in expected[1]
     assert plan(text, file, "--target", data)[0] == 2
+
+
+def test_a_periodic_command_can_be_removed(tmp_path, plan):
+    kept = "class Site(Machine):\n    @command\n    def go(self) -> None: ...\n"
+    removed = "    @cron('0 0 1 1 *')\n    @command\n    def sweep(self) -> None: ..."
+    old = program("from dengine_sm import cron", kept + removed).Site
+    with connect(old, tmp_path / "data") as service:
+        service.execute(old.go)
+
+    code, output = plan(kept, tmp_path / "data")
+
+    assert code == 0, output

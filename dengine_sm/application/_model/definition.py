@@ -247,4 +247,8 @@ def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operat
                 if type(old) is Command:
                     with named("timers and clients may still call it with the earlier arguments"):
                         operations[name].signature.bind(*old.arguments)
+                    if schedule := vars(old).get("schedule"):
+                        if operations[name].arguments:
+                            raise TypeError("expected no parameters, since it is periodic")
+                        vars(operations[name]).setdefault("schedule", schedule)
     return operations

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import lru_cache
@@ -20,6 +20,7 @@ from dengine_sm.application._containers.layout import (
     EARLIER_COMMANDS,
     NEXT_DUE,
     PARKED,
+    SCHEDULES,
     SIGNATURES,
     TIMER_COUNT,
     TIMERS,
@@ -166,13 +167,21 @@ class Timers(StateDict[int, Scheduled]):
         return changes | {_due_key(key, value): b"", NEXT_DUE: encode(bounds)}
 
     def _deleting(self, key: int) -> Changes:
+        if self._rows.has_savepoint and key in self.periodic():  # a command runs
+            raise ValueError(f"timer {key} is periodic: remove its schedule from the code")
         changes = super()._deleting(key) | {_due_key(int(key), self[key]): None}
         return changes | self.parked._deleting(key) if key in self.parked else changes
 
     def clear(self) -> None:
-        """Cancel all timers."""
+        """Cancel all timers, except those of periodic commands."""
+        periodic = self.periodic()
         for number in self:
-            del self[number]
+            if number not in periodic:
+                del self[number]
+
+    def periodic(self) -> set[int]:
+        """Return the numbers of the timers that only an edit of their schedule ends."""
+        return {one[0] for one in layout.read(self._rows, SCHEDULES, {}).values()}
 
     @staticmethod
     def in_ms(time: timedelta) -> int:
@@ -239,9 +248,7 @@ class Timers(StateDict[int, Scheduled]):
         del self.parked[number]
         self[number] = self[number]
 
-    def review(
-        self, machine: MachineClass, *, is_older: bool = False, periodic: Collection[int] = ()
-    ) -> list[str]:
+    def review(self, machine: MachineClass, *, is_older: bool = False) -> list[str]:
         """Resume parked timers whose command was edited; refuse a class that cannot run a timer.
 
         Code that has run here before is not refused, since newer code has scheduled such timers.
@@ -261,7 +268,7 @@ class Timers(StateDict[int, Scheduled]):
         used = {n: decode_prefix(one[2])[3] for n, one in self.items()} if unreadable else {}
         for identity in unreadable.keys() - used.values():
             del self.signatures[identity]
-        needed = {identity for number, identity in used.items() if number not in periodic}
+        needed = {used[number] for number in used.keys() - self.periodic()}
         problems = [
             text for identity in unreadable.keys() & needed for text in unreadable[identity]
         ]

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from dengine_sm._base.threads import in_daemon
-from dengine_sm.application._model import periodic, schema
+from dengine_sm.application._model import schema
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._model.timers import Backlog, code_of, name_in
 from dengine_sm.application._runtime import calls, effects
@@ -86,8 +86,7 @@ class Evaluator:
         timers, binding = evaluation.scope.timers, evaluation.scope.binding
         if not (binding.changes or binding.unknown):  # an earlier release may have done them
             schema.note_drops(evaluation.rows, binding.newest, binding.cls)
-        repeated = periodic.in_force(evaluation.rows)
-        timers.review(evaluation.newest, is_older=bool(binding.unknown), periodic=repeated)
+        timers.review(evaluation.newest, is_older=bool(binding.unknown))
         if number := self._note.hung:
             evaluation.park(number)
         for number in timers.parked:
