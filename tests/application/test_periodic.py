@@ -106,6 +106,31 @@ async def test_a_schedule_comes_back_with_a_clock_that_was_ahead(tmp_path):
     assert await run_for(code, tmp_path, clock_at(START), 2) == ["01 01:00"]
 
 
+@pytest.mark.parametrize(
+    ("schedule", "back_s", "idle_s", "expected"),
+    [
+        ("@cron('0 1 * * *')", 120, 0, []),
+        ("@cron('* 1 * * *')", 120, 0, ["01 01:01"]),
+        (HOURLY, 120, 0, []),
+        ("@every(timedelta(minutes=1))", 120, 0, ["01 00:59", "01 01:00", "01 01:01"]),
+        ("@cron('0 1 * * *')", 86400 + 40, 20, ["31 01:00"]),  # due before the node has noticed
+    ],
+)
+async def test_a_clock_that_is_set_back(tmp_path, schedule, back_s, idle_s, expected):
+    code, clock = jobs(schedule), clock_at(START + HOUR / 2)
+    async with builder(code.Jobs, tmp_path).clock(clock).build() as node:
+        clock.advance(1830)
+        await node.tick()
+        assert code.runs.pop() == "01 01:00"
+
+        clock.set_wall(clock.wall_ms() - back_s * 1000)
+        for seconds in (idle_s, 60, 60, 60):
+            clock.advance(seconds)
+            await node.tick()
+
+    assert code.runs == expected
+
+
 async def test_a_new_version_brings_its_schedules(tmp_path):
     clock = clock_at(START)
     await run_for(jobs(""), tmp_path, clock, 0)

@@ -20,6 +20,7 @@ import attrs
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEDULES
+from dengine_sm.application._model import wall_clock
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command
 from dengine_sm.application._model.timers import MILLISECOND, Scheduled, Timers
@@ -30,6 +31,8 @@ C = TypeVar("C", bound=Command[Any, Any, Any])
 
 _MISSED_MS = 60_000
 """A run counts as missed if it is later than this."""
+_CORRECTION_MS = 3_600_000
+"""A clock that goes back by more was wrong, and so were the runs that it has planned."""
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -69,6 +72,10 @@ class Schedule:
         except CronSimError as exc:
             raise ValueError(f"cron expression {self.when!r}: {str(exc).lower()}") from None
         raise ValueError(f"cron expression {self.when!r}: matches no time")
+
+    def waits_out(self, jump_ms: int) -> bool:
+        """Tell whether the next run keeps its time when the clock is set back, so none repeats."""
+        return jump_ms <= _CORRECTION_MS and (isinstance(self.when, str) or jump_ms <= self.when)
 
     def skips(self, timer: Scheduled, time_ms: int) -> bool:
         """Tell whether a due run is left out."""
@@ -157,7 +164,10 @@ def set_next(timers: Timers, number: int, call: bytes, schedule: Schedule, time_
 
 def set_back(rows: Overlay, time_ms: int) -> None:
     """Move the runs that were planned by a clock that was ahead."""
-    timers = Timers(rows)
+    timers, (jump_ms, idle_ms) = Timers(rows), wall_clock.last_jump(rows)
     for number, schedule in in_force(rows).items():
-        if (timer := timers.get(number)) and timer[1] > time_ms and number not in timers.parked:
-            set_next(timers, number, timer[2], schedule, time_ms)
+        if schedule.waits_out(jump_ms) or number in timers.parked:
+            continue
+        if (timer := timers.get(number)) and timer[1] > time_ms:
+            # From the last entry on: a run may have become due before the jump was noticed.
+            set_next(timers, number, timer[2], schedule, time_ms - idle_ms)
