@@ -34,8 +34,12 @@ _TRACEBACK_CHARACTERS = 8000
 _REJECTIONS: dict[tuple[str, str], type[Rejected]] = {}
 
 
-@dataclass_transform(kw_only_default=True, field_specifiers=(attrs.field,))
-class Rejected(DEngineError):  # noqa: N818 - says what happened
+@dataclass_transform(eq_default=False, kw_only_default=True, field_specifiers=(attrs.field,))
+class _FieldsError(DEngineError):
+    """Type checkers see the fields of its subclasses, but would not see its own."""
+
+
+class Rejected(_FieldsError):  # noqa: N818 - says what happened
     """Raised by a command that refuses; the state stays as it was.
 
     Annotated fields of a subclass reach the caller:
