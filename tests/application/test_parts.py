@@ -381,10 +381,12 @@ def test_parts_that_do_not_combine_are_refused(source, message):
         program(PRELUDE, source, "class Site(A, B, Machine): ...")
 
 
-def site_with(attribute, statements):
+def site_with(attribute, statements, shown="self.x"):
     """Return a machine whose mixin has an attribute; its command reaches some statements."""
     mixin = f"class Mixin:\n    {attribute}\n    def step(self, k):\n        {statements}"
-    machine = """
+    machine = f"""
+    from dengine_sm import query
+
     class Site(Mixin, Machine):
         total: int = 0
 
@@ -392,6 +394,10 @@ def site_with(attribute, statements):
         def go(self) -> int:
             self.total += 1
             return self.step("a")
+
+        @query
+        def show(self) -> str:
+            return str({shown})
     """
     return program(PRELUDE, mixin, machine).Site
 
@@ -445,6 +451,26 @@ def test_constants_and_restated_fields_are_not_stored(attribute, statements):
     site = site_with(attribute, statements)
 
     assert (site().go(), [*site.fields]) == (7, ["total"])
+
+
+@pytest.mark.parametrize(
+    ("attribute", "statements"),
+    [
+        ("_prices: dict = {}", "return self._prices.setdefault(k, 7)"),
+        ("price_cache = {}", "self.price_cache[k] = 7; return self.price_cache[k]"),
+        ("hits = collections.deque(maxlen=5)", "self.hits.append(k); return 7"),
+        ("hits = collections.Counter()", "self.hits[k] += 1; return 7"),
+    ],
+)
+def test_a_cache_or_metric_of_a_command_loads_with_a_warning(attribute, statements, caplog):
+    assert site_with(attribute, statements, shown="0")().go() == 7
+    assert "so it would not be stored" in caplog.text
+
+
+def test_what_only_queries_change_is_no_state(caplog):
+    site = site_with("x: dict[int, int] = {}", "return 7", shown="self.x.setdefault(1, 2)")
+
+    assert (site().show(), caplog.text) == ("2", "")
 
 
 @pytest.mark.parametrize(("cache", "use"), [("cached_property", "self.x"), ("cache", "self.x()")])

@@ -1,13 +1,16 @@
 """Refuses attributes that are used as state, but are no fields and so would not be stored.
 
 A value does not tell whether it is a constant, and classes with constants have to load. So this
-reads the bytecode of the methods that calls can reach, and refuses what these visibly change.
+reads the bytecode of the methods that commands can reach, and refuses what these visibly change.
+Caches and metrics have to load too: losing them changes no result.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
+import logging
+import re
 from collections.abc import (
     Iterable,
     Iterator,
@@ -44,6 +47,11 @@ _CONTAINERS = MutableMapping, MutableSequence, MutableSet
 _CACHED_FUNCTION = type(lru_cache(0)(len))
 _UNKNOWN: Any = []
 """Stands for a value that exists only when a method runs."""
+_MAY_BE_CACHE = re.compile(r"^_|cache|memo(?!r)", re.IGNORECASE)
+_RETURNING = frozenset(["next", "pop", "popitem", "popleft", "heappop", "setdefault"])
+"""Changes that also read."""
+
+logger = logging.getLogger("dengine_sm.application")
 
 
 def no_field(cls: type, name: str) -> str:
@@ -57,16 +65,31 @@ def no_field(cls: type, name: str) -> str:
 
 
 def check(cls: MachineClass, root: type) -> None:
-    """Raise TypeError if a method changes an attribute that is neither a field nor a ClassVar."""
+    """Raise TypeError if a command changes what is used as state, but is no field or ClassVar."""
     bases = [one for one in reversed(cls.__mro__) if one not in root.__mro__]
     members = {name: member for base in bases for name, member in vars(base).items()}
     suspects = {} if "__setattr__" in members else _suspects(cls, bases, members)
-    for code, own in _reached(cls.operations, members) if suspects else ():
-        if suspects.keys() & {*code.co_names} and (name := _changed_by(code, own, suspects)):
-            raise TypeError(
-                f"{code.co_qualname} changes self.{name}, but {no_field(cls, name)}. "
-                "To keep it outside of the state, mark it as a ClassVar"
-            )
+    commands = [name for name, one in cls.operations.items() if not one.is_read_only]
+    changers = {
+        name: code
+        for code, own in (_reached(commands, members) if suspects else ())
+        for name, use in _uses(code, own, suspects)
+        if use != "read"
+    }
+    needed = {
+        name
+        for code, own in (_reached(cls.operations, members) if changers else ())
+        for name, use in _uses(code, own, suspects)
+        if use != "write"
+    }
+    for name, code in changers.items():
+        problem = (
+            f"{code.co_qualname} changes self.{name}, but {no_field(cls, name)}. "
+            "To keep it outside of the state, mark it as a ClassVar"
+        )
+        if name in needed and not _MAY_BE_CACHE.search(name):
+            raise TypeError(problem)
+        logger.warning("%s", problem)
     _stop_caching(cls, members)
 
 
@@ -131,24 +154,30 @@ def _is_method(member: Any) -> bool:
     return hasattr(type(member), "__get__") and not isinstance(member, staticmethod)
 
 
-def _changed_by(code: CodeType, own: str, suspects: Mapping[str, Any]) -> str | None:
-    """Return an attribute that some code assigns, or changes in place."""
+def _uses(code: CodeType, own: str, suspects: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the attributes that some code uses, with `read`, `write` (in place) or `both`."""
+    if suspects.keys().isdisjoint(code.co_names):
+        return
     noise = "EXTENDED_ARG", "PUSH_NULL", "NOP"
     steps = [one for one in dis.get_instructions(code) if one.opname not in noise]
     for at, step in enumerate(steps):
-        if _variable(step) != own:
+        if not (step.opcode in dis.hasname and (name := step.argval) in suspects):
             continue
-        use, *rest = steps[at + 1 :]
-        if use.opname == "COPY":  # `self.count += 1` stores what it reads next
-            use, is_assigned = rest[0], rest[0].opname == "LOAD_ATTR"
+        is_augmented = steps[at - 1].opname == "COPY"  # `self.count += 1` stores what it reads
+        owner, value, rest = at - 1 - is_augmented, suspects[name], steps[at + 1 :]
+        if _variable(steps[owner]) != own or "_ATTR" not in step.opname:
+            yield name, "read"
+        elif (
+            is_augmented
+            or step.opname == "STORE_ATTR"
+            or isinstance(value, _CHANGING_FIRST.get(steps[owner - 1].argval, ()))
+            or _changes(rest, [value])
+        ):
+            is_read = _stored(rest[0]) or not _RETURNING.isdisjoint(code.co_names)
+            is_assigned = is_augmented or step.opname == "STORE_ATTR"
+            yield name, "both" if is_read or is_assigned or value is _UNKNOWN else "write"
         else:
-            is_assigned = use.opname == "STORE_ATTR"
-        if "_ATTR" in use.opname and (name := use.argval) in suspects:
-            value = suspects[name]
-            is_passed = isinstance(value, _CHANGING_FIRST.get(steps[at - 1].argval, ()))
-            if is_assigned or is_passed or _changes(rest, [value]):
-                return str(name)
-    return None
+            yield name, "read"
 
 
 def _variable(step: dis.Instruction) -> str | None:
