@@ -6,6 +6,7 @@ import functools
 import os
 import ssl
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -15,7 +16,7 @@ from dengine_sm._base import inputs
 from dengine_sm._connect.where import socket_of
 from dengine_sm.cli._types import InputFile, Seconds, UserPath
 from dengine_sm.cli.app import run_async
-from dengine_sm.errors import ConfigError
+from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -89,6 +90,21 @@ def _hosted(target: str) -> str | None:
     return f"unix:{socket_of(Path(target))}" if is_path and os.path.isdir(target) else None
 
 
+def _require_host(directory: str) -> None:
+    """Raise ClientError if nothing listens in a directory; a killed host leaves its socket."""
+    from dengine_sm.rpc import unix
+
+    with suppress(OSError):  # the client's own error names any other cause
+        try:
+            unix.connect(str(socket_of(Path(directory)))).close()
+        except (FileNotFoundError, ConnectionRefusedError):
+            raise ClientError(
+                f"{directory}: no program has this directory open with `connect`: start one, or "
+                "name a server with --target HOST:PORT",
+                code="UNAVAILABLE",
+            ) from None
+
+
 def node_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add `--target`, `--timeout` and TLS; the command gets an argument `ask`, see `Ask`.
 
@@ -134,10 +150,16 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         token = os.environ.get("DENGINE_SM_TOKEN") or None
 
         async def talk(call: Callable[[Client], Awaitable[T]], target: str) -> T:
-            async with Client(
-                _hosted(target) or target, timeout_s=timeout_s, token=token, ssl_context=ssl_context
-            ) as client:
-                return await call(client)
+            hosted = _hosted(target)
+            try:
+                async with Client(
+                    hosted or target, timeout_s=timeout_s, token=token, ssl_context=ssl_context
+                ) as client:
+                    return await call(client)
+            except ClientError as exc:
+                if hosted and exc.code == "UNAVAILABLE" and exc.outcome_known:
+                    _require_host(target)
+                raise
 
         command(*args, ask=lambda call, target=target: run_async(talk(call, target)), **kwargs)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import subprocess
 import sys
 from datetime import timedelta
@@ -111,6 +112,19 @@ def cli(directory, *words):
     """Return the JSON that a command prints, or its error."""
     result = CliRunner().invoke(main, [*map(str, words), "--json", "--target", str(directory)])
     return result.stderr if result.exit_code else [*map(json.loads, result.stdout.splitlines())]
+
+
+def test_a_directory_without_a_host_is_named(tmp_path, monkeypatch):
+    expected = "no program has this directory open"
+    assert expected in cli(tmp_path, "tasks", "list")
+
+    (tmp_path / ".connect").mkdir()
+    monkeypatch.chdir(tmp_path / ".connect")
+    with socket.socket(socket.AF_UNIX) as left_by_a_killed_host:
+        left_by_a_killed_host.bind("node")
+
+    assert expected in cli(tmp_path, "timers", "cancel", 1)
+    assert expected in cli(tmp_path, "status")
 
 
 def test_operators_list_retry_and_cancel_tasks(tmp_path):
