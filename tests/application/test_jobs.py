@@ -27,6 +27,7 @@ from dengine_sm import (
 )
 from dengine_sm.application import pending_tasks
 from dengine_sm.application._runtime import jobs, runner
+from dengine_sm.application._runtime.crashes import TaskNote
 from dengine_sm.cli import main
 
 broken = set()
@@ -220,3 +221,34 @@ def test_a_task_that_kills_its_process_is_parked_until_it_is_edited(tmp_path):
     assert [one.stdout for one in runs[3:]] == ["['thumbnail parked']\n", "[]\n"]
     assert [one.stderr.count("is parked") for one in runs] == [0, 0, 0, 1, 0]
     assert "the task thumbnail" in runs[3].stderr
+
+
+STOPPED = """
+import os, signal, sys, threading
+from dengine_sm import Machine, after_commit, command, connect, task
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+
+@task
+def long() -> None:
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    threading.Event().wait()
+
+class Reports(Machine):
+    @command
+    def order(self) -> None:
+        after_commit(long)
+
+reports = connect(Reports, "./data")
+reports.execute(Reports.order)
+threading.Event().wait(50)
+"""
+
+
+def test_a_script_that_exits_at_sigterm_counts_no_death(tmp_path):
+    (tmp_path / "worker.py").write_text(STOPPED)
+
+    subprocess.run([sys.executable, "worker.py"], cwd=tmp_path, check=True, timeout=40)
+
+    (note,) = (tmp_path / "data").rglob("TASKS")
+    assert TaskNote(note).deaths == {}

@@ -202,7 +202,8 @@ def report_parked(stored: list[Any]) -> None:
     """Log that a task is parked."""
     logger.error(
         "the task %s %s is parked, because the process died whenever it ran. It runs again when a "
-        "node starts with that function edited; or use 'dengine-sm tasks retry' or 'cancel'",
+        "node starts with that function edited; or use 'dengine-sm tasks retry' or 'cancel'. "
+        "SIGTERM counts as a death unless the program handles it and exits",
         *(stored[2], stored[0]),
     )
 
