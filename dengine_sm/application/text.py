@@ -14,6 +14,7 @@ from typing import Any
 from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._types import records
 from dengine_sm.application._types.base import Type
+from dengine_sm.application._types.exclusions import without_excluded
 from dengine_sm.application._types.json_reading import from_json, from_sent_json, from_text, is_word
 from dengine_sm.application._types.json_rules import is_pydantic
 from dengine_sm.application._types.json_schema import json_schema
@@ -103,10 +104,21 @@ def message_of(error: Rejected) -> str:
     if type(error).__str__ is not Rejected.__str__:
         return str(error)
     shown = copy(error)
-    for name, value in fields_of(error).items():
-        if not is_shown_as_stored(value):
+    for name, value in shown_fields(error).items():
+        if value is not getattr(error, name) or not is_shown_as_stored(value):
             vars(shown)[name] = json_of(value)
     return str(shown)
+
+
+def shown_fields(error: Rejected) -> dict[str, Any]:
+    """Return the fields of a rejection for `json_of`."""
+    types = error._types()
+    return {name: without_excluded(types[name], one) for name, one in fields_of(error).items()}
+
+
+def shown_result(call: Operation[Any, Any, Any], result: Any) -> Any:
+    """Return a result for `json_of` or `to_json`."""
+    return without_excluded(call.result_type, result)
 
 
 def describe(machine: type[Machine]) -> str:

@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
@@ -25,9 +26,8 @@ from dengine_sm.application import (
     Operation,
     Rejected,
 )
-from dengine_sm.application.failures import fields_of
 from dengine_sm.application.internal import Parsed, browse
-from dengine_sm.application.text import json_of, message_of, response_of
+from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.etcd.space import Space, is_disk_full
 from dengine_sm.node import Node
@@ -175,7 +175,7 @@ class MachinePages:
         except TypeError as exc:
             raise _HttpError(400, "InvalidArguments", exc) from exc
         try:
-            return _encode_result(result)
+            return _encode_result(call, result)
         except (TypeError, ValueError, RecursionError) as exc:
             text = f"the command is committed, but its result has no JSON: {exc}"
             raise _HttpError(500, "InvalidResult", text) from exc
@@ -190,7 +190,7 @@ class MachinePages:
         return await runner.execute(call, Parsed(arguments))
 
     async def _query(self, call: Any, arguments: list[Any]) -> bytes:
-        answer = await show_query(self._node, call, arguments, _encode_result)
+        answer = await show_query(self._node, call, arguments, partial(_encode_result, call))
         if len(answer) > self._max_answer_bytes:
             text = f"the answer has {len(answer)} bytes, expected at most {self._max_answer_bytes}"
             raise _HttpError(400, "AnswerTooLarge", f"{text}: ask for less")
@@ -261,8 +261,8 @@ def _view(kind: str, name: str, after: str) -> Callable[[Application], bytes]:
     return read
 
 
-def _encode_result(result: Any) -> bytes:
-    return response_of({"result": json_of(result)})
+def _encode_result(call: Any, result: Any) -> bytes:
+    return response_of({"result": json_of(shown_result(call, result))})
 
 
 def _http_error(error: Exception) -> _HttpError:
@@ -294,7 +294,7 @@ def _rejection(error: Rejected) -> _HttpError:
     status = {IdempotencyKeyReused: 422, IndexNotReady: 503}.get(kind, 409)
     try:
         found = _HttpError(status, kind.__name__, message_of(error))
-        fields = fields_of(error).items()
+        fields = shown_fields(error).items()
         found.body["fields"] = {name: json_of(one) for name, one in fields if name != "message"}
         response_of(found.body)
     except Exception as exc:  # its fields have other values than it declares

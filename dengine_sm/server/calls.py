@@ -23,7 +23,7 @@ from dengine_sm.api import encode_long
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import CommandFailed, Query, Rejected
 from dengine_sm.application.internal import Parsed, ReadSet
-from dengine_sm.application.text import describe, message_of, parse_arguments, to_json
+from dengine_sm.application.text import describe, message_of, parse_arguments, shown_result, to_json
 from dengine_sm.contract import ApplyResult, LogId, ReadConsistency, ScanResult, SnapshotMetadata
 from dengine_sm.errors import (
     CommitLogError,
@@ -347,13 +347,15 @@ class Calls:
         try:
             arguments = parse_arguments(call, request.arguments)
             if isinstance(call, Query):
-                text = await show_query(self._node, call, arguments, to_json)
+                text = await show_query(
+                    self._node, call, arguments, lambda one: to_json(shown_result(call, one))
+                )
             else:
                 if self._space.is_limited:
                     self._space.admit(request.ByteSize())
                 result = await self._node.execute(call, Parsed(arguments))
                 try:
-                    text = to_json(result)
+                    text = to_json(shown_result(call, result))
                 except TypeError as exc:
                     text = f"the command is committed, but its result has no JSON: {exc}"
                     raise RpcError(Status.INTERNAL, text) from exc

@@ -365,6 +365,70 @@ class Shop(Machine):
 """
 
 
+RECORDS = """
+import dataclasses, typing, pydantic
+from dengine_sm import Page
+
+Secret = typing.Annotated[str, pydantic.Field(exclude=True)]
+
+class Login(typing.TypedDict):
+    name: str
+    password: typing.NotRequired[Secret]
+
+class Hint(typing.TypedDict):
+    password: str
+
+@dataclasses.dataclass(frozen=True)
+class Key:
+    number: int
+    password: Secret = "hidden"
+    pin: str = pydantic.Field(exclude=True)
+
+class Pair(typing.NamedTuple):
+    login: Login | Hint | None
+    other: Login | Hint
+
+class Taken(Rejected):
+    by: list[Login]
+
+class Shop(Machine):
+    @command
+    def add(self, login: Login, refuses: bool = False) -> Login:
+        if refuses:
+            raise Taken(by=[login])
+        return login
+
+    @query
+    def nested(self) -> tuple[Page[int, Login], set[Key], dict[Key, Pair]]:
+        login, key = Login(name="ann", password="hidden"), Key(1, pin="hidden")
+        return Page([(1, login)], None), {key}, {key: Pair(login, Hint(password="shown"))}
+"""
+
+
+async def test_exclusions_hold_outside_of_models(tmp_path: Path) -> None:
+    login, shown = {"name": "ann", "password": "hidden"}, {"name": "ann"}
+    async with serving(tmp_path, source=RECORDS) as shop:
+        assert await shop.ask("commands/add", {"login": login}) == (200, {"result": shown})
+        _, rejection = await shop.ask("commands/add", {"login": login, "refuses": True})
+        _, nested = await shop.ask("queries/nested", {})
+        called = [await shop.cli("call", *one) for one in [["add", json.dumps(login)], ["nested"]]]
+        schemas = (await shop.ask("openapi.json"))[1]["components"]["schemas"]
+
+    page, keys, pairs = nested["result"]
+    assert (page["items"], keys, rejection["fields"]) == (
+        [[1, shown]],
+        [{"number": 1}],
+        {"by": [shown]},
+    )
+    assert [*pairs.values()] == [{"login": shown, "other": {"password": "shown"}}]
+    assert "hidden" not in str([rejection, nested, [one.output for one in called]])
+    assert all("ann" in one.output for one in called)
+    assert [[*schemas[one]["properties"]] for one in ("Login", "Login_Result")] == [
+        [*login],
+        ["name"],
+    ]
+
+
 async def test_only_the_dump_shows_what_a_model_excludes(tmp_path: Path) -> None:
     user, shown = {"card": "1234", "password": "hidden"}, {"card": "*4"}
     async with serving(tmp_path, source=MODELS) as shop:

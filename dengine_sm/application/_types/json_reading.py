@@ -193,6 +193,8 @@ def _names_of(type_: Structure) -> dict[str, str]:
 def has_rules(type_: Type) -> bool:
     """Tell whether a type has a part whose form in results is not that in arguments."""
     for one in type_.reachable():
+        if isinstance(one, Structure) and one.exclusions:
+            return True
         if isinstance(one, Structure) and (rules := rules_of(one.cls)):
             keys = keys_of(one)
             if rules.is_serialized or rules.needs_pydantic:

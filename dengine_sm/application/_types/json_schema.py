@@ -8,7 +8,7 @@ from copy import deepcopy
 from itertools import chain, count
 from typing import Any, TypeAlias, get_args
 
-from dengine_sm.application._types import models
+from dengine_sm.application._types import models, records
 from dengine_sm.application._types.base import Type
 from dengine_sm.application._types.json_reading import (
     NOT_FINITE,
@@ -155,10 +155,11 @@ def _structure(type_: Structure, components: dict[str, Any], is_result: bool) ->
     serialized = _Serialized(rules, components) if rules and rules.needs_pydantic else None
     for name, field in type_.fields.items():
         rule = rules.fields.get(name) if rules else None
-        if rule and rule.is_excluded:
+        omits = type_.exclusions.get(name) if is_result else None
+        if omits is records.always or (rule and rule.is_excluded):
             continue
         key = rule.key if rule else keys[name]
-        if type_.is_required(name) and not (rule and rule.exclude_if):
+        if type_.is_required(name) and not (omits or (rule and rule.exclude_if)):
             required.append(key)
         if serialized and rule and rule.is_serialized:
             properties[key] = serialized.part("properties", key)

@@ -8,12 +8,12 @@ from contextlib import suppress
 from copy import deepcopy
 from enum import Enum
 from functools import lru_cache
-from typing import Any, get_origin
+from typing import Any, get_args, get_origin
 
 import attrs
 
 from dengine_sm.application._types import models
-from dengine_sm.application._types.hints import hints_of
+from dengine_sm.application._types.hints import hints_of, unqualified
 from dengine_sm.application._types.json_rules import is_pydantic
 from dengine_sm.application._types.scalars import SCALARS
 
@@ -44,6 +44,29 @@ def values_of(record: Any) -> dict[str, Any]:
 
 def _pydantic_field(cls: Any, name: str) -> Any:
     return getattr(cls, "__pydantic_fields__", {}).get(name)
+
+
+def always(value: Any) -> bool:
+    """Stand for `exclude=True`."""
+    return True
+
+
+def exclusions_of(cls: Any, hints: Mapping[str, Any]) -> dict[str, Callable[[Any], bool]]:
+    """Return what `Field(exclude=...)` and `exclude_if` say on a class that is not of pydantic."""
+    found: dict[str, Callable[[Any], bool]] = {}
+    for name, hint in () if is_pydantic(cls) or issubclass(cls, tuple) else hints.items():
+        field = getattr(cls, "__dataclass_fields__", {}).get(name)
+        marks = [_pydantic_field(cls, name), field and field.default]
+        while hint is not unqualified(hint)[0]:
+            hint, *metadata = get_args(hint)
+            marks += metadata
+        for mark in marks:
+            if type(mark).__module__ == "pydantic.fields":
+                if getattr(mark, "exclude", None):
+                    found[name] = always
+                elif condition := getattr(mark, "exclude_if", None):
+                    found.setdefault(name, condition)
+    return found
 
 
 def _argument(cls: Any, field: Any) -> str | None:

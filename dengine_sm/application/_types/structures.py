@@ -53,6 +53,8 @@ class Structure(Type):
         self.keys = {name: stored_name(extras.get(name), name) for name in self.annotations}
         """The stored name of each attribute."""
         require_distinct(self.keys, self.name)
+        self.exclusions = records.exclusions_of(self.cls, extras)
+        """Outside of pydantic's classes: for each marked field, whether results omit a value."""
         dropped = getattr(self.cls, "__dropped__", ())
         self.dropped = frozenset([dropped] if isinstance(dropped, str) else dropped)
         """The stored names of fields that were removed."""

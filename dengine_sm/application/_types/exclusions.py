@@ -1,0 +1,71 @@
+"""Leaves out the fields that `Field(exclude=...)` marks on classes that are not of pydantic.
+
+A `TypedDict` is a plain `dict` at run time, so only the declared type tells what to leave out.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from dengine_sm.application._types import records
+from dengine_sm.application._types.json_rules import is_pydantic
+from dengine_sm.application._types.json_text import dumps
+from dengine_sm.application._types.json_writing import json_of
+from dengine_sm.application._types.structures import NamedItems, Record, Structure
+from dengine_sm.application._types.values import Collection, OneOf, Type, call_codec
+
+
+def without_excluded(type_: Type, value: Any) -> Any:
+    """Return a result for `json_of`; a record that loses a field becomes a `dict`."""
+    if not _has_exclusions(type_):
+        return value
+    if isinstance(type_, OneOf):
+        return _of_union(type_, value)
+    if isinstance(type_, Collection):
+        return _of_collection(type_, value)
+    assert isinstance(type_, Structure)
+    if isinstance(type_, NamedItems):
+        return tuple.__new__(type_.cls, map(without_excluded, type_.fields.values(), value))
+    items = records.values_of(value) if isinstance(type_, Record) else value
+    return {
+        name: without_excluded(type_.fields[name], item)
+        for name, item in items.items()
+        if not ((is_excluded := type_.exclusions.get(name)) and is_excluded(item))
+    }
+
+
+@lru_cache(1024)
+def _has_exclusions(type_: Type) -> bool:
+    if isinstance(type_, Structure) and is_pydantic(type_.cls):  # `json_of` asks pydantic
+        return False
+    return any(isinstance(one, Structure) and one.exclusions for one in type_.reachable())
+
+
+def _of_union(type_: OneOf, value: Any) -> Any:
+    members = [one for one in type_.parts if type(value) in one.classes]
+    for member in members[:-1]:
+        with suppress(TypeError):
+            call_codec(member).encode(value)
+            members = [member]
+            break
+    return without_excluded(members[-1], value) if members else value
+
+
+def _of_collection(type_: Collection, value: Any) -> Any:
+    first, last = type_.parts[0], type_.parts[-1]
+    if type_.cls is dict:
+        if not _has_exclusions(first):
+            return {key: without_excluded(last, item) for key, item in value.items()}
+        pairs = [
+            [json_of(without_excluded(first, key)), without_excluded(last, item)]
+            for key, item in value.items()
+        ]
+        found = {key if type(key) is str else dumps(key): item for key, item in pairs}
+        return found if len(found) == len(pairs) else pairs
+    if not type_.is_open:
+        return [*map(without_excluded, type_.parts, value)]
+    items = [without_excluded(first, one) for one in value]
+    is_set = type_.cls in (set, frozenset)
+    return sorted(items, key=lambda one: dumps(json_of(one))) if is_set else items
