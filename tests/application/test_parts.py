@@ -409,7 +409,7 @@ def site_with(attribute, statements, shown="self.x"):
         ("x: dict[str, str]", "self.x[k.lower()] = k"),
         ("x: Table[int, int] = table()", "self.x[len(self.x)] = 1"),
         ("x: int = 0", "self.x += 1"),
-        ("x = None", "self.x = k"),
+        ("x: str | None = None", "self.x = k"),
         ("x = {'a': 1}", "del self.x[k]"),
         ("x = {'a': []}", "self.x[k].append(1)"),
         ("x = collections.Counter()", "self.x[k] += 1"),
@@ -433,6 +433,7 @@ def test_an_attribute_that_a_command_changes_is_refused(attribute, statements):
     ("attribute", "statements"),
     [
         ("x: int = 7", "return self.x"),
+        ("x = 7", "if self.x is None: self.x = 1\n        return self.x"),
         ("total: int", "self.total = 7; return self.total"),
         ("x: dict[str, int] = {'a': 7}", "d = {}; d[k] = self.x[k]; return d[k]"),
         ("x: dict[str, int] = {}", "d = dict(self.x); d[k] = 7; return self.x.get(k, d[k])"),

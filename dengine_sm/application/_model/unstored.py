@@ -74,7 +74,8 @@ def check(cls: MachineClass, root: type) -> None:
         name: code
         for code, own in (_reached(commands, members) if suspects else ())
         for name, use in _uses(code, own, suspects)
-        if use != "read"
+        # An assignment raises when it runs, and may be in a branch that never does.
+        if use != "read" and (use != "assign" or any(name in _annotations(one) for one in bases))
     }
     needed = {
         name
@@ -155,7 +156,7 @@ def _is_method(member: Any) -> bool:
 
 
 def _uses(code: CodeType, own: str, suspects: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the attributes that some code uses, with `read`, `write` (in place) or `both`."""
+    """Yield the attributes that some code uses, with `read`, `write`, `both` or `assign`."""
     if suspects.keys().isdisjoint(code.co_names):
         return
     noise = "EXTENDED_ARG", "PUSH_NULL", "NOP"
@@ -167,15 +168,13 @@ def _uses(code: CodeType, own: str, suspects: Mapping[str, Any]) -> Iterator[tup
         owner, value, rest = at - 1 - is_augmented, suspects[name], steps[at + 1 :]
         if _variable(steps[owner]) != own or "_ATTR" not in step.opname:
             yield name, "read"
-        elif (
-            is_augmented
-            or step.opname == "STORE_ATTR"
-            or isinstance(value, _CHANGING_FIRST.get(steps[owner - 1].argval, ()))
-            or _changes(rest, [value])
+        elif is_augmented or step.opname == "STORE_ATTR":
+            yield name, "assign"
+        elif isinstance(value, _CHANGING_FIRST.get(steps[owner - 1].argval, ())) or _changes(
+            rest, [value]
         ):
             is_read = _stored(rest[0]) or not _RETURNING.isdisjoint(code.co_names)
-            is_assigned = is_augmented or step.opname == "STORE_ATTR"
-            yield name, "both" if is_read or is_assigned or value is _UNKNOWN else "write"
+            yield name, "both" if is_read or value is _UNKNOWN else "write"
         else:
             yield name, "read"
 
