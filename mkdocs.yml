@@ -83,6 +83,7 @@ nav:
       - howto/operate-a-node.md
       - howto/undo-a-mistake.md
       - howto/erase-data.md
+      - howto/read-the-history.md
       - howto/serve-other-machines.md
       - howto/choose-a-log.md
       - howto/run-a-cluster.md

@@ -17,6 +17,7 @@ from dengine_sm.application._runtime import browse, calls, effects, erasing, job
 from dengine_sm.application._runtime.calls import Call, check_key, close_sessions
 from dengine_sm.application._runtime.effects import Effect, notes_of
 from dengine_sm.application._runtime.evaluation import Answer, Evaluation
+from dengine_sm.application._runtime.history import History
 from dengine_sm.application._runtime.host import logger
 from dengine_sm.application._runtime.plan import Plan, plan_of
 from dengine_sm.application._runtime.reading import PatchedView, ReadableState

@@ -6,6 +6,7 @@ import click
 
 from dengine_sm._base.deprecation import loaded
 from dengine_sm.cli._cluster import cluster
+from dengine_sm.cli._history import history
 from dengine_sm.cli._jobs import tasks, timers
 from dengine_sm.cli._plan import plan
 from dengine_sm.cli._purge import purge
@@ -42,7 +43,7 @@ def main() -> None:
 
 for _command in (
     *(run, recover, record, put, get, delete, cas, scan, call, query, load, dump, status, snapshot),
-    *(defrag, purge, tasks, timers),
+    *(defrag, purge, tasks, timers, history),
     *(watch, lock, elect, lease),
     *(backup, verify, restore, plan, cluster),
     *(backends, check, conformance, new, config, user),

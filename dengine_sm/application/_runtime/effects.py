@@ -107,7 +107,7 @@ class Effect:
     id: bytes
     rows: dict[bytes, bytes | None]
     notes: bytes
-    """CBOR `[time, elapsed, [command, ...]]`; a call is its array, anything else bytes."""
+    """See `notes.py`; a call is its array, any other command bytes."""
 
     def entries(self, node: str, max_bytes: int = 1 << 62) -> Iterator[bytes]:
         """Yield the log entries; the effect commits with the last one."""

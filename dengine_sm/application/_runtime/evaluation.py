@@ -37,6 +37,7 @@ from dengine_sm.application._model.timers import Backlog, Reader, Scheduled
 from dengine_sm.application._runtime import calls, erasing, jobs
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.idempotency import IdempotencyKeys
+from dengine_sm.application._runtime.notes import Run, TracedRows
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import ConversionFailed, answer_of, refusal
@@ -49,7 +50,6 @@ from dengine_sm.kv.commands import (
     follows,
 )
 from dengine_sm.kv.results import SEQUENCE_PASSED, SESSION_UNKNOWN
-from dengine_sm.storage.overlay import Overlay
 from dengine_sm.storage.rows import Rows
 
 Answer: TypeAlias = tuple[bool, Any]
@@ -80,7 +80,7 @@ class Evaluation:
         self, newest: MachineClass, bind: Callable[[Rows], Binding], watchdog: Watchdog
     ) -> None:
         self.newest, self._bind, self._watchdog = newest, bind, watchdog
-        self.rows = Overlay(OwnRows())
+        self.rows = TracedRows(OwnRows())
         self.sessions = StateDict[int, list[Any]](self.rows, SESSIONS)
         """By last use: its time, the sequence, whether the command succeeded, and its answer."""
         self.keys = IdempotencyKeys(self.rows, newest)
@@ -106,6 +106,7 @@ class Evaluation:
         """Set the times for what follows; raise `SchemaError` if the class cannot read the rows."""
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
         self.backlog = None
+        self.runs: list[Run] = []
         self._without_due: bytes | None = None
         """The row `NEXT_DUE` as it was when no timer was due."""
         self.follow_schema()
@@ -239,13 +240,19 @@ class Evaluation:
         args: Sequence[Any],
         seed: tuple[int, ...],
         finish: Callable[[Any], Any],
+        timer: bytes = b"",
     ) -> Any:
         scope, watchdog = self.scope, self._watchdog
         scope.seed, watchdog.running = seed, (operation.name, get_ident())
         try:
-            return scope.run(operation.function, args, {}, False, finish)
+            result = scope.run(operation.function, args, {}, False, finish)
+        except BaseException as exc:
+            self.runs.append((seed, timer, type(exc).__name__))
+            raise
         finally:
             watchdog.running = None
+        self.runs.append((seed, timer, self.rows.take_written()))
+        return result
 
     def check_failure(self, error: BaseException, operation: Operation[Any, Any, Any]) -> None:
         """Raise if a command's error is not its own."""
@@ -359,7 +366,7 @@ class Evaluation:
         try:
             if reader is None or operation is None:
                 raise NewerDataError("this program lacks it, or has other parameters")
-            self._run(operation, reader.decode(values), seed, operation.copy_of)
+            self._run(operation, reader.decode(values), seed, operation.copy_of, timer[2])
         except (NotInForceError, IndexNotReady, NewerDataError) as exc:
             self.needs_deploy |= not isinstance(exc, NewerDataError)
             if name not in self._postponed:

@@ -29,6 +29,7 @@ from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Effect, Progress
 from dengine_sm.application._runtime.evaluation import Answer, Evaluation
+from dengine_sm.application._runtime.notes import Notes, outcomes_of
 from dengine_sm.application._runtime.reading import ReadableState
 from dengine_sm.application._runtime.rehearsal import Report
 from dengine_sm.application._runtime.watchdog import Watchdog
@@ -102,6 +103,7 @@ class ApplicationState(ReadableState):
         self.store, self._storage = storage.store, storage
         self.rows: Rows = OwnRows()
         self.progress = Progress()
+        self._notes = Notes(newest)
         self.version = 0
         """In force; 0 before the first."""
         self.schema_row: bytes | None = None
@@ -226,7 +228,8 @@ class ApplicationState(ReadableState):
             if chore is not None:
                 chore(evaluation)
             answers = evaluation.run_batch(requests, int.from_bytes(id, "big"))
-            changes = overlay.changes
+            requests = requests[: len(answers)]
+            signatures, changes = self._notes.sign(overlay, requests), overlay.changes
             if not progress.base:
                 present = overlay.scan(b"", None)
                 changes = {key: row for key, row in present if key[:2] not in (STATE, PART)}
@@ -235,10 +238,11 @@ class ApplicationState(ReadableState):
         except Exception as exc:
             with self._storage.errors("evaluate"):
                 raise overlay.failure or exc from None
-        logged = [
-            one if isinstance(one, bytes) else one.fields() for one in requests[: len(answers)]
-        ]
-        return Effect(progress.base, id, changes, encode((*times, logged))), answers
+        logged = [one if isinstance(one, bytes) else one.fields() for one in requests]
+        details = signatures, *outcomes_of(answers, evaluation.runs, changes)
+        notes = encode((*times, logged, details))
+        # Without a second call of `encode`: an array of 3, and an item after it.
+        return Effect(progress.base, id, changes, b"\x83" + notes[1:]), answers
 
     # Writing
 

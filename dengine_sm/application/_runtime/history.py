@@ -1,0 +1,390 @@
+"""Describes commits as JSON's data, without the application's code, and with secrets masked."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, TypeAlias
+from uuid import UUID
+
+import attrs
+
+from dengine_sm._base.codec import decode_prefix, split_first
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.containers import Changes
+from dengine_sm.application._containers.layout import CONVERTING, GARBAGE, SCHEMA, field_key
+from dengine_sm.application._model.scope import OwnRows
+from dengine_sm.application._model.tasks import TASK_REPORT
+from dengine_sm.application._model.timers import Timers
+from dengine_sm.application._runtime import calls, stored
+from dengine_sm.application._runtime.differences import Difference, Side, differences, prefix_of
+from dengine_sm.application._runtime.effects import Effect
+from dengine_sm.application._runtime.notes import SIGNATURE
+from dengine_sm.application._runtime.stored import MASK, StoredField, json_in
+from dengine_sm.application._types.shapes import Shape, member_in, unfolded
+from dengine_sm.errors import ConfigError
+from dengine_sm.storage.overlay import Overlay, Patched
+from dengine_sm.storage.rows import Rows
+
+Json: TypeAlias = dict[str, Any]
+Parameters: TypeAlias = list[tuple[str, Shape]]
+
+MOST_CHANGES = 20
+"""That are shown of one commit."""
+
+_SECRET_WORDS = re.compile(
+    r"passw(or)?d|passphrase|passcode|secret|token|credential|authorization|cookie"
+    r"|(api|access|private|signing|session|ssh)_?key|card_?number"
+    r"|(^|_)(pass|pwd?|pin|t?otp|cv[cv]|dsn|jwt|salt|hash|hashes|hashed)s?($|_)"
+)
+_URL_PASSWORD = re.compile(r"(://[^/:@\s]*:)[^/\s]+@")
+_UNRECORDED: Any = object()
+_MISFITS = (TypeError, ValueError, LookupError, AttributeError, ArithmeticError, RecursionError)
+
+
+@lru_cache(1024)
+def _is_secret(name: str) -> bool:
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])|[^A-Za-z]+", "_", name)
+    return bool(_SECRET_WORDS.search(words.lower()))
+
+
+def _masked(value: Any) -> Any:
+    if type(value) is dict:
+        return {k: _hidden(v) if _is_secret(k[-200:]) else _masked(v) for k, v in value.items()}
+    if type(value) is str:
+        return _URL_PASSWORD.sub(rf"\1{MASK}@", value)
+    if type(value) is list:
+        if len(value) == 2 and type(value[0]) is str and _is_secret(value[0][-200:]):
+            return [_masked(value[0]), _hidden(value[1])]  # such as a header
+        return [*map(_masked, value)]
+    return value
+
+
+def _hidden(value: Any) -> Any:
+    return value if value is None or type(value) is bool else MASK
+
+
+def _shown(shape: Shape, data: Any, *, is_secret: bool) -> Any:
+    try:
+        return _hidden(data) if is_secret else _masked(json_in(shape, data))
+    except _MISFITS:  # an older caller's form, in which a secret could not be found
+        return MASK
+
+
+def _is_key(shape: Shape, data: Any, given: Any) -> bool:
+    """Tell whether a stored key is the one that a person means by some text, or JSON's data."""
+    if data is None:
+        return given is None
+    if shape["kind"] == "union":
+        name, data = member_in(shape, data)
+        return _is_key(shape["members"][name], data, given)
+    if (found := json_in(shape, data, reveals=True)) == given:
+        return True
+    if "fields" in shape and type(given) is list:
+        fields, data = stored.fields_of(shape), stored.filled(shape, data)
+        parts = [(one, data.get(name)) for name, one in fields.items()]
+    elif "parts" in shape and type(given) is list:
+        parts = [*zip(shape["parts"] * len(data), data, strict=False)]
+    elif type(found) is str:
+        value = stored.scalar_in(shape, data, reveals=True)
+        readers: Json = {"UUID": UUID, "Decimal": Decimal, "datetime": datetime.fromisoformat}
+        with suppress(*_MISFITS):
+            return bool(readers[type(value).__name__](str(given)) == value)
+        return False
+    else:
+        return False
+    pairs = zip(parts, given, strict=False)
+    return len(parts) == len(given) and all(_is_key(*part, one) for part, one in pairs)
+
+
+@attrs.define(eq=False)
+class _Step:
+    """A call, a timer or another cause of changes; see `notes.py` for its outcome."""
+
+    kind: str
+    name: str
+    outcome: Any
+    values: Sequence[Any] = ()
+    parameters: Parameters | None = None
+    detail: str = ""
+    rows: int = 0
+
+    def described(self) -> Json:
+        outcome, facts = self.outcome, Json(kind=self.kind, name=self.name)
+        if self.kind in ("call", "timer"):
+            facts["arguments"] = self._arguments()
+        if self.detail:
+            facts["detail"] = self.detail
+        if outcome is _UNRECORDED:
+            return facts | {"outcome": "unknown", "rows": None}
+        if outcome is False or type(outcome) is str:
+            return facts | {"outcome": "failed", "error": outcome or None, "rows": 0}
+        is_retry = outcome is None and self.kind == "call"
+        return facts | {"outcome": "repeated" if is_retry else "succeeded", "rows": self.rows}
+
+    def _arguments(self) -> Json:
+        if self.parameters is None:
+            return {str(at): MASK for at in range(1, len(self.values) + 1)}
+        # Nothing tells which argument of `set_password(user, new)` is the secret.
+        hides_all = _is_secret(self.name) and not any(_is_secret(n) for n, _ in self.parameters)
+        return {
+            name: _shown(shape, data, is_secret=hides_all or _is_secret(name))
+            for (name, shape), data in zip(self.parameters, self.values, strict=False)
+        }
+
+
+class History:
+    """Describes the commits that match some filters, one after another.
+
+    Args:
+        rows: those before the commit that is described.
+        commands: names, of which a commit has to call one.
+        field: the stored name of a field that it has to change.
+        key: of the item that it has to change, as a person types it.
+        has_upkeep: also describe commits that only do the node's own work.
+    """
+
+    def __init__(
+        self,
+        rows: Rows,
+        commands: Collection[str] = (),
+        field: str | None = None,
+        key: str | None = None,
+        *,
+        has_upkeep: bool = False,
+    ) -> None:
+        self._rows, self._commands, self._field = rows, commands, field
+        self._has_upkeep = has_upkeep
+        self._keys: list[Any] = [] if key is None else [key]
+        with suppress(ValueError, RecursionError):
+            self._keys += [json.loads(key or "")]
+        self._changes = Changes()
+        self._after = Patched(rows, self._changes)
+        self._old: dict[str, StoredField] | None = None
+        self._new: dict[str, StoredField] = {}
+        self._prefixes: dict[str, bytes] = {}
+        self._kinds = defaultdict[str, set[str | None]](set)
+        self._signatures: dict[bytes, tuple[int, str, Parameters]] = {}
+
+    def check_field(self) -> None:
+        """Raise `ConfigError` unless the filters fit a field of some commit, or of the rows."""
+        self._fields_in(self._rows)
+        if self._field is None:
+            return
+        if self._field not in self._kinds:
+            raise ConfigError(
+                f"--field: no field {self._field!r:.80} in this part of the history; expected a "
+                f"stored name, as in StoredAs: {', '.join(sorted(self._kinds)) or 'there is none'}"
+            )
+        if self._keys and self._kinds[self._field] <= {None, "list"}:
+            raise ConfigError(f"--key: {self._field} has no keys; expected a table, dict or set")
+
+    def _fields_in(self, rows: Rows) -> dict[str, StoredField]:
+        fields = stored.fields_in(rows)
+        for name, field in fields.items():
+            self._kinds[name].add(field.kind)
+        return fields
+
+    def describe(self, effect: Effect) -> Json | None:
+        """Return a commit, if it matches; none may be left out after the first."""
+        self._changes.clear()
+        self._changes.update(effect.rows)
+        # The first effect has the whole state.
+        before = self._rows if effect.base else OwnRows()
+        after = self._after if effect.base else Patched(before, effect.rows)
+        if self._old is None or SCHEMA in effect.rows:
+            self._old, self._new = self._fields_in(before), self._fields_in(after)
+            self._prefixes = {}
+        try:
+            return self._describe(effect, before, after)
+        finally:
+            for name in [name for name in self._prefixes if field_key(name) in effect.rows]:
+                del self._prefixes[name]
+            if SCHEMA in effect.rows:
+                self._old = None
+
+    def _describe(self, effect: Effect, before: Rows, after: Rows) -> Json | None:
+        steps = [*self._steps(effect, before, after)]
+        edits = _edits(before, after) if SCHEMA in effect.rows else {}
+        if edits:
+            detail = "; ".join(f"{verb} {name}" for name, verb in edits.items())
+            steps.insert(0, _Step("deploy", "deploy", True if not steps else [], detail=detail))
+        chosen = [one for one in steps if not self._commands or one.name in self._commands]
+        if self._commands and not chosen:
+            return None
+        writers, counts = _Writers(steps, effect), Counter[str]()
+        changes, matches, causes = list[Json](), 0, set[_Step]()
+        for name, difference in self._differences(effect, before, after, writers):
+            counts[name] += 1
+            wrote = writers.of(name, difference)
+            for step in wrote:
+                step.rows += 1
+            if name == self._field and self._matches(name, difference):
+                if self._commands and wrote.isdisjoint(chosen):
+                    continue
+                matches, causes = matches + 1, causes | wrote
+                if matches <= MOST_CHANGES:
+                    changes.append(self._change(name, difference))
+        if self._field is not None:
+            if self._field in edits and (not self._keys or edits[self._field] == "converts"):
+                causes.add(steps[0])
+            chosen = [one for one in chosen if one in causes]
+            if not (chosen or matches):
+                return None
+        elif not self._has_upkeep:
+            chosen = [one for one in chosen if one.kind != "upkeep" or one.rows]
+            if not (chosen or counts):
+                return None
+        others = sum(one.kind != "upkeep" for one in {*steps} - {*chosen})
+        facts = {"rows": counts.total(), "fields": dict(counts)}
+        facts |= {"calls": [one.described() for one in chosen], "other_calls": others}
+        if self._field is not None:
+            facts |= {"changes": changes, "other_changes": matches - len(changes)}
+        return facts
+
+    # Calls
+
+    def _steps(self, effect: Effect, before: Rows, after: Rows) -> Iterator[_Step]:
+        (_, _, commands), rest = split_first(effect.notes)
+        ids, outcomes, timers = (
+            decode_prefix(rest)[:3] if rest else ([], [_UNRECORDED] * len(commands), [])
+        )
+        known = {(v, name): one for v, name, one in (self._signature(id, after) for id in ids)}
+        due = defaultdict[int, list[_Step]](list)
+        for at, timer, outcome in timers:
+            _, name, values, id = decode_prefix(timer)
+            parameters = self._signature(id, before, after)[2]
+            due[at].append(_Step("timer", name, outcome, values, parameters))
+        for at, (command, outcome) in enumerate(zip(commands, outcomes, strict=True)):
+            yield from due.pop(at, ())
+            if call := calls.call_in(command):
+                parameters = known.get((call.version, call.name)) if call.data_name else None  # type: ignore[assignment]  # or unknown
+                yield _Step("call", call.name, outcome, call.values, parameters)
+            else:
+                yield _other(command, outcome)
+        yield from due.pop(len(commands), ())
+
+    def _signature(self, id: bytes, *states: Rows) -> tuple[int, str, Parameters]:
+        for rows in states if id not in self._signatures else ():
+            found = layout.read(rows, SIGNATURE + id) or Timers(Overlay(rows)).signatures.get(id)
+            if found:
+                version, name, names, shapes = found
+                self._signatures[id] = (
+                    version,
+                    name,
+                    [*zip(names, map(unfolded, shapes), strict=True)],
+                )
+        return self._signatures.get(id, (0, "", []))
+
+    # Changes
+
+    def _differences(
+        self, effect: Effect, before: Rows, after: Rows, writers: _Writers
+    ) -> Iterator[tuple[str, Difference]]:
+        changes, old, new = effect.rows, self._old or {}, self._new
+        for name in sorted({*old, *new}):
+            if name not in self._prefixes:
+                self._prefixes[name] = prefix_of(old.get(name))
+            prefix = self._prefixes[name]
+            if field_key(name) not in changes and not (
+                prefix and any(key.startswith(prefix) for key in changes)
+            ):
+                continue
+            sides = Side(before, old.get(name)), Side(after, new.get(name))
+            is_mapping = name in old and name in new and new[name].kind in ("dict", "Table")
+            if is_mapping and writers.is_deploy:  # it stores the same items anew
+                continue
+            for one in differences(name, *sides, changes):
+                is_converted = one.before and one.after and one.before[0] != one.after[0]
+                if not (is_converted and CONVERTING in changes) or writers.may_have_set(one):
+                    yield name, one
+
+    def _key(self, name: str, difference: Difference) -> tuple[Shape, Any]:
+        field = self._new.get(name) or (self._old or {})[name]
+        return field.key_shape or field.shape, decode_prefix((difference.key or b"")[1:])
+
+    def _matches(self, name: str, difference: Difference) -> bool:
+        if not self._keys or difference.key is None:
+            return not self._keys
+        shape, data = self._key(name, difference)
+        return any(_is_key(shape, data, given) for given in self._keys)
+
+    def _change(self, name: str, difference: Difference) -> Json:
+        change, is_secret = Json(field=name), _is_secret(name)
+        hides_value = is_secret
+        if difference.key is not None:
+            change["key"] = key = _shown(*self._key(name, difference), is_secret=is_secret)
+            hides_value |= type(key) is str and _is_secret(key[-200:])  # settings["api_token"]
+        for side, fields in ("before", self._old or {}), ("after", self._new):
+            if (packed := getattr(difference, side)) is None:
+                continue
+            if fields[name].kind == "set":
+                change[side] = change["key"]
+            else:
+                change[side] = _shown(*fields[name].unpack(packed)[1:], is_secret=hides_value)
+        return change
+
+
+class _Writers:
+    """Tells which steps of a commit wrote an item; all that may have, if that is not recorded."""
+
+    def __init__(self, steps: Sequence[_Step], effect: Effect) -> None:
+        self.is_deploy = [one.kind for one in steps] == ["deploy"]
+        self._unknown = {one for one in steps if one.outcome is True or one.outcome is _UNRECORDED}
+        self._by_row, keys = defaultdict[bytes, set[_Step]](set), [*effect.rows]
+        for step in steps:
+            for number in step.outcome if type(step.outcome) is list else ():
+                if number is not None:
+                    self._by_row[keys[number]].add(step)
+
+    def of(self, name: str, difference: Difference) -> set[_Step]:
+        found = self._unknown.union(*(self._by_row.get(key, ()) for key in difference.rows))
+        if difference.is_cleared:
+            found |= self._by_row[field_key(name)] & self._by_row[GARBAGE]
+        return found
+
+    def may_have_set(self, difference: Difference) -> bool:
+        """Tell whether a value was set by a command, and not only converted."""
+        return any(one.kind == "call" for one in self._unknown) or any(
+            self._by_row.get(key) for key in difference.rows
+        )
+
+
+def _other(command: Any, outcome: Any) -> _Step:
+    """Describe a command that is no call, without its data: that of `SetUsers` has hashes."""
+    if command.startswith(calls.ORDER):
+        kind, action, ids = decode_prefix(command[len(calls.ORDER) :])
+        return _Step("operator", f"{kind} {action}", outcome, detail=" ".join(ids))
+    if command.startswith(calls.ERASE):
+        return _Step("upkeep", "purge", outcome)
+    if command.startswith(TASK_REPORT):
+        return _Step("upkeep", "task report", outcome)
+    match calls.decoded(command):
+        case [14]:  # is refused, with the present users as its answer
+            return _Step("upkeep", "read users", None)
+        case [14, *_]:
+            return _Step("operator", "set users", outcome)
+        case [4] | ["close", _]:
+            return _Step("upkeep", "sessions", outcome)
+    return _Step("upkeep", "unknown command" if command else "due timers", outcome)
+
+
+def _edits(before: Rows, after: Rows) -> dict[str, str]:
+    """Return what a deploy does to each field that it concerns, and to the version."""
+    old, new = (layout.read(rows, SCHEMA, {"version": 0, "fields": {}}) for rows in (before, after))
+    edits = {f"version {new['version']}": "starts"} if old["version"] != new["version"] else {}
+    for name in sorted({*old["fields"], *new["fields"]}):
+        was, now = old["fields"].get(name), new["fields"].get(name)
+        if was is None or now is None:
+            edits[name] = "adds" if now else "drops"
+        elif was["stamp"] != now["stamp"]:
+            edits[name] = "converts"
+        elif was | {"earlier": {}} != now | {"earlier": {}}:
+            edits[name] = "edits"
+    return edits

@@ -1,0 +1,117 @@
+"""What an effect tells the history about its commands. Applying ignores it.
+
+The notes are two CBOR items; release 1602308 writes and reads only the first:
+
+    [time, elapsed, [command, ...]]
+    [[signature id, ...], [outcome, ...], [[number of next command, timer's call, outcome], ...]]
+
+An outcome is one of:
+
+    [number, ...]   it succeeded, and wrote these of the effect's rows, counted in their order
+    true            it succeeded, and nothing else wrote a field
+    text            it raised an exception of this class
+    false           it was refused
+    null            it succeeded without user code: it is no call, or a retry of an earlier one
+
+The names and shapes of a command's parameters are in the row `SIGNATURE` + id, which the first
+effect that needs it writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
+
+from dengine_sm._base.codec import encode
+from dengine_sm.application._containers.layout import CONVERTING
+from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.timers import _signature
+from dengine_sm.application._runtime.calls import Call
+from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage.rows import Rows
+
+SIGNATURE = b"\x01call "
+
+Run: TypeAlias = tuple[tuple[int, ...], bytes, Iterable[bytes] | str]
+"""The seed, which has the number of the request; a timer's call; the keys written, or the error."""
+
+
+class TracedRows(Overlay):
+    """An overlay that tells which rows a command has written."""
+
+    def reset(self, rows: Rows) -> None:
+        """Begin anew on other rows."""
+        Overlay.reset(self, rows)
+        self._written: dict[bytes, bytes | None] = {}
+        self._sizes: dict[int, int] = {}
+
+    def update(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set rows, or delete those with None."""
+        self._note(rows)  # as deep in the stack, so that a `RecursionError` comes before any change
+        Overlay.update(self, rows)
+
+    def _note(self, rows: Mapping[bytes, bytes | None]) -> None:
+        self._written.update(rows)
+
+    def savepoint(self) -> int:
+        """Begin a savepoint; the outermost one begins a command."""
+        if (savepoint := Overlay.savepoint(self)) == 1:
+            self._written = {}
+        self._sizes[savepoint] = len(self._written)
+        return savepoint
+
+    def rollback(self, savepoint: int) -> None:
+        """End a savepoint, and drop its changes."""
+        Overlay.rollback(self, savepoint)
+        while len(self._written) > self._sizes[savepoint]:
+            self._written.popitem()
+
+    def take_written(self) -> Iterable[bytes]:
+        """Return the keys that the command has written which has just ended."""
+        written, self._written = self._written, {}
+        return written
+
+
+class Notes:
+    """Writes the notes of the effects on one state."""
+
+    def __init__(self, newest: MachineClass) -> None:
+        self._newest = newest
+        self._stored: dict[tuple[int, str], bytes] = {}
+        """The ids of the signatures that were seen in the state, by version and name."""
+
+    def sign(self, rows: Overlay, requests: Sequence[Call | bytes]) -> list[bytes]:
+        """Return the ids of the calls' signatures, and add those that the rows lack."""
+        ids = []
+        for called in {(one.version, one.name): 0 for one in requests if type(one) is Call}:
+            if id := self._stored.get(called) or self._add(rows, *called):
+                ids.append(id)
+        return ids
+
+    def _add(self, rows: Overlay, version: int, name: str) -> bytes:
+        operation = getattr(self._newest.versions.get(version), "operations", {}).get(name)
+        if operation is None:
+            return b""
+        id, signature = _signature(operation)
+        if rows.get(SIGNATURE + id) is None:
+            rows.update({SIGNATURE + id: encode(signature)})  # not remembered: the effect may lose
+        else:
+            self._stored[version, name] = id
+        return id
+
+
+def outcomes_of(
+    answers: Sequence[tuple[bool, Any]], runs: Sequence[Run], changes: Mapping[bytes, Any]
+) -> tuple[list[Any], list[Any]]:
+    """Return the outcomes of the requests, and the timers that ran."""
+    outcomes: list[Any] = [None if succeeded else False for succeeded, _ in answers]
+    timers, number_of = [], None
+    if len(runs) > 1 or CONVERTING in changes:
+        number_of = dict(zip(changes, range(len(changes)), strict=True)).get
+    for seed, timer, done in runs:
+        outcome = done if type(done) is str else [*map(number_of, done)] if number_of else True  # type: ignore[arg-type]  # keys
+        if timer:
+            timers.append((seed[1], timer, outcome))
+        else:
+            outcomes[seed[1]] = outcome
+    return outcomes, timers

@@ -1,0 +1,300 @@
+"""`history`: the commits in the retained log."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from datetime import tzinfo
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import attrs
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm._base.moments import Moment, shown
+from dengine_sm.cli._past import Past, moment_option, past_options
+from dengine_sm.cli.app import example
+from dengine_sm.cli.output import _progress
+from dengine_sm.cli.target import json_option
+from dengine_sm.errors import ConfigError
+from dengine_sm.kv import commands as kv
+
+if TYPE_CHECKING:
+    from dengine_sm._admin.past import Stretch
+
+Json: TypeAlias = dict[str, Any]
+Found: TypeAlias = tuple[int, int, Json]
+"""Position, time and description of a commit."""
+
+_SHOWN_CHARACTERS = 200
+_KV_NAMES = {
+    kv.Put: "put",
+    kv.Delete: "delete",
+    kv.CompareAndSwap: "cas",
+    kv.Transaction: "transaction",
+    kv.GrantLease: "grant lease",
+    kv.RevokeLease: "revoke lease",
+    kv.Compact: "compact",
+    kv.SetUsers: "set users",
+}
+_KV_UPKEEP = {kv.KeepAlive: "keep alive", kv.OpenSession: "sessions", kv.Configure: "configure"}
+
+
+@attrs.frozen
+class _Filters:
+    commands: Collection[str]
+    field: str | None
+    key: str | None
+    has_upkeep: bool
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm history --target ./data",
+        "dengine-sm history --field orders --key 7",
+        "dengine-sm history --command cancel --since '2h ago' --limit 0 --json",
+    )
+)
+@moment_option("--since", "List the commits from this moment on.")
+@moment_option("--until", "List the commits up to this moment.")
+@click.option(
+    "--command",
+    "commands",
+    multiple=True,
+    metavar="NAME",
+    help="Only commits that ran this command, also as a timer; or 'deploy'. May be repeated.",
+)
+@click.option("--field", metavar="NAME", help="Only changes of this field, with before and after.")
+@click.option(
+    "--key",
+    metavar="KEY",
+    help="Only changes of this item of --field: 7, text, a UUID, or a JSON array for a tuple. Or "
+    "a key of a key-value store.",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(0, 10**9),
+    default=50,
+    show_default=True,
+    metavar="N",
+    help="List the newest N commits that match; 0 for all.",
+)
+@click.option("--all", "has_upkeep", is_flag=True, help="Also list the node's own upkeep.")
+@past_options
+@json_option
+def history(
+    since: Moment | None, until: Moment | None, limit: int, as_json: bool, past: Past, **chosen: Any
+) -> None:
+    """List the commits in the retained history, oldest first; needs the role root.
+
+    It needs no application code, and masks secrets. To undo a commit, use the position before it.
+    """
+    filters, zone = _Filters(**chosen), (since or until or Moment()).zone
+    with past.stretch(_before(since), until) as (stretch, scratch):
+        _explain(stretch, since, until)
+        with _progress() as progress:
+            task = progress.add_task("reading", total=None)
+            found = _commits(stretch, scratch, filters, lambda size: progress.advance(task, size))
+            if not limit:
+                if sys.stdout.isatty():
+                    progress.live.stop()  # the lines show the progress
+                _print(found, zone, as_json)
+                return
+            newest = [*deque(found, limit + 1)]
+        if len(newest) > limit:
+            _note(f"these are the newest {limit} commits that match; --limit 0 lists all")
+        _print(newest[-limit:], zone, as_json)
+
+
+def _note(text: str) -> None:
+    click.echo(text, err=True)
+
+
+def _before(since: Moment | None) -> Moment:
+    """Return the moment whose state the first commit to list has changed."""
+    from dengine_sm._admin.past import OLDEST
+
+    if since is None:
+        return OLDEST
+    if since.time_ms is not None:
+        return attrs.evolve(since, time_ms=since.time_ms - 1)
+    return Moment(min(since.index or 0, 1 << 62) - 1)
+
+
+def _explain(stretch: Stretch, since: Moment | None, until: Moment | None) -> None:
+    if since and until and any(map(_is_after, attrs.astuple(since)[:2], attrs.astuple(until)[:2])):
+        raise click.UsageError(f"--since {since} is after --until {until}")
+    if since and since.time_ms is not None:
+        _note(f"since {since}")
+    if stretch.first == stretch.oldest and stretch.oldest.index:
+        zone = since.zone if since else None
+        _note(f"the retained history begins after {stretch.oldest.shown(zone)}")
+
+
+def _is_after(first: int | None, second: int | None) -> bool:
+    return first is not None and second is not None and first > second
+
+
+# Reading
+
+
+def _commits(
+    stretch: Stretch, scratch: Path, filters: _Filters, report: Callable[[int], object]
+) -> Iterator[Found]:
+    if stretch.format.startswith("machine "):
+        yield from _of_application(stretch, scratch, filters, report)
+        return
+    is_kv = stretch.format.startswith("kv/")
+    if filters.field is not None or (not is_kv and (filters.commands or filters.key is not None)):
+        flags = "--field needs a Machine" if is_kv else "only --since and --until can filter it"
+        raise ConfigError(f"the data has the format {stretch.format!r}: {flags}")
+    for entry in chain.from_iterable(stretch.blocks):
+        report(len(entry.data))
+        if entry.index > stretch.first.index and (entry.data or filters.has_upkeep):
+            calls = _kv_calls(entry.data, filters) if is_kv else []
+            if calls is not None:
+                yield entry.index, entry.time_ms, {"bytes": len(entry.data), "calls": calls}
+
+
+def _of_application(
+    stretch: Stretch, scratch: Path, filters: _Filters, report: Callable[[int], object]
+) -> Iterator[Found]:
+    from dengine_sm._admin.past_rows import rows_along
+    from dengine_sm.application.internal import History
+
+    if filters.key is not None and filters.field is None:
+        raise click.UsageError("--key: expected --field as well")
+    with rows_along(stretch, scratch, report) as rows:
+        reader = History(rows, **attrs.asdict(filters))
+        for commit in rows.commits():
+            if commit.index > stretch.first.index and (facts := reader.describe(commit.effect)):
+                yield commit.index, commit.time_ms, facts
+        reader.check_field()
+
+
+def _kv_calls(data: bytes, filters: _Filters) -> list[Json] | None:
+    """Return a command of a key-value store without its values; None if it does not match."""
+    try:
+        command: Any = kv.decode_command(data)
+    except ValueError:
+        return None if filters.commands or filters.key is not None else []
+    command = command.command if isinstance(command, kv.InSession) else command
+    is_upkeep = type(command) in _KV_UPKEEP or command == kv.SetUsers()  # which only reads them
+    if is_upkeep and not filters.has_upkeep:
+        return None
+    parts = [command, *_writes_in(command)]
+    if filters.commands and not any(_kv_name(one) in filters.commands for one in parts):
+        return None
+    if filters.key is not None:
+        key = filters.key.encode(errors="surrogateescape")
+        if not any(_covers(one, key) for one in parts):
+            return None
+    return [_kv_call(command)]
+
+
+def _writes_in(command: Any) -> Iterator[Any]:
+    for one in (*command.success, *command.failure) if type(command) is kv.Transaction else ():
+        yield from [one] if type(one) in (kv.Put, kv.Delete) else _writes_in(one)
+
+
+def _covers(command: Any, key: bytes) -> bool:
+    if end := getattr(command, "end", b""):
+        return bool(command.key <= key and (end == b"\0" or key < end))
+    return getattr(command, "key", None) == key
+
+
+def _kv_name(command: Any) -> str:
+    return _KV_NAMES.get(type(command)) or _KV_UPKEEP[type(command)]
+
+
+def _kv_call(command: Any) -> Json:
+    arguments: Json = {
+        name: value.decode(errors="backslashreplace") if type(value) is bytes else value
+        for name in ("key", "end", "lease", "ttl_ms", "revision")
+        if (value := getattr(command, name, None))
+    }
+    if type(command) is kv.Transaction:
+        for name, branch in ("then", command.success), ("else", command.failure):
+            if writes := [*_writes_in(kv.Transaction(success=branch))]:
+                arguments[name] = [_call(_kv_call(one)).replace('"', "'") for one in writes]
+    return {"kind": "call", "name": _kv_name(command), "arguments": arguments}
+
+
+# Printing
+
+
+def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
+    index, head = None, ""
+    for index, time_ms, facts in found:
+        time = shown(time_ms, zone)
+        if as_json:
+            place = {"position": index, "position_before": index - 1, "time": time}
+            click.echo(json.dumps(place | facts))  # ASCII, so that no control character is left
+            continue
+        unit = "rows" if "rows" in facts else "bytes"
+        if not head:
+            click.echo(head := f"POSITION  {'TIME':29}  {unit.upper():>7}  CALLS")
+        start = f"{index:>8}  {time:29}  {facts[unit]:>7}"
+        for line in [*_lines(facts)] or ["(upkeep)" if unit == "rows" else ""]:
+            click.echo(f"{start}  {inputs.printable(line)}".rstrip())
+            start = " " * len(start)
+    if index is None:
+        _note("no commit matches")
+    elif not as_json:
+        _note(f"the state before commit {index} is at position {index - 1}")
+
+
+def _lines(facts: Json) -> Iterator[str]:
+    others = facts.get("other_calls", 0)
+    for call in facts["calls"]:
+        is_shared = (others or len(facts["calls"]) > 1) and call.get("outcome") == "succeeded"
+        yield _call(call) + (f"  [{_count(call['rows'], 'row')}]" if is_shared else "")
+    if others:
+        yield f"({_count(others, 'other call')} in this commit)"
+    for change in facts.get("changes", ()):
+        yield from (f"  {line}" for line in _change(change))
+    if more := facts.get("other_changes"):
+        yield f"  ({_count(more, 'more change')})"
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def _call(call: Json) -> str:
+    text = call["name"] + (f": {call['detail']}" if "detail" in call else "")
+    if "arguments" in call:
+        named = (f"{k}=" * (not k.isdecimal()) + _value(v) for k, v in call["arguments"].items())
+        text += f"({', '.join(named)})"
+    ends = {
+        "failed": f"  FAILED: {call.get('error') or 'refused'}",
+        "repeated": "  (a retry; it did not run again)",
+        "unknown": "  (outcome not recorded)",
+    }
+    start = "timer " if call["kind"] == "timer" else ""
+    return f"{start}{text}{ends.get(call.get('outcome', ''), '')}"
+
+
+def _change(change: Json) -> Iterator[str]:
+    place = change["field"] + (f"[{_value(change['key'])}]" if "key" in change else "")
+    before, after = change.get("before"), change.get("after")
+    if "before" not in change:
+        yield f"{place}: added {_value(after)}"
+    elif "after" not in change:
+        yield f"{place}: deleted {_value(before)}"
+    elif type(before) is dict and type(after) is dict and before != after:
+        for name in before | after:
+            if before.get(name, ...) != after.get(name, ...):
+                sides = (_value(one[name]) if name in one else "absent" for one in (before, after))
+                yield f"{place}.{name}: {' -> '.join(sides)}"
+    else:
+        yield f"{place}: {_value(before)} -> {_value(after)}"
+
+
+def _value(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}…"
