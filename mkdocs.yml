@@ -69,6 +69,7 @@ nav:
       - howto/deploy.md
   - Call a server:
       - howto/inspect-an-application.md
+      - howto/export-to-sql.md
       - howto/use-the-client.md
       - howto/exactly-once.md
       - howto/key-value.md

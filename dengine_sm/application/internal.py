@@ -13,7 +13,7 @@ from dengine_sm.application._model.operations import Parsed, own_method
 from dengine_sm.application._model.scope import OwnRows, Scope
 from dengine_sm.application._model.tasks import CURRENT
 from dengine_sm.application._model.timers import Reader, Scheduled
-from dengine_sm.application._runtime import browse, calls, effects, erasing, jobs
+from dengine_sm.application._runtime import browse, calls, effects, erasing, flat, jobs, stored
 from dengine_sm.application._runtime.calls import Call, check_key, close_sessions
 from dengine_sm.application._runtime.effects import Effect, notes_of
 from dengine_sm.application._runtime.evaluation import Answer, Evaluation

@@ -6,6 +6,7 @@ import click
 
 from dengine_sm._base.deprecation import loaded
 from dengine_sm.cli._cluster import cluster
+from dengine_sm.cli._export import export
 from dengine_sm.cli._history import history
 from dengine_sm.cli._jobs import tasks, timers
 from dengine_sm.cli._plan import plan
@@ -45,7 +46,7 @@ for _command in (
     *(run, recover, record, put, get, delete, cas, scan, call, query, load, dump, status, snapshot),
     *(defrag, purge, tasks, timers, history),
     *(watch, lock, elect, lease),
-    *(backup, verify, restore, plan, cluster),
+    *(backup, verify, restore, export, plan, cluster),
     *(backends, check, conformance, new, config, user),
 ):
     main.add_command(_command)

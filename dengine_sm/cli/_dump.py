@@ -1,25 +1,27 @@
-"""`dump` for applications: from a running node, or from a snapshot without any node."""
+"""Where `dump`, `export` and `plan` get a state: from a running node, or from the history."""
 
 from __future__ import annotations
 
 import asyncio
 import http.client
 import json
-import sqlite3
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+from dengine_sm._admin.past import Stretch
+from dengine_sm._admin.past_rows import rows_at
 from dengine_sm.application import Application, Machine
-from dengine_sm.application.internal import browse
+from dengine_sm.application.internal import browse, stored
 from dengine_sm.cli.output import _progress
-from dengine_sm.errors import ClientError, ConfigError, SnapshotError, StorageError
+from dengine_sm.errors import ClientError, ConfigError, SnapshotError
 from dengine_sm.rpc import unix
 from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import SNAPSHOT_FILE, Rows, read_rows
+from dengine_sm.storage.rows import Rows
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -85,62 +87,63 @@ def _complete_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
                 yield bytes(line) + b"\n"
 
 
-def lines_of_snapshot(
-    snapshot: PublishedSnapshot, machine: Any, scratch: Path, prefix: str
-) -> Iterator[bytes]:
-    """Yield the dump of a snapshot."""
-    with rows_of_snapshot(snapshot, machine, scratch) as (application, rows):
-        yield from browse.dump(application.state.scope_on(Overlay(rows)), prefix)
+def is_key_value(stretch: Stretch) -> bool:
+    """Tell a key-value store from an application; raise `SnapshotError` for any other machine."""
+    if not stretch.format.startswith(("kv/", "machine ")):
+        raise SnapshotError(
+            f"the data has the format {stretch.format!r}, expected keys and values, or a Machine"
+        )
+    return stretch.format.startswith("kv/")
+
+
+def machine_of(stretch: Stretch) -> str:
+    """Return the name of an application's data."""
+    return stretch.format.removeprefix("machine ").rpartition("/")[0]
+
+
+def lines_of(
+    stretch: Stretch, machine: Any, scratch: Path, prefix: str
+) -> Generator[bytes, None, None]:
+    """Yield the dump of an application at the end of a stretch; its class may be None."""
+    with rows_of(stretch, scratch, machine) as rows:
+        if machine is None or stored.version_in(rows) is None:
+            yield from stored.dump(rows, machine_of(stretch), stretch.last.index, prefix)
+        else:
+            state = Application(machine, scratch / "state").state
+            yield from browse.dump(state.scope_on(Overlay(rows)), prefix)
 
 
 @contextmanager
-def rows_of_snapshot(
-    snapshot: PublishedSnapshot, machine: Any, scratch: Path
-) -> Iterator[tuple[Application, Rows]]:
-    """Open the rows of a snapshot. No node starts, so no task or timer runs."""
-    if not issubclass(machine, Machine):
-        raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
-    application, observed = Application(machine, scratch / "state"), snapshot.metadata.format
-    if observed in application.readable_formats:  # that release kept its state in memory, too
-        application.start()
-        try:
-            asyncio.run(application.apply_snapshot_from_file(snapshot.metadata, snapshot.directory))
-            with application.state.pinned() as rows:
-                yield application, rows
-        finally:
-            application.stop()
-    elif observed == application.snapshot_format:
-        try:
-            with closing(sqlite3.connect(scratch / "rows")) as database:
-                yield application, _IndexedRows(database, snapshot.directory / SNAPSHOT_FILE)
-        except sqlite3.Error as exc:
-            raise StorageError(f"{scratch}: cannot index the backup: {exc}", path=scratch) from exc
-    else:
-        expected = application.snapshot_format
-        raise SnapshotError(f"the data has the format {observed!r}, expected {expected!r}")
+def rows_of(stretch: Stretch, scratch: Path, machine: Any = None) -> Iterator[Rows]:
+    """Open the rows at the end of a stretch. No node starts, so no task or timer runs.
 
-
-class _IndexedRows:
-    """The rows of a snapshot, copied into a file that finds them by key."""
-
-    def __init__(self, database: sqlite3.Connection, file: Path) -> None:
-        self._execute = database.execute
-        database.executescript(
-            "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
-            "CREATE TABLE rows (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
-        )
+    A class, if one is given, must fit the data. It also reads a backup of release 6286cdb.
+    """
+    if machine is not None:
+        if not issubclass(machine, Machine):
+            raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
+        application, snapshot = Application(machine, scratch / "state"), stretch.snapshot
+        observed, expected = stretch.format, application.snapshot_format
+        if observed not in (expected, *application.readable_formats):
+            raise SnapshotError(f"the data has the format {observed!r}, expected {expected!r}")
+        is_snapshot = snapshot and snapshot.metadata.last_included.index == stretch.last.index
+        if snapshot and is_snapshot and observed != expected:
+            with _rows_in_memory(application, snapshot) as rows:
+                yield rows
+            return
+    with ExitStack() as stack:
         with _progress() as progress:
-            task = progress.add_task("indexing", total=file.stat().st_size)
-            for keys, values in read_rows(file):
-                database.executemany(
-                    "INSERT INTO rows VALUES (?, ?)", zip(keys, values, strict=True)
-                )
-                progress.advance(task, sum(map(len, keys + values)))
+            task = progress.add_task("reading", total=None)
+            rows = stack.enter_context(rows_at(stretch, scratch, partial(progress.advance, task)))
+        yield rows
 
-    def get(self, key: bytes) -> bytes | None:
-        found = self._execute("SELECT value FROM rows WHERE key = ?", [key]).fetchone()
-        return None if found is None else bytes(found[0])
 
-    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        query = "SELECT key, value FROM rows WHERE key >= ? AND key < ? ORDER BY key"
-        return self._execute(query, [start, stop or b"\xff"])
+@contextmanager
+def _rows_in_memory(application: Application, snapshot: PublishedSnapshot) -> Iterator[Rows]:
+    application.start()
+    try:
+        asyncio.run(application.apply_snapshot_from_file(snapshot.metadata, snapshot.directory))
+        with application.state.pinned() as rows:
+            yield rows
+    finally:
+        application.stop()

@@ -15,7 +15,7 @@ from dengine_sm.application import Machine
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli._types import InputFile
 from dengine_sm.cli.app import example
-from dengine_sm.cli.backup import fetch_backup, open_backup
+from dengine_sm.cli.backup import fetch_backup
 from dengine_sm.cli.output import _progress, print_result
 from dengine_sm.cli.run import import_machine, load_node_config
 from dengine_sm.cli.target import Ask, config_options, json_option, machine_option, node_options
@@ -84,16 +84,15 @@ def plan(
 
 
 def _plan_of(file: Path, machine: Any, scratch: Path, options: dict[str, Any]) -> Plan:
-    from dengine_sm._admin.backup import unpack_backup
+    from dengine_sm._admin.past import InBackup, stretch_of
     from dengine_sm.application.internal import Limits, plan_of
-    from dengine_sm.cli._dump import rows_of_snapshot
+    from dengine_sm.cli._dump import rows_of
 
-    with open_backup(file) as stream:
-        snapshot = unpack_backup(stream, scratch / "files")
+    stretch = stretch_of(InBackup(file, scratch), None, None)
     settings = load_node_config(**options).state_machine.options if options["config_file"] else {}
     limits = Limits(settings.get("max_key_bytes"), settings.get("max_value_bytes"))
     with (
-        rows_of_snapshot(snapshot, machine, scratch) as (_, rows),
+        rows_of(stretch, scratch, machine) as rows,
         _progress(counts_bytes=False) as shown,
     ):
         task = shown.add_task("checking", total=None)

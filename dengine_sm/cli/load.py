@@ -16,7 +16,7 @@ import os
 import re
 import zlib
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,22 +26,25 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._base.moments import Moment
 from dengine_sm._base.structuring import structure
+from dengine_sm._connect.where import socket_of
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli._flags import old_option
+from dengine_sm.cli._past import Past, moment_option, past_options
 from dengine_sm.cli._resume import ResumeFile
 from dengine_sm.cli._types import EXISTING_FILE, UserPath
 from dengine_sm.cli.app import example
-from dengine_sm.cli.backup import open_backup, write_backup
+from dengine_sm.cli.backup import write_backup
 from dengine_sm.cli.output import json_fields, open_with_progress, print_json, print_result
 from dengine_sm.cli.run import import_machine
 from dengine_sm.cli.target import Ask, json_option, machine_option, node_options
-from dengine_sm.errors import ClientError, ConfigError, DEngineError, SnapshotError, StorageError
+from dengine_sm.errors import ClientError, ConfigError, DEngineError, StorageError
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
 
 if TYPE_CHECKING:
+    from dengine_sm._admin.past import Stretch
     from dengine_sm.client import Client
-    from dengine_sm.snapshots import PublishedSnapshot
 
 _BOOKMARK = b"dengine-sm/load/"
 """Begins the key under which the state remembers how far a file is loaded."""
@@ -266,50 +269,50 @@ def _command_of(text: bytes) -> bytes:
     epilog=example(
         "dengine-sm dump config/ > config.ndjson",
         "dengine-sm dump --from monday.tar > all.ndjson",
-        "dengine-sm dump orders --from monday.tar --machine shop:Shop",
+        "dengine-sm dump orders --from ./data --at '10m ago'",
     )
 )
 @click.argument("prefix", type=os.fsencode, default="")
-@click.option(
-    "--from",
-    "file",
-    type=EXISTING_FILE,
-    metavar="BACKUP",
-    help="Read a backup or a snapshot of etcd, in place of a running node.",
+@moment_option("--at", "Print an earlier state.")
+@machine_option(
+    "The Machine class that reads the data; without it, fields have their stored names."
 )
-@machine_option("The Machine class that reads an application's backup; a running node needs none.")
 @old_option("--page", type=int, expose_value=False, advice="it has no effect: dump reads a backup")
-@node_options
-def dump(prefix: bytes, file: Path | None, machine: str | None, ask: Ask) -> None:
+@past_options
+def dump(prefix: bytes, at: Moment | None, machine: str | None, past: Past) -> None:
     """Print everything as lines of JSON, at one point in time.
 
     Keys and values come with their times to live, as lines that `load` reads; a running node is
     backed up for this. Of an application, there is a line for each item of each field, which `load`
-    does not read. With PREFIX, only keys or fields that begin with it.
+    does not read. With PREFIX, only keys or fields that begin with it. --from also reads a snapshot
+    of etcd.
     """
-    from dengine_sm._admin.backup import unpack_backup
     from dengine_sm.cli import _dump
 
     cls = None if machine is None else import_machine(machine)
-    if file is None and cls is None and (client := ask(_of_application)):
-        _dump.print_lines(_dump.lines_of_node(client, os.fsdecode(prefix)))
-        return
-    with TemporaryDirectory() as name:
-        directory = Path(name)
-        if file is None:
-            file = directory / "backup.tar"
-            ask(lambda client: write_backup(client.backup(), file))
-        with open_backup(file) as stream:
-            snapshot = unpack_backup(stream, directory / "files")
-            if cls is None and not (found := snapshot.metadata.format).startswith("kv/"):
-                advice = ", or --machine MODULE:CLASS" if found.startswith("machine ") else ""
-                raise SnapshotError(f"has the format {found!r}, expected keys and values{advice}")
-        if cls is None:
-            _print_keys(snapshot, prefix)
-        else:
-            _dump.print_lines(
-                _dump.lines_of_snapshot(snapshot, cls, directory, os.fsdecode(prefix))
-            )
+    with ExitStack() as stack:
+        if at is None and _names_a_node(past):
+            if cls is None and (client := past.ask(_of_application)):
+                _dump.print_lines(_dump.lines_of_node(client, os.fsdecode(prefix)))
+                return
+            file = Path(stack.enter_context(TemporaryDirectory()), "backup.tar")
+            past.ask(lambda client: write_backup(client.backup(), file))
+            past = attrs.evolve(past, path=file)
+        stretch, scratch = stack.enter_context(past.stretch(None, at))
+        if cls is not None or not _dump.is_key_value(stretch):
+            lines = _dump.lines_of(stretch, cls, scratch, os.fsdecode(prefix))
+            _dump.print_lines(stack.enter_context(closing(lines)))
+            return
+        for key, value, ttl_ms in keys_of(stretch, scratch):
+            if key.startswith(prefix):
+                ttl = {} if ttl_ms is None else {"ttl_ms": ttl_ms}
+                print_json({"op": "put", **json_fields(key=key, value=value), **ttl})
+
+
+def _names_a_node(past: Past) -> bool:
+    """Tell whether `--target` is to be asked; a directory has to have a host for that."""
+    has_from = click.get_current_context().params["path"] is not None
+    return past.path is None or (not has_from and socket_of(past.path).exists())
 
 
 async def _of_application(client: Client) -> Client | None:
@@ -317,8 +320,9 @@ async def _of_application(client: Client) -> Client | None:
     return client if (await client.status())["machine"] else None
 
 
-def _print_keys(snapshot: PublishedSnapshot, prefix: bytes) -> None:
-    for key, value, ttl_ms in read_snapshot(snapshot.directory):
-        if key.startswith(prefix) and not key.startswith(_BOOKMARK):
-            ttl = {} if ttl_ms is None else {"ttl_ms": ttl_ms}
-            print_json({"op": "put", **json_fields(key=key, value=value), **ttl})
+def keys_of(stretch: Stretch, scratch: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
+    """Return the keys at the end of a stretch, with their values and times to live."""
+    from dengine_sm._admin.past_rows import keys_at
+
+    items = read_snapshot(keys_at(stretch, scratch).directory)
+    return (item for item in items if not item[0].startswith(_BOOKMARK))

@@ -642,7 +642,7 @@ async def test_dumps_a_node_and_its_backup_alike(tmp_path: Path) -> None:
     assert {"field": "tags", "value": 7} in lines
     assert lines[-1] == {"field": "lines", "key": 2999, "value": 2999}
     assert len(some.stdout.splitlines()) == 3002
-    assert "--machine MODULE:CLASS" in without_class.stderr
+    assert sorted(without_class.stdout.splitlines()[1:]) == sorted(live.stdout.splitlines()[1:])
     assert shop.module.ran == []
 
 

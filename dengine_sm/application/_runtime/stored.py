@@ -13,6 +13,7 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.schema import container_of
+from dengine_sm.application._runtime.browse import _line
 from dengine_sm.application._types.json_text import dumps
 from dengine_sm.application._types.json_writing import _order, stored_json_of
 from dengine_sm.application._types.models import EXTRA
@@ -186,7 +187,7 @@ class StoredField:
                 raise ConfigError(
                     f"{self.name}: at this position, values of version {version} are still being "
                     f"converted to version {self.version}, which needs the application's code; "
-                    "choose a moment before the deploy, or after the node has converted them"
+                    "choose a moment before the deploy or after the conversion, or dump --machine"
                 )
             yield key, shape, data
 
@@ -215,3 +216,14 @@ def fields_in(rows: Rows) -> dict[str, StoredField]:
         name: StoredField(rows, name, entry, schema["version"])
         for name, entry in schema["fields"].items()
     }
+
+
+def dump(rows: Rows, machine: str, index: int, prefix: str = "") -> Iterator[bytes]:
+    """Yield the lines of `browse.dump`, given the name of the data and its position."""
+    chosen = {name: one for name, one in fields_in(rows).items() if name.startswith(prefix)}
+    sizes = {name: one.size for name, one in chosen.items()}
+    yield _line(machine=machine, version=version_in(rows), last_applied=index, fields=sizes)
+    for name, field in chosen.items():
+        for key, shape, data in field.items():
+            keyed = {"key": json_in(field.key_shape, key)} if field.key_shape else {}
+            yield _line(field=name, **keyed, value=json_in(shape, data))

@@ -1,0 +1,115 @@
+"""A stored field as rows and columns, whose values are those of SQL: numbers, text and bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import timedelta
+from itertools import chain, islice
+from math import isnan
+from types import NoneType
+from typing import Any, TypeAlias
+
+import attrs
+
+from dengine_sm.application._runtime import stored
+from dengine_sm.application._types.json_text import dumps
+from dengine_sm.application._types.json_writing import stored_json_of
+from dengine_sm.application._types.models import EXTRA
+from dengine_sm.application._types.shapes import Shape, member_in
+from dengine_sm.application._types.widening import kind_of, widened
+
+Cell: TypeAlias = Callable[[Any], Any]
+"""Turns stored data other than None into the value of a column."""
+
+_MOST_COLUMNS = 2000
+"""What a default build of SQLite opens."""
+_EXACT_DURATION = timedelta(days=36_500)
+"""A float keeps the microseconds of shorter ones."""
+_CLASSES = {"int": int, "bool": int, "float": float, "timedelta": float, "bytes": bytes}
+
+
+@attrs.frozen
+class Flat:
+    """A table; its names may not suit a database yet."""
+
+    name: str
+    columns: Sequence[tuple[str, type]]
+    """The name of each, and the usual class of its values."""
+    rows: Iterable[Sequence[Any]]
+    size: int | None
+
+
+def flattened(field: stored.StoredField, notes: list[str], *, reveals: bool) -> Flat:
+    """Return a field with a column for each field of its records; `notes` gets any exception."""
+    shape, key_shape = field.shape, field.key_shape
+    head = [("key", _class_of(key_shape))] if key_shape else []
+    fields = stored.fields_of(shape) if "fields" in shape and not stored.is_root(shape) else {}
+    if len(head) + len(fields) > _MOST_COLUMNS:
+        notes.append(f"{field.name}: has too many fields for SQLite; 'value' has them as JSON")
+        fields = {}
+    # A shape has its fields in alphabetical order, the data in that of the class.
+    first = [stored.filled(one, data) for _, one, data in islice(field.items(), 1) if fields]
+    names = [name for name in dict.fromkeys(chain(*first, fields)) if name in fields]
+
+    def rows() -> Iterator[list[Any]]:
+        key_cell, known = key_shape and _cell(key_shape, reveals), None
+        for key, present, data in field.items():
+            if present is not known:
+                known = present
+                parts = [present["fields"][name] for name in names] or [present]
+                cells = [_cell(one, reveals) for one in parts]
+            values = map(stored.filled(present, data).get, names) if names else [data]
+            row = [None if key is None else key_cell(key)] if key_cell else []
+            row += [None if v is None else cell(v) for cell, v in zip(cells, values, strict=True)]
+            yield row
+
+    extra = {EXTRA: "model_extra"} if "unset" in shape else {}
+    columns = [(extra.get(name, name), _class_of(fields[name])) for name in names]
+    return Flat(field.name, head + (columns or [("value", _class_of(shape))]), rows(), field.size)
+
+
+def _class_of(shape: Shape) -> type:
+    if shape["kind"] == "union":
+        members = [one for one in shape["members"].values() if one["kind"] != NoneType.__name__]
+        return _class_of(members[0]) if len(members) == 1 else str
+    return _CLASSES.get(kind_of(shape), str)
+
+
+def _is_scalar(shape: Shape) -> bool:
+    if shape["kind"] == "union":
+        return all(map(_is_scalar, shape["members"].values()))
+    return not (shape["kind"] == "JSON" or "fields" in shape or "parts" in shape)
+
+
+def _cell(shape: Shape, reveals: bool) -> Cell:
+    if stored.is_root(shape) and _is_scalar(shape["fields"]["root"]):
+        cell = _cell(shape["fields"]["root"], reveals)
+        return lambda data: None if data["root"] is None else cell(data["root"])
+    if not _is_scalar(shape):
+        return lambda data: dumps(stored.json_in(shape, data, reveals=reveals))
+    if shape["kind"] == "union":
+        cells = {name: _cell(one, reveals) for name, one in shape["members"].items()}
+
+        def of_member(data: Any) -> Any:
+            name, data = member_in(shape, data)
+            return None if data is None else cells[name](data)
+
+        return of_member
+    if (kind := kind_of(shape)) in ("str", "bytes"):
+        return lambda data: data
+    if kind == "float":  # it may hold an int
+        return lambda data: _scalar(widened(kind, data))
+    if kind == "int":
+        return _scalar
+    return lambda data: _scalar(stored.scalar_in(shape, data, reveals=reveals))
+
+
+def _scalar(value: Any) -> Any:
+    """Return a value as SQLite has it; as the text of a dump, if that would change it."""
+    if isinstance(value, int):
+        return int(value) if -(1 << 63) <= value < 1 << 63 else dumps(value)
+    if isinstance(value, bytes) or (isinstance(value, float) and not isnan(value)):
+        return value
+    if isinstance(value, timedelta) and -_EXACT_DURATION < value < _EXACT_DURATION:
+        return value.total_seconds()
+    return stored_json_of(value)

@@ -1,0 +1,76 @@
+"""`export`: the state as an SQLite database."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm._base.moments import Moment
+from dengine_sm.cli._past import Past, moment_option, past_options
+from dengine_sm.cli._types import OutputFile, as_typed
+from dengine_sm.cli.app import example
+from dengine_sm.cli.output import print_result
+from dengine_sm.cli.target import json_option
+from dengine_sm.errors import ConfigError
+from dengine_sm.files import storage_errors, sync_path
+
+_MAGIC = b"SQLite format 3\0"
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm export shop.sqlite",
+        "dengine-sm export shop.sqlite --from ./data --at '10m ago'",
+    )
+)
+@click.argument("file", type=OutputFile(dir_okay=False), metavar="FILE.sqlite")
+@moment_option("--at", "Export an earlier state.")
+@click.option("--reveal-secrets", is_flag=True, help="Write each SecretStr in place of its mask.")
+@past_options
+@json_option
+def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_json: bool) -> None:
+    """Write the state at one point in time as an SQLite database.
+
+    Each field of an application becomes a table, with a column for each field of its records; its
+    code is not needed. A key-value store becomes the table `keys`. An earlier export in FILE is
+    replaced when the new one is complete.
+    """
+    from dengine_sm.cli._sql import write_database
+
+    if "stdout" in click.get_current_context().meta and os.isatty(1):
+        raise click.UsageError("standard output is a terminal; expected a pipe or a file")
+    target = file.resolve()  # a link stays one
+    with storage_errors(file, "write"):
+        _check_replaceable(target)
+        directory = TemporaryDirectory(".new", f"{file.name:.50}.", target.parent)
+    with directory, past.stretch(None, at) as (stretch, scratch):
+        aside = Path(directory.name, "export")
+        written = write_database(stretch, scratch, aside, file, reveals=reveal_secrets)
+        with storage_errors(file, "write"):
+            aside.chmod(0o600)  # others may not read the data directory either
+            sync_path(aside)
+            _check_replaceable(target)
+            os.replace(aside, target)
+            sync_path(target.parent)
+    for note in written.notes:
+        click.echo(f"note: {inputs.printable(note)}", err=True)
+    name, index, tables = as_typed(file), stretch.last.index, written.tables
+    print_result(
+        as_json,
+        {"file": name, "last_applied": index, "tables": tables},
+        f"{name}: position {index}, tables: {len(tables)}, rows: {sum(tables.values())}",
+    )
+
+
+def _check_replaceable(file: Path) -> None:
+    if file.exists():
+        with open(file, "rb") as stream:
+            if stream.read(len(_MAGIC)) not in (_MAGIC, b""):
+                raise ConfigError(f"{file}: exists, and is no SQLite database; choose another name")
+    for journal in (f"{file}-wal", f"{file}-journal"):  # SQLite would apply it to the new file
+        if os.path.exists(journal):
+            raise ConfigError(f"{journal}: exists; close the database, or choose another name")

@@ -1,0 +1,157 @@
+"""Writes the fields of an application, or keys and values, as SQLite's tables."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from datetime import UTC
+from itertools import count
+from pathlib import Path
+from types import NoneType
+from typing import Any
+
+import attrs
+
+from dengine_sm._admin.past import Stretch
+from dengine_sm._base.moments import shown
+from dengine_sm.application.internal import flat, stored
+from dengine_sm.cli._dump import is_key_value, machine_of, rows_of
+from dengine_sm.cli.load import keys_of
+from dengine_sm.cli.output import _progress
+from dengine_sm.errors import StorageError
+
+_ABOUT = "_export"
+_PROGRESS_ROWS = 1000
+_DECLARED = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
+
+
+@attrs.frozen
+class Written:
+    """What an export has."""
+
+    tables: dict[str, int] = attrs.field(factory=dict)
+    """The number of rows of each."""
+    notes: list[str] = attrs.field(factory=list)
+    """What differs from the usual names and types."""
+
+
+def write_database(
+    stretch: Stretch, scratch: Path, file: Path, shown_as: Path, *, reveals: bool
+) -> Written:
+    """Write the state at the end of a stretch into a file in an empty directory."""
+    written, version, machine = Written(), None, None
+    with ExitStack() as stack:
+        if is_key_value(stretch):
+            columns = [("key", str), ("value", str), ("ttl_ms", int)]
+            keys = keys_of(stretch, scratch)
+            items = ((_text(key), _text(value), ttl_ms) for key, value, ttl_ms in keys)
+            tables = [flat.Flat("keys", columns, items, None)]
+        else:
+            rows = stack.enter_context(rows_of(stretch, scratch))
+            machine, version = machine_of(stretch), stored.version_in(rows)
+            fields = stored.fields_in(rows).values()
+            tables = [flat.flattened(one, written.notes, reveals=reveals) for one in fields]
+        time_ms = stretch.last.time_ms
+        facts = machine, version, stretch.last.index, shown(time_ms, UTC) if time_ms else None
+        columns = [("machine", str), ("version", int), ("position", int), ("time", str)]
+        try:
+            with closing(sqlite3.connect(file, isolation_level=None)) as database:
+                _write(database, file, [flat.Flat(_ABOUT, columns, [facts], 1), *tables], written)
+        except (sqlite3.Error, OverflowError) as exc:  # the latter for text of 2 GiB
+            raise StorageError(f"{shown_as}: cannot write: {exc}", path=shown_as) from exc
+    del written.tables[_ABOUT]
+    return written
+
+
+def _text(data: bytes) -> str | bytes:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
+
+
+def _write(database: sqlite3.Connection, file: Path, tables: list[flat.Flat], out: Written) -> None:
+    database.execute("ATTACH ? AS staged", [os.fsencode(file.with_name("staged"))])
+    for schema in ("main", "staged"):
+        database.executescript(f"PRAGMA {schema}.journal_mode=OFF; PRAGMA {schema}.synchronous=OFF")
+    database.execute("BEGIN")
+    names = _distinct([one.name for one in tables], reserved="sqlite_")
+    with _progress(counts_bytes=False) as progress:
+        sizes = [one.size for one in tables]
+        task = progress.add_task("exporting", total=None if None in sizes else sum(sizes))  # type: ignore[arg-type]  # has no None
+        for table, name in zip(tables, names, strict=True):
+            if name != table.name:
+                out.notes.append(f"the field {table.name!r} is the table {name!r}")
+            size, classes = _stage(database, table, lambda rows: progress.advance(task, rows))
+            columns = ", ".join(_declarations(table, classes, out.notes))
+            database.execute(f"CREATE TABLE main.{_quoted(name)} ({columns})")
+            database.execute(f"INSERT INTO main.{_quoted(name)} SELECT * FROM staged.rows")  # noqa: S608 - quoted
+            database.execute("DROP TABLE staged.rows")
+            out.tables[name] = size
+    database.execute("COMMIT")
+
+
+def _stage(
+    database: sqlite3.Connection, table: flat.Flat, report: Callable[[int], object]
+) -> tuple[int, list[set[type]]]:
+    """Write rows into columns without types; return their number, and the classes in each column.
+
+    A column's type is declared when its values are known: INTEGER would round a longer number.
+    """
+    width, seen, size = len(table.columns), set[tuple[type, ...]](), 0
+
+    def noted() -> Iterator[Sequence[Any]]:
+        nonlocal size
+        for size, row in enumerate(table.rows, 1):
+            seen.add(tuple(map(type, row)))
+            if not size % _PROGRESS_ROWS:
+                report(_PROGRESS_ROWS)
+                note_classes()
+            yield row
+
+    def note_classes() -> None:
+        for known, column in zip(classes, zip(*seen, strict=True), strict=False):
+            known.update(column)
+        seen.clear()
+
+    classes = [set[type]() for _ in table.columns]
+    database.execute(f"CREATE TABLE staged.rows ({', '.join(f'c{n}' for n in range(width))})")
+    database.executemany(f"INSERT INTO staged.rows VALUES ({', '.join('?' * width)})", noted())  # noqa: S608 - no data
+    note_classes()
+    report(size % _PROGRESS_ROWS)
+    return size, classes
+
+
+def _declarations(table: flat.Flat, classes: list[set[type]], notes: list[str]) -> Iterator[str]:
+    names = _distinct([name for name, _ in table.columns])
+    for name, (wanted, usual), found in zip(names, table.columns, classes, strict=True):
+        if name != wanted:
+            notes.append(f"{table.name}: the field {wanted!r} is the column {name!r}")
+        first, *others = sorted(_DECLARED[one] for one in found - {NoneType} or [usual])
+        if others:
+            notes.append(f"{table.name}: the column {name!r} has {' and '.join([first, *others])}")
+        yield _quoted(name) if others else f"{_quoted(name)} {first}"
+
+
+def _distinct(names: Sequence[str], reserved: str = "\0") -> list[str]:
+    """Return names that SQLite takes and tells apart; it ignores the case of ASCII letters."""
+
+    def folded(name: str) -> bytes:
+        return name.encode().lower()
+
+    valid = [name.replace("\0", "_") for name in names]
+    valid = ["_" * folded(name).startswith(reserved.encode()) + name for name in valid]
+    wanted, found = {*map(folded, valid)}, dict[bytes, str]()
+    for name in valid:
+        if folded(name) in found:
+            numbered = (f"{name}_{number}" for number in count(2))
+            name = next(one for one in numbered if folded(one) not in wanted)
+            wanted.add(folded(name))
+        found[folded(name)] = name
+    return [*found.values()]
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
