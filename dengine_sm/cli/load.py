@@ -291,7 +291,7 @@ def dump(prefix: bytes, at: Moment | None, machine: str | None, past: Past) -> N
 
     cls = None if machine is None else import_machine(machine)
     with ExitStack() as stack:
-        if at is None and _names_a_node(past):
+        if at is None and past.ask and _names_a_node(past):
             if cls is None and (client := past.ask(_of_application)):
                 _dump.print_lines(_dump.lines_of_node(client, os.fsdecode(prefix)))
                 return
