@@ -31,6 +31,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Keep the usual run short."""
+    if item.get_closest_marker("exhaustive") and "DENGINE_SM_EXHAUSTIVE" not in os.environ:
+        pytest.skip("a slow variant; set DENGINE_SM_EXHAUSTIVE")
+
+
 @pytest.hookimpl(trylast=True)  # after `-k` and `-m`, which change the size of the blocks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Begin with the tests marked `long` or `storm`, so that none of them delays the end of a run.

@@ -91,7 +91,9 @@ def user(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("way", ["a clone", "wheels", "a git URL"])
+@pytest.mark.parametrize(
+    "way", ["a clone", "wheels", pytest.param("a git URL", marks=pytest.mark.exhaustive)]
+)
 def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
     user.link(EXTRAS["conformance"])
     user.in_clone(WAYS[way])

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import os
 import socket
-from contextlib import ExitStack, suppress
+import sqlite3
+from contextlib import ExitStack, closing, suppress
 from random import Random
 
 import pytest
@@ -97,6 +98,9 @@ def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, l
     for position, expected in states.items():
         with connect(machine, config, readonly=True, at=position) as past:
             assert past.query(machine.show, SHOWN) == repr(sorted(expected.items()))
+        cli("export", file := tmp_path / "copy.sqlite", "--from", config, "--at", position)
+        with closing(sqlite3.connect(file)) as copy:
+            assert dict(copy.execute("SELECT key, age FROM users") if position else ()) == expected
         cli("restore", config, "--until", position, "--data-dir", new := tmp_path / str(position))
         with connect(machine, new) as restored:
             restored.execute(machine.do, "pass")
