@@ -102,9 +102,13 @@ class LocalReader:
         Raises:
             NotLocalError: never for a read-only connection.
         """
-        hosting, attempts = self._hosting, _ATTEMPTS
+        # In a copy, so that a signal handler's exception leaves no variable of the query set.
+        return copy_context().run(self._run, query)
+
+    def _run(self, query: Callable[[ReadableState], T]) -> T:
+        hosting, attempts, thread = self._hosting, _ATTEMPTS, threading.get_ident()
         now_ms = at.time_ms or 0 if (at := self._directory.at) else time.time_ns() // 1_000_000
-        present, thread = PRESENT.set((now_ms, 0)), threading.get_ident()
+        PRESENT.set((now_ms, 0))
         try:
             self.running[thread] = None
             while True:
@@ -123,7 +127,6 @@ class LocalReader:
                     self._recover(exc, source, attempts)
         finally:
             self.running.pop(thread, None)
-            PRESENT.reset(present)
 
     async def run_async(
         self, query: Callable[[ReadableState], T], timeout_s: float | None = None
@@ -132,7 +135,7 @@ class LocalReader:
         self.running[token := object()] = None
         try:
             async with asyncio.timeout(timeout_s if self._hosting else None):
-                return await self._threads.run(partial(copy_context().run, self.run, query))
+                return await self._threads.run(partial(copy_context().run, self._run, query))
         except TimeoutError:
             raise too_late(timeout_s, False) from None
         finally:

@@ -149,6 +149,7 @@ def test_a_process_that_only_queries_leaves_the_node_where_it_is(tmp_path, caplo
     with connect(SITE, tmp_path) as service, connect(edited, tmp_path) as script:
         assert script.query(edited.mine) == 7
         do(service, "assert not self.queue")
+        script.close()  # or it might get the node in place of the next one
         with connect(edited, tmp_path, local_queries=False) as asking:
             assert show(asking, "1") == show(asking, "1") == "1"
             do(service, "assert not self.queue")
