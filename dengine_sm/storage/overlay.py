@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import islice
 from typing import Any
@@ -64,6 +64,8 @@ class Overlay(Patched):
         """A read has needed an index that these rows lack; user code may have caught that, too."""
         self._undo: list[dict[bytes, bytes | None]] = [{}]
         """For each savepoint, what `changes` had for the keys that were changed since."""
+        self.released: Iterable[bytes] = ()
+        """The keys that were written in the savepoint that was released last."""
         self._pins: dict[ref[Pinned], dict[bytes, bytes | None]] = {}
 
     def get(self, key: bytes) -> bytes | None:
@@ -107,6 +109,7 @@ class Overlay(Patched):
     def release(self, savepoint: int) -> None:
         """End a savepoint, and keep its changes."""
         undo = self._undo
+        self.released = undo[savepoint]
         if savepoint > 1:
             for inner in undo[savepoint:]:
                 for key, old in inner.items():
@@ -119,7 +122,7 @@ class Overlay(Patched):
             for key, old in self._undo.pop().items():
                 self._order = None
                 if old is _ABSENT:
-                    del self._changes[key]
+                    self._changes.pop(key, None)  # an `update` may have failed
                 else:
                     self._changes[key] = old
 

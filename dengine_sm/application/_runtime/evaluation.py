@@ -37,7 +37,7 @@ from dengine_sm.application._model.timers import Backlog, Reader, Scheduled
 from dengine_sm.application._runtime import calls, erasing, jobs
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.idempotency import IdempotencyKeys
-from dengine_sm.application._runtime.notes import Run, TracedRows
+from dengine_sm.application._runtime.notes import Run
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import ConversionFailed, answer_of, refusal
@@ -50,6 +50,7 @@ from dengine_sm.kv.commands import (
     follows,
 )
 from dengine_sm.kv.results import SEQUENCE_PASSED, SESSION_UNKNOWN
+from dengine_sm.storage.overlay import Overlay
 from dengine_sm.storage.rows import Rows
 
 Answer: TypeAlias = tuple[bool, Any]
@@ -80,7 +81,7 @@ class Evaluation:
         self, newest: MachineClass, bind: Callable[[Rows], Binding], watchdog: Watchdog
     ) -> None:
         self.newest, self._bind, self._watchdog = newest, bind, watchdog
-        self.rows = TracedRows(OwnRows())
+        self.rows = Overlay(OwnRows())
         self.sessions = StateDict[int, list[Any]](self.rows, SESSIONS)
         """By last use: its time, the sequence, whether the command succeeded, and its answer."""
         self.keys = IdempotencyKeys(self.rows, newest)
@@ -251,7 +252,7 @@ class Evaluation:
             raise
         finally:
             watchdog.running = None
-        self.runs.append((seed, timer, self.rows.take_written()))
+        self.runs.append((seed, timer, self.rows.released))
         return result
 
     def check_failure(self, error: BaseException, operation: Operation[Any, Any, Any]) -> None:

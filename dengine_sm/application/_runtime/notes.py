@@ -28,48 +28,11 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.timers import _signature
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
 
 SIGNATURE = b"\x01call "
 
 Run: TypeAlias = tuple[tuple[int, ...], bytes, Iterable[bytes] | str]
 """The seed, which has the number of the request; a timer's call; the keys written, or the error."""
-
-
-class TracedRows(Overlay):
-    """An overlay that tells which rows a command has written."""
-
-    def reset(self, rows: Rows) -> None:
-        """Begin anew on other rows."""
-        Overlay.reset(self, rows)
-        self._written: dict[bytes, bytes | None] = {}
-        self._sizes: dict[int, int] = {}
-
-    def update(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Set rows, or delete those with None."""
-        self._note(rows)  # as deep in the stack, so that a `RecursionError` comes before any change
-        Overlay.update(self, rows)
-
-    def _note(self, rows: Mapping[bytes, bytes | None]) -> None:
-        self._written.update(rows)
-
-    def savepoint(self) -> int:
-        """Begin a savepoint; the outermost one begins a command."""
-        if (savepoint := Overlay.savepoint(self)) == 1:
-            self._written = {}
-        self._sizes[savepoint] = len(self._written)
-        return savepoint
-
-    def rollback(self, savepoint: int) -> None:
-        """End a savepoint, and drop its changes."""
-        Overlay.rollback(self, savepoint)
-        while len(self._written) > self._sizes[savepoint]:
-            self._written.popitem()
-
-    def take_written(self) -> Iterable[bytes]:
-        """Return the keys that the command has written which has just ended."""
-        written, self._written = self._written, {}
-        return written
 
 
 class Notes:
