@@ -14,6 +14,7 @@ import random
 import signal
 import time
 from contextlib import ExitStack, suppress
+from importlib import import_module
 from pathlib import Path
 
 import attrs
@@ -23,8 +24,6 @@ from cluster.linearizability import Operation, first_contradiction
 from dengine_sm import ClientError, Machine, NodeConfig, command, connect, query
 from dengine_sm.client import BlockingClient
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
-
-pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 
 ROUNDS = int(os.environ.get("LINEARIZABLE_ROUNDS", "1"))
 
@@ -101,12 +100,14 @@ def operations_in(file):
 @pytest.mark.parametrize("backend", ["file", "sqlite", "lmdb", "rocksdb"])
 def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
     rng, starts = random.Random(backend), itertools.count()
+    # Not forked from here: an earlier test may have started the threads of RocksDB.
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["dengine_sm.client", "dengine_sm.server", "pytest"])
+    target = import_module("connect.test_linearizable").work
 
     def start(slot):
         name = f"{slot}-{next(starts)}"
-        process = multiprocessing.get_context("fork").Process(
-            target=work, args=(tmp_path, backend, name)
-        )
+        process = context.Process(target=target, args=(tmp_path, backend, name))
         process.start()
         stack.callback(process.join)
         stack.callback(process.kill)
