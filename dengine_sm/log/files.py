@@ -144,6 +144,8 @@ class FileLog:
         self._next_look_s = 0.0
         self._has_pieces = False
         """Whether the file has pieces of a command whose entry has to follow in it."""
+        self._is_beginning = False
+        """An attempt to begin a file has failed. It may exist, so the old one must not grow."""
         self._worker: Worker | None = None
         self._scrubbing: asyncio.Task[None] | None = None
         self._broken: StorageError | None = None
@@ -193,7 +195,7 @@ class FileLog:
             newest = self._segments[-1]
             self._last_id = newest.last_id
             self._broken = None
-            self._has_pieces = False
+            self._has_pieces = self._is_beginning = False
             self._fd = os.open(newest.path, os.O_RDWR)
             self._synced_fd = os.open(self.directory / "SYNCED", os.O_RDWR)
             self._reserved = os.fstat(self._fd).st_size
@@ -334,7 +336,8 @@ class FileLog:
                 self._broken = _replaced(self.directory)
                 raise self._broken
         segment = self._segments[-1]
-        if segment.end >= self._options.segment_bytes and not self._has_pieces:
+        is_complete = segment.end >= self._options.segment_bytes or self._is_beginning
+        if is_complete and not self._has_pieces:
             self.require_in_place()
             segment = self._begin_segment(segment)
         count = len(batch.commands) if batch else 0
@@ -414,12 +417,14 @@ class FileLog:
             self._begin_segment(old)
 
     def _begin_segment(self, old: _Segment) -> _Segment:
+        self._is_beginning = True
         with storage_errors(self.directory, "begin a file of the log"):
             segment = _create_segment(self.directory, old.term, old.last_id, old.times)
             fd, self._fd = self._fd, os.open(segment.path, os.O_RDWR)
             os.close(fd)
             self._reserved, self._place = segment.end, (str(segment.path), os.fstat(self._fd))
             self._segments.append(segment)
+        self._is_beginning = False
         return segment
 
     # Reading

@@ -213,6 +213,27 @@ async def test_a_failing_disk_never_takes_back_an_answer(tmp_path: Path, error: 
         assert found == read_log(tmp_path / "log"), first
 
 
+async def test_a_file_that_was_begun_in_vain_loses_no_later_entry(tmp_path, monkeypatch):
+    async def append(command):
+        (batch := Batch()).add_many([command])
+        await log.append(batch)
+
+    def refuse(_path):
+        raise OSError(errno.EMFILE, "too many files")
+
+    log = await opened(tmp_path / "log")
+    await append(b"before")
+    with monkeypatch.context() as patch:
+        patch.setattr("dengine_sm.log.files.sync_path", refuse)
+        with pytest.raises(StorageError):
+            await log.begin_file()
+    await append(b"after")
+    await log.close()
+
+    await (await opened(tmp_path / "log")).close()
+    assert [*read_log(tmp_path / "log").values()] == [b"before", b"after"]
+
+
 @given(st.integers(0, 6), st.sets(st.integers(0, 5)), st.slices(6), st.slices(6))
 def test_blocks_and_results_are_sequences(
     size: int, marked: set[int], first: slice, second: slice
