@@ -271,7 +271,8 @@ class SnapshotStore:
             try:
                 found.append(describe(path))
             except (SnapshotError, StorageError) as exc:
-                logger.warning("this snapshot is not used: %s", exc)
+                if path.exists():  # otherwise its node has just deleted it
+                    logger.warning("this snapshot is not used: %s", exc)
         return sorted(found, key=lambda one: one.metadata.last_included, reverse=True)
 
     def keep(self, count: int, also: PublishedSnapshot | None = None) -> int:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dengine_sm.application import Application
 from dengine_sm.application.internal import erasing
-from dengine_sm.errors import SnapshotError
+from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, Put, encode_command
 from dengine_sm.node import Node
@@ -59,7 +59,7 @@ async def _erase_in_state(node: Node) -> None:
         while request is not None:
             result = await commit_own(node, request)
             if not result.succeeded:
-                raise SnapshotError(f"nothing was purged: {(result.value or b'').decode()}")
+                raise ConfigError(f"nothing was purged: {(result.value or b'').decode()}")
             request = result.value
     elif format_of(machine).startswith("kv/"):
         # A compaction keeps what the change of its revision has overwritten.

@@ -143,7 +143,8 @@ def _point(source: Source, starts: list[LogId], moment: Moment | None) -> Point 
 
     for start in reversed(starts):
         found = start.index, source.time_at(start)
-        if has_passed(*found):
+        is_undated = moment and moment.time_ms is not None and start.index and not found[1]
+        if is_undated or has_passed(*found):
             continue
         for block in source.blocks(start):
             if not has_passed(block.last_id.index, block.times[-1][0]):

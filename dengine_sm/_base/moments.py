@@ -19,6 +19,10 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _EXPECTED = "expected a position such as 1234, or a time such as '2030-01-31 14:05' or '10m ago'"
 _UNITS = {"second": "s", "sec": "s", "minute": "m", "min": "m", "hour": "h", "day": "d"}
+_TIME = re.compile(
+    r"[0-9]{4}-[0-9]{2}-[0-9]{2}([ T][0-9]{2}:[0-9]{2}(:[0-9]{2}([.,][0-9]+)?)? ?(Z|[+-][0-9:]+)?)?"
+)
+"""`fromisoformat` accepts more, and takes `14.05` for a fraction."""
 _ZONE = re.compile(r"(.*?[0-9]) *(?:\[|(?<= ))([A-Za-z][\w+/-]+)\]?")
 
 
@@ -55,13 +59,16 @@ def moment(given: At) -> Moment:
         text = " ".join(inputs.unquote(given).split())
         if text.isascii() and text.isdecimal() and len(text) < 19:
             return Moment(int(text))
-        if found := _relative(text.lower()) or _absolute(text):
+        if found := _relative(text) or _absolute(text):
             return _of_time(found)
     raise ValueError(f"{_EXPECTED}, observed {given!r:.80}")
 
 
 def _relative(text: str) -> datetime | None:
     now = _EPOCH + time.time_ns() // 10**6 * _MILLISECOND
+    if re.search(r"[0-9] ?M\b", text) and not text.isupper():  # it may mean months
+        return None
+    text = re.sub(r"([0-9]{1,4}) ?w(eeks?)?\b", lambda n: f"{7 * int(n[1])}d", text.lower())
     if text == "now":
         return now.astimezone()
     if text.endswith("ago") and not text.startswith("-"):
@@ -73,7 +80,7 @@ def _relative(text: str) -> datetime | None:
 
 def _absolute(text: str) -> datetime | None:
     zone = None
-    if named := _ZONE.fullmatch(text):
+    if (named := _ZONE.fullmatch(text)) and named[2].upper() not in ("AGO", "AM", "PM"):
         text, name = named[1], named[2]
         try:
             zone = UTC if name.upper() in ("UTC", "GMT") else ZoneInfo(name)
@@ -83,6 +90,8 @@ def _absolute(text: str) -> datetime | None:
     if text[2:3] == ":":
         today: date = datetime.now(zone).date()
         text = f"{today} {text}"
+    if not _TIME.fullmatch(text):
+        return None
     try:
         found = datetime.fromisoformat(re.sub(r" (?=[+-][0-9]|Z$)", "", text))
         if found.tzinfo:

@@ -169,15 +169,16 @@ def _with_past(
         raise ConfigError("at: expected readonly=True as well")
     if not isinstance(history, HistorySection | None):
         raise ConfigError(f"history: expected a HistorySection, observed {history!r:.80}")
-    if history and (readonly or not isinstance(place, Directory) or place.is_configured):
+    if history and (readonly or not isinstance(place, Directory) or place.history):
         raise ConfigError(
-            "history: only for the path of a directory, without readonly; a configuration has "
-            "[history]"
+            "history: only for a directory, without readonly or [history] in its configuration"
         )
     if not isinstance(place, Directory):
         return place
     try:
-        return attrs.evolve(place, at=None if at is None else moment(at), history=history)
+        return attrs.evolve(
+            place, at=None if at is None else moment(at), history=history or place.history
+        )
     except ValueError as exc:
         raise ConfigError(f"at: {exc}") from None
 

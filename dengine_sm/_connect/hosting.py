@@ -317,8 +317,7 @@ class Hosting:
     async def _start(self, stack: AsyncExitStack) -> Node:
         node, servers = self._build(), list[NodeServer]()
         share(node, self)
-        if not self.directory.is_configured:
-            retain(node, self.directory.kept_history)
+        retain(node, self.directory.kept_history)
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free

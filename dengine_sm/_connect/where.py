@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import logging
+import math
 import os
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -34,6 +35,8 @@ _PRIVATE = ".connect"
 """Nodes ignore names with a dot in their directory."""
 _HISTORY = "history"
 
+logger = logging.getLogger("dengine_sm.connect")
+
 
 @attrs.frozen
 class Directory:
@@ -45,7 +48,7 @@ class Directory:
     at: Moment | None = None
     """What a read-only connection shows in place of the present."""
     history: HistorySection | None = None
-    """What the caller wants retained, beside a path."""
+    """What the caller wants retained; None if it does not say."""
 
     @property
     def path(self) -> Path:
@@ -73,17 +76,24 @@ class Directory:
         return self.path / _PRIVATE / "peers"
 
     def keep_history(self) -> None:
-        """Store the caller's retention, so that a host that was given only the path has it too."""
-        wanted = self.config.history if self.is_configured else self.history
-        if wanted is not None and wanted != attrs.evolve(self, history=None).kept_history():
-            with suppress(StorageError):  # another process may be writing the same
-                write_file(self.path / _PRIVATE / _HISTORY, encode(attrs.astuple(wanted)))
+        """Store the caller's retention, if it has one, so that every host follows it."""
+        if self.history is not None and self.history != self._stored_history():
+            try:
+                write_file(self.path / _PRIVATE / _HISTORY, encode(attrs.astuple(self.history)))
+            except StorageError as exc:  # another process may be writing the same
+                if self.history != self._stored_history():
+                    logger.warning("the retention of the history stays as it was: %s", exc)
 
     def kept_history(self) -> HistorySection:
         """Return the retention that was stored last; without one, the caller's."""
-        with suppress(StorageError):
-            return HistorySection(*decode_prefix(read_file(self.path / _PRIVATE / _HISTORY)))
-        return self.history or HistorySection()
+        return self._stored_history() or self.history or HistorySection()
+
+    def _stored_history(self) -> HistorySection | None:
+        path = self.path / _PRIVATE / _HISTORY
+        try:
+            return HistorySection(*decode_prefix(read_file(path)))
+        except StorageError:  # unless it is missing, nothing is deleted meanwhile
+            return HistorySection(max_age_s=math.inf) if os.path.lexists(path) else None
 
 
 def socket_of(data_dir: Path) -> Path:
@@ -134,4 +144,5 @@ def _configured(config: NodeConfig) -> Directory:
             "the setting, or use 'dengine-sm run' and connect to its address"
         )
     node = attrs.evolve(config.node, data_dir=Path(config.node.data_dir).absolute())
-    return Directory(attrs.evolve(config, node=node), True)
+    history = None if config.history == HistorySection() else config.history
+    return Directory(attrs.evolve(config, node=node), True, history=history)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,8 +19,6 @@ from dengine_sm.cli.output import print_result
 from dengine_sm.cli.target import json_option
 from dengine_sm.errors import ConfigError
 from dengine_sm.files import storage_errors, sync_path
-
-_MAGIC = b"SQLite format 3\0"
 
 
 @click.command(
@@ -67,10 +67,12 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_j
 
 
 def _check_replaceable(file: Path) -> None:
-    if file.exists():
-        with open(file, "rb") as stream:
-            if stream.read(len(_MAGIC)) not in (_MAGIC, b""):
-                raise ConfigError(f"{file}: exists, and is no SQLite database; choose another name")
     for journal in (f"{file}-wal", f"{file}-journal"):  # SQLite would apply it to the new file
         if os.path.exists(journal):
             raise ConfigError(f"{journal}: exists; close the database, or choose another name")
+    if file.exists() and file.stat().st_size:
+        try:
+            with closing(sqlite3.connect(f"{file.as_uri()}?immutable=1", uri=True)) as database:
+                database.execute("SELECT position FROM _export")
+        except sqlite3.Error:
+            raise ConfigError(f"{file}: exists, and is no export; choose another name") from None

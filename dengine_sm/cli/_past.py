@@ -39,7 +39,9 @@ class Past:
     ask: Ask | None = None
 
     @contextmanager
-    def stretch(self, since: Moment | None, until: Moment | None) -> Iterator[tuple[Stretch, Path]]:
+    def stretch(
+        self, since: Moment | None, until: Moment | None, *, echoes: bool = True
+    ) -> Iterator[tuple[Stretch, Path]]:
         """Yield `past.stretch_of`, and a temporary directory; say on stderr what `until` means."""
         from dengine_sm._admin import past, past_sent, past_shared
 
@@ -58,7 +60,7 @@ class Past:
                 stretch = past.stretch_of(source, since, until)
             else:
                 stretch = past.stretch_of(past.source_at(self.path, scratch), since, until)
-            if until is not None:
+            if until is not None and echoes:
                 asked = f"{until} is " if until.index is None else "at "
                 click.echo(asked + stretch.last.shown(until.zone), err=True)
             yield stretch, scratch

@@ -11,6 +11,7 @@ from dengine_sm.cli.target import Ask, json_option, node_options
 
 _OUT_OF_REACH = [
     "backups, exports, restored directories, and what the application has logged",
+    "what is still state, such as the arguments of timers and of failed tasks ('tasks list')",
     "blocks that the file system or the disk has not overwritten yet",
 ]
 _OF_A_CLUSTER = [

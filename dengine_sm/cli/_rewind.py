@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,11 @@ from dengine_sm.node.directory import stored_by
 
 
 def rewind(
-    source: Past, until: Moment | None, data_dir: Path, bump_revision: int | None
+    source: Past,
+    until: Moment | None,
+    data_dir: Path,
+    bump_revision: int | None,
+    timers: Sequence[str],
 ) -> tuple[dict[str, Any], list[str], str]:
     """Fill a data directory; return the facts, lines about its tasks and timers, and its format."""
     assert source.path is not None
@@ -30,6 +35,8 @@ def rewind(
     backend = stored_by(source.path) if source.path.is_dir() else ""
     with source.stretch(None, until) as (stretch, scratch), _progress() as progress:
         task = progress.add_task("restoring", total=None)
+        if timers:
+            stretch = _without_timers(source, stretch, timers)
         if bump_revision:
             stretch = _bumped(stretch, bump_revision, scratch)
         restore_stretch(stretch, data_dir, backend, lambda size: progress.advance(task, size))
@@ -45,6 +52,17 @@ def rewind(
         except ConfigError:
             return facts, ["its timers are not known: an earlier release wrote it"], stretch.format
     return facts | pending, _described(pending), stretch.format
+
+
+def _without_timers(source: Past, stretch: past.Stretch, ids: Sequence[str]) -> past.Stretch:
+    with (
+        source.stretch(None, Moment(stretch.last.index), echoes=False) as (same, scratch),
+        past_rows.rows_at(same, scratch) as rows,
+    ):
+        try:
+            return attrs.evolve(stretch, blocks=chain(stretch.blocks, [jobs.cancelling(rows, ids)]))
+        except ValueError as exc:
+            raise ConfigError(f"--cancel-timer: {exc}") from None
 
 
 def _bumped(stretch: past.Stretch, amount: int, scratch: Path) -> past.Stretch:
@@ -66,4 +84,5 @@ def _described(pending: dict[str, list[dict[str, Any]]]) -> list[str]:
     if not any(chain(*pending.values())):
         return ["no task or timer would run again"]
     head = "these were pending then, and run there even if they have run since; --json lists each:"
-    return [head, *lines, "to keep the tasks from running, set [node] run_tasks = false"]
+    advice = "timers that are due run at the start, unless you restore with --cancel-timer ID"
+    return [head, *lines, advice, "to keep the tasks from running, set [node] run_tasks = false"]

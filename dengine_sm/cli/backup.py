@@ -189,6 +189,13 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
 @click.argument("file", type=InputFile(exists=True))
 @moment_option("--until", "Restore the state of this moment in the history.")
 @click.option(
+    "--cancel-timer",
+    "timers",
+    metavar="ID",
+    multiple=True,
+    help="Leave out a timer of a Machine; a restore with --json lists them. May be repeated.",
+)
+@click.option(
     "--data-dir",
     type=UserPath(file_okay=False),
     help="A new or empty directory; a node that starts there has the state of the backup.",
@@ -204,6 +211,7 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
 def restore(
     file: Path,
     until: Moment | None,
+    timers: tuple[str, ...],
     data_dir: Path | None,
     config_file: Path | None,
     bump_revision: int | None,
@@ -238,10 +246,10 @@ def restore(
             f"{engine!r}; to restore a cluster, run: {command}",
             err=True,
         )
-    if until is not None or file.is_dir() or file.suffix.lower() == ".toml":
+    if until is not None or timers or file.is_dir() or file.suffix.lower() == ".toml":
         from dengine_sm.cli._rewind import rewind
 
-        facts, lines, format = rewind(Past(file), until, data_dir, bump_revision)
+        facts, lines, format = rewind(Past(file), until, data_dir, bump_revision, timers)
     else:
         with open_backup(file) as stream:
             metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)

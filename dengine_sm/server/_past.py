@@ -26,7 +26,10 @@ from dengine_sm.rpc import RpcError, Status
 
 async def purge(node: Node) -> node_pb.PurgeResponse:
     """Answer `Purge`."""
-    index = await erasing.purge(node)
+    try:
+        index = await erasing.purge(node)
+    except ConfigError as exc:
+        raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
     others = await in_thread(erasing.others_in, node.config.node.data_dir, state_directory(node))
     return node_pb.PurgeResponse(index=index, others=map(printable, others))
 

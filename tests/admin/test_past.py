@@ -6,9 +6,11 @@ import asyncio
 import json
 import os
 import time
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
+import attrs
 import pytest
 from click.testing import CliRunner
 from support.applications import Inventory, config_of, program
@@ -17,7 +19,7 @@ from support.site import site
 from dengine_sm import ConfigError, ManualClock, NodeBuilder, connect
 from dengine_sm._base.moments import Moment, moment
 from dengine_sm.cli import main
-from dengine_sm.config import HistorySection
+from dengine_sm.config import HistorySection, ServerSection
 from dengine_sm.kv import Put, encode_command
 
 SITE = site()
@@ -66,6 +68,7 @@ def test_a_time_ago(text):
     [
         *("", "10m", "-5m ago", "9" * 50 + "d ago", "2030-13-01", "0001-01-01 00:00 +05:00", "٣"),
         *("2030-10-27 02:30 Europe/Berlin", "2030-03-31 02:30 Europe/Berlin", "12:00 Mars/Base"),
+        *("2030-01-31 14.05", "2030-01-31 -0500", "2030-01-31+01:00", "1M ago", "2:05 PM"),
         *(-1, True, 1.5, timedelta(1), 1 << 70, "9" * 30),
     ],
 )
@@ -135,11 +138,30 @@ def test_a_restore_names_what_would_run_again_and_changes_nothing(tmp_path):
     cli("verify", new)
     cli("restore", data, "--data-dir", new, code=4)
     cli("restore", data, "--data-dir", data / "inside", code=3)
-    with pytest.raises(ConfigError, match="machine Inventory"):
-        connect(SITE, new).execute(SITE.do, "pass")
+    with (
+        pytest.raises(ConfigError, match="machine Inventory"),
+        closing(connect(SITE, new)) as wrong,
+    ):
+        wrong.execute(SITE.do, "pass")
     with connect(Inventory, new) as shop:
         assert shop.execute(Inventory.add, "chair") == 4
         assert status(new)["backend"].endswith("sqlite")
+
+    other = "restore", data, "--until", position, "--data-dir", tmp_path / "other", "--cancel-timer"
+    assert "no timer '9'" in cli(*other, 9, code=3).output
+    assert "no task or timer would run again" in cli(*other, 1).output
+    assert "timers cancel" in cli("history", "--from", tmp_path / "other").output
+    with connect(Inventory, tmp_path / "other") as shop:
+        assert shop.execute(Inventory.add, "chair") == 4
+
+
+def test_a_backup_has_no_time_and_so_no_past(tmp_path):
+    with connect(SITE, tmp_path / "data") as live:
+        live.execute(SITE.do, "pass")
+        cli("backup", tmp_path / "backup.tar", "--target", tmp_path / "data")
+
+    with pytest.raises(ConfigError, match="outside the retained history"):
+        connect(SITE, tmp_path / "backup.tar", readonly=True, at="1d ago").query(SITE.show, "0")
 
 
 def test_a_restore_names_the_tasks_that_were_pending(tmp_path):
@@ -206,7 +228,8 @@ def test_retention_by_age_and_size_holds_for_every_process_of_a_directory(tmp_pa
     with connect(SITE, tmp_path, history=HistorySection(max_age_s=DAY_S)) as live:
         for _ in range(4):
             snapshot(live)
-    with connect(SITE, tmp_path) as script:
+    config = attrs.evolve(config_of(tmp_path), server=ServerSection(enabled=False))
+    with connect(SITE, config) as script:
         paths = snapshot(script)
         assert (len(paths), status(tmp_path)["history"]["position"]) == (5, 0)
         for path in paths[:2]:

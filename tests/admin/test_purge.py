@@ -117,6 +117,19 @@ def test_a_purge_that_was_killed_is_finished_by_the_next(tmp_path, backend, step
     assert holders(tmp_path) == []
 
 
+def test_a_purge_waits_for_a_drop_and_then_erases_its_values(tmp_path):
+    before = site(User="fax: str = ''")
+    with connect(before, tmp_path) as live:
+        live.execute(before.do, f"self.users[1] = User('ada', fax='{MARKER}')")
+
+    with connect(after := site(User="__dropped__ = ('fax',)"), tmp_path) as live:
+        assert "not in force yet" in cli("purge", "--yes", "--target", tmp_path, code=5).output
+        live.execute(after.do, "pass")
+        cli("purge", "--yes", "--target", tmp_path)
+
+    assert holders(tmp_path) == []
+
+
 def be_killed(directory, backend, module, method):
     with connect(SITE, configured(Path(directory), backend)) as live:
         write_and_delete(live, directory)

@@ -280,7 +280,7 @@ def test_a_failed_export_leaves_the_earlier_one(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("name", "problem"), [("out.sqlite", "no SQLite database"), ("out.sqlite-wal", "close the")]
+    ("name", "problem"), [("out.sqlite", "no export"), ("out.sqlite-wal", "close the")]
 )
 def test_other_files_are_not_replaced(name, problem):
     Path("data").mkdir()

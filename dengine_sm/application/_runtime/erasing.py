@@ -25,6 +25,11 @@ _ITEMS = 2000
 def execute(evaluation: Evaluation, request: bytes) -> tuple[bool, bytes | None]:
     """Do a part; answer with the next request, with None at the end, or with why it cannot."""
     began_ms, step, position = decode_prefix(request[len(ERASE) :])
+    binding = evaluation.scope.binding
+    drops = [str(one) for one in binding.changes if one.kind == "drop"]
+    if drops or binding.cls.version < evaluation.newest.version:
+        edit = drops[0] if drops else f"version {evaluation.newest.version}"
+        return False, f"an edit is not in force yet ({edit}); run a command to deploy it".encode()
     began_ms = evaluation.elapsed_ms if began_ms is None else began_ms
     position = _STEPS[step](evaluation, position, began_ms)
     if position is not None and evaluation.conversion_error:

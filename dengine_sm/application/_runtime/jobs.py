@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -14,9 +15,11 @@ from dengine_sm.application._model.timers import MILLISECOND, Reader, Scheduled,
 from dengine_sm.application._runtime import browse
 from dengine_sm.application._runtime.browse import Json
 from dengine_sm.application._runtime.calls import ORDER
+from dengine_sm.application._runtime.effects import Effect, Progress
 from dengine_sm.application._types.scalars import EPOCH
+from dengine_sm.entries import EntryBlock
 from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage.rows import STATE, Rows
 
 KINDS, ACTIONS = ("tasks", "timers"), ("retry", "cancel")
 _PAGE_ITEMS = 100
@@ -84,6 +87,17 @@ def pending_in(rows: Rows) -> dict[str, list[Json]]:
     }
 
 
+def cancelling(rows: Rows, ids: Sequence[str]) -> EntryBlock:
+    """Return an entry to follow some rows, which cancels timers; raise ValueError if it cannot."""
+    overlay, progress = Overlay(rows), Progress.unpack(rows.get(STATE))
+    if problems := _change_timers(overlay, Timers(overlay), "cancel", [*ids]):
+        raise ValueError("; ".join(problems))
+    times = progress.time_ms, progress.elapsed_ms
+    notes = encode((*times, [order("timers", "cancel", ids)]))
+    entries = Effect(progress.base, os.urandom(12), overlay.changes, notes).entries("")
+    return EntryBlock(progress.index + 1, progress.term, [times], [*entries])
+
+
 def order(kind: str, action: str, ids: Sequence[str]) -> bytes:
     """Return the request for `execute`."""
     return ORDER + encode([kind, action, [*dict.fromkeys(ids)]])
@@ -92,7 +106,10 @@ def order(kind: str, action: str, ids: Sequence[str]) -> bytes:
 def execute(scope: Scope, request: bytes) -> tuple[bool, bytes | None]:
     """Retry or cancel all that a request names; or none, and answer why."""
     kind, action, ids = decode_prefix(request[len(ORDER) :])
-    problems = (_change_tasks if kind == "tasks" else _change_timers)(scope, action, ids)
+    if kind == "tasks":
+        problems = _change_tasks(scope, action, ids)
+    else:
+        problems = _change_timers(scope.rows, scope.timers, action, ids)
     if problems:
         return False, "; ".join([*problems, "nothing was changed"]).encode()
     return True, None
@@ -114,9 +131,8 @@ def _change_tasks(scope: Scope, action: str, ids: list[str]) -> list[str]:
     return problems
 
 
-def _change_timers(scope: Scope, action: str, ids: list[str]) -> list[str]:
-    timers, schedules = scope.timers, periodic.in_force(scope.rows)
-    numbers, problems = set(), []
+def _change_timers(rows: Overlay, timers: Timers, action: str, ids: list[str]) -> list[str]:
+    schedules, numbers, problems = periodic.in_force(rows), set(), []
     for id in ids:
         numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
         if number not in timers:
