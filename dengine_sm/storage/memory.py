@@ -96,7 +96,7 @@ class MemoryEngine(Engine):
         """Begin empty."""
         self._rows: dict[bytes, bytes | None] = {}
         self._value_bytes = 0
-        self._views: dict[ref[MemoryView], None] = {}
+        self._views: set[ref[MemoryView]] = set()
         """Weak, because a signal handler may keep a reader from closing its view."""
         self._bookkeeping: SortedList[bytes] = SortedList()
         """The keys before `DATA`. Applying reads them, and cannot wait for `_order`."""
@@ -192,12 +192,12 @@ class MemoryEngine(Engine):
         with self._lock:
             rows, written = self._rows, self._in_steps
             view = MemoryView(self, rows) if written is None else _ViewInSteps(self, rows, written)
-            self._views[ref(view, self._views.pop)] = None
+            self._views.add(ref(view, self._views.discard))
             return view
 
     def forget(self, view: MemoryView) -> None:
         """Drop a view."""
-        self._views.pop(ref(view), None)
+        self._views.discard(ref(view))
 
     def unsorted_keys(self, stop: bytes | None) -> int:
         """Return how many keys a scan up to `stop` has to sort first."""

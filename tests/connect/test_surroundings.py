@@ -221,6 +221,7 @@ def test_a_directory_that_is_gone_is_not_begun_anew(tmp_path):
     with connect(SITE, tmp_path / "data") as service:
         service.execute(SITE.do, ADD)
         (tmp_path / "data").rename(tmp_path / "moved")
+        time.sleep(0.01)  # the log looks before it writes; otherwise the outcome is unknown
 
         with pytest.raises(DataLossError, match="was deleted or emptied while this process"):
             while True:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import subprocess
 import sys
 import tarfile
@@ -21,6 +22,11 @@ _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120
 _NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ")
+
+
+def toml_of_1602308(config: NodeConfig) -> str:
+    """Return a configuration without the settings that came later."""
+    return re.sub(r"max_range_bytes = .*\n", "", config_to_toml(config).partition("[history]")[0])
 
 
 class Release:
@@ -61,7 +67,7 @@ class Release:
     def node(self, config: NodeConfig, *options: str) -> NodeProcess:
         """Start `dengine-sm run`."""
         file = config.node.data_dir.with_suffix(".toml")
-        lines = config_to_toml(config).splitlines(keepends=True)
+        lines = toml_of_1602308(config).splitlines(keepends=True)
         file.write_text("".join(line for line in lines if not line.startswith(_NEW_KEYS)))
         run = [*self.python, "-m", "dengine_sm.cli", "run", "--config", file, *options]
         return NodeProcess(run, file.with_suffix(".log"))
