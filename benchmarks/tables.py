@@ -101,7 +101,7 @@ def run(directory: Path) -> None:
                     f"{backend}: newest 20 {what}, {_LARGE:,}", large, small, f"{_SMALL:,} rows"
                 )
 
-            def passing(how: str, node: Node = nodes[_LARGE]) -> float:
+            def passing(how: str, node: Node = nodes[_SMALL]) -> float:
                 return runner.run(_passing_rate(node, how))
 
             for how in ("count", "offset"):
