@@ -182,6 +182,10 @@ class Part:
             return timer not in timers.periodic() and timers.pop(timer, None) is not None
 
 
+_UNSTATED: int = type("Unstated", (int,), {})(1)
+"""The default version: 1, or that of the base. A stated 1 is another object."""
+
+
 class Machine(Part):
     """Base of application state machines.
 
@@ -198,7 +202,7 @@ class Machine(Part):
     def __init_subclass__(
         cls,
         *,
-        version: int | None = None,
+        version: int = _UNSTATED,
         data_name: str = "",
         dropped: Iterable[str] = (),
         key_retention: timedelta | None = None,
@@ -210,9 +214,9 @@ class Machine(Part):
             if not isinstance(key_retention, timedelta) or key_retention < _MILLISECOND:
                 raise TypeError(f"{cls.__name__}: expected a positive timedelta as key_retention")
             cls.__key_retention_ms__ = key_retention // _MILLISECOND
-        if version is not None and version <= base.version:
+        if version is not _UNSTATED and version <= base.version:
             raise _needs_version(cls, base)
-        cls.version = version or base.version or 1
+        cls.version = (base.version or 1) if version is _UNSTATED else version
         others = [one for one in cls.__mro__ if vars(one).get("versions") != {0: one}]  # no parts
         inherited = next(vars(one)["data_name"] for one in others if "data_name" in vars(one))
         cls.data_name = data_name or inherited or cls.__name__
