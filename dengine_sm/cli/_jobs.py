@@ -41,10 +41,11 @@ def _add_list(group: click.Group, summary: str, *columns: str) -> None:
 
 async def _read(client: Client, kind: str) -> list[dict[str, Any]]:
     from dengine_sm.api.node_pb2 import ListJobsRequest, ListJobsResponse
+    from dengine_sm.client.client import call_service
 
     request, found = ListJobsRequest(kind=kind), []
     while True:
-        page = await client._call(request, ListJobsResponse, writes=False)
+        page = await call_service(client, request, ListJobsResponse, writes=False)
         found += [*map(json.loads, page.items_json)]
         if not page.cursor:
             return found
@@ -64,10 +65,11 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
     @json_option
     def change_jobs(ids: tuple[str, ...], as_json: bool, ask: Ask) -> None:
         from dengine_sm.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse
+        from dengine_sm.client.client import call_service
 
         named = [*dict.fromkeys(map(inputs.printable, ids))]
         request = ChangeJobsRequest(kind=group.name, action=action, ids=named)
-        ask(lambda client: client._call(request, ChangeJobsResponse))
+        ask(lambda client: call_service(client, request, ChangeJobsResponse))
         facts = [{"id": id, "result": done} for id in named]
         print_result(as_json, facts, [(id, done) for id in named])
 
