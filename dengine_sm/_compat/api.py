@@ -22,7 +22,7 @@ def install() -> None:
     )
     modules.install()
     owners = [path.partition(":")[0] for path in old.MEMBERS]
-    for name in (*old.NAMES, *old.BORROWED, *owners, "conformance.suite", "cli"):
+    for name in (*old.NAMES, *old.BORROWED, *owners, "conformance._suite", "cli"):
         ATTACHMENTS[f"dengine_sm.{name}".rstrip(".")] = partial(_attach, name)
     for name in ATTACHMENTS.keys() & sys.modules.keys():
         deprecation.loaded(name)
@@ -52,7 +52,7 @@ def _attach(name: str, module: Any) -> None:
             machine.__init__ = arguments.key_value_constructor(machine.__init__)
         case "node":
             old_arguments(module.Node, arguments.of_node)
-        case "conformance.suite":
+        case "conformance._suite":
             from dengine_sm._compat.kit import adapt_suite
 
             adapt_suite(module)

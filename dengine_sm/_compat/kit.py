@@ -17,7 +17,7 @@ from hypothesis.strategies import SearchStrategy
 from dengine_sm._base.deprecation import removal, warn
 from dengine_sm._compat.contract import Durability
 from dengine_sm._compat.plugins import OldFactory
-from dengine_sm.conformance.subject import Subject
+from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import Entry, Outcome, Survives
 from dengine_sm.kv import Limits
@@ -105,7 +105,7 @@ def _is_old(workload: object) -> bool:
 
 
 def _declares(cls: type, name: str) -> bool:
-    own = [base for base in cls.__mro__ if base.__module__ != "dengine_sm.conformance.suite"]
+    own = [base for base in cls.__mro__ if base.__module__ != "dengine_sm.conformance._suite"]
     return any(name in vars(base) for base in own)
 
 

@@ -15,28 +15,14 @@ from dengine_sm._compat.old import GONE_MODULES
 _MOVES = {
     ("", "_base."): (
         "codec clock platform durations garbage installation structuring _forks _loops _processes "
-        "_signatures _input>inputs _compat.settings>settings _compat.names>deprecation"
+        "_signatures _input>inputs"
     ),
-    ("client.", "_base."): "_loop>bridge",
-    ("", "node."): "session preflight _capabilities",
-    ("_compat.", ""): (
-        "flags>cli._flags resume>cli._resume puts>kv.puts sections>config tables>_compat.old "
-        "constructors>_compat.arguments"
-    ),
-    ("node.", "_admin."): "backup recover _converting _bolt",
-    ("etcd.", "_admin."): "bolt",
-    ("node.", "node."): "_formats",
-    ("log.", "log."): "_board _counting _known _patience",
-    ("log.", "_base."): "worker>threads",
-    ("rpc.", "rpc."): "_unix",
-    ("kv.", "storage."): "engine memory",
-    ("storage.", "storage."): "_snapshot>machine",
-    ("conformance.", "conformance."): "_stores",
-    ("conformance._stores.", "conformance.stores."): "installed records rest subject suite trial",
-    ("application.", "application._types."): (
-        "scalars records _shapes _hints _kinds _structures _order _json_reading _json_writing "
-        "_json_schema _pydantic>models _type>base"
-    ),
+    ("", "node."): "session>session preflight>preflight _capabilities>capabilities",
+    ("_compat.", ""): "sections>config",
+    ("_compat.", "_base."): "settings names>deprecation",
+    ("_compat.", "_compat."): "tables>old constructors>arguments",
+    ("_compat.", "cli."): "flags resume",
+    ("_compat.", "kv."): "puts>puts",
     ("application.", "application._containers."): (
         "layout containers _loans _tree _indexes _selection _table"
     ),
@@ -45,10 +31,60 @@ _MOVES = {
         "calls evaluation evaluator effects state host watchdog _idempotency _attempts _runner "
         "_browse"
     ),
+    ("application.", "application._types."): (
+        "scalars records _shapes _hints _kinds _structures _order _json_reading _json_writing "
+        "_json_schema _pydantic>models _type>base"
+    ),
+    ("client.", "_base."): "_loop>bridge",
+    ("conformance.", "conformance."): "_stores>_log_store suite report checks stores>_log_store",
+    ("conformance.", "conformance._application."): (
+        "applications>discovery arguments sequences rerun history machine>suite"
+    ),
+    ("conformance.", "conformance._checks."): (
+        "methods>small_methods optional>optional_methods neighbours>isolation"
+    ),
+    ("conformance.", "conformance._engine."): (
+        "engine_faults>faults engine_holding>long_views engine_model>model engine_runs>operations "
+        "engine_sharing>shared_readers"
+    ),
+    ("conformance.", "conformance._faults."): (
+        "kills power>power_loss full_disk tripwire>nondeterminism"
+    ),
+    ("conformance.", "conformance._fuzz."): (
+        "hostile>hostile_commands mutations examples>example_commands traces>divergence"
+    ),
+    ("conformance.", "conformance._harness."): (
+        "trial case driver subject findings skips replicas observers _reproducing "
+        "reference>effect_log processes>fork_server"
+    ),
+    ("conformance.", "conformance._key_value."): "key_value>workload key_value_model>model",
+    ("conformance.", "conformance._scale."): "growth>large_states sizes>size_checks",
+    ("conformance._stores.", "conformance._log_store."): (
+        "installed records rest subject suite trial"
+    ),
+    ("conformance.checks.", "conformance._checks."): "apply crash determinism read snapshot start",
+    ("conformance.stores.", "conformance._log_store."): (
+        "installed neighbours>isolation records rest size subject suite trial waiting"
+    ),
+    ("etcd.", "_admin."): "bolt",
+    ("kv.", "storage."): "engine>engine memory>memory",
+    ("log.", "_base."): "worker>threads",
+    ("log.", "log."): "_board>board _counting>counting _known>known _patience>patience",
+    ("node.", "_admin."): "backup recover _converting _bolt",
+    ("node.", "node."): "_formats>formats",
+    ("rpc.", "rpc."): "_unix>unix",
+    ("storage.", "storage."): "_snapshot>machine",
 }
-"""From one package to another. A module keeps its name, less an underscore, or is `old>new`."""
+"""The moves from one package to another. A module that was also renamed is written `old>new`."""
+
+
+def _new_name(old: str, package: str) -> str:
+    """Apply the naming convention: only in a public package does a module need an underscore."""
+    return old.lstrip("_") if "._" in f".{package}" else f"_{old.lstrip('_')}"
+
+
 MOVED = {
-    f"dengine_sm.{source}{old}": f"dengine_sm.{target}{new or old.lstrip('_')}"
+    f"dengine_sm.{source}{old}": f"dengine_sm.{target}{new or _new_name(old, target)}"
     for (source, target), moves in _MOVES.items()
     for old, _, new in (move.partition(">") for move in moves.split())
 }

@@ -128,7 +128,7 @@ def conformance(
 def _backend_arguments(name: str, options: tuple[str, ...]) -> list[str]:
     """Check a backend or class as a node does; return what makes pytest test it."""
     from dengine_sm.config import parse_options
-    from dengine_sm.conformance.applications import machine_tests_of, names_a_class
+    from dengine_sm.conformance._application.discovery import machine_tests_of, names_a_class
     from dengine_sm.node.builder import backend_source
 
     if names_a_class(name):
@@ -141,11 +141,11 @@ def _backend_arguments(name: str, options: tuple[str, ...]) -> list[str]:
 
 def _log_arguments(name: str, options: tuple[str, ...]) -> list[str]:
     """Check that a log gives scratch logs; return what makes pytest test it."""
-    from dengine_sm.conformance.stores.subject import installed_store
-    from dengine_sm.conformance.stores.trial import probe
+    from dengine_sm.conformance._log_store.subject import installed_store
+    from dengine_sm.conformance._log_store.trial import probe
 
     names = probe(installed_store(name, options))
-    arguments = ["--pyargs", "dengine_sm.conformance.stores.installed", "--commit-log", name]
+    arguments = ["--pyargs", "dengine_sm.conformance._log_store.installed", "--commit-log", name]
     arguments += ["--show-capture=no", "--disable-warnings"]  # a driver may print its secrets
     arguments += [f"--commit-log-made={one}" for one in names]
     return arguments + [f"--commit-log-option={option}" for option in options]

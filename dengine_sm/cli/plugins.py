@@ -60,7 +60,7 @@ def check(name: str | None, log: str | None, options: tuple[str, ...], as_json: 
     A node does the same before it starts; `conformance` looks much closer.
     """
     from dengine_sm.config import parse_options
-    from dengine_sm.conformance.stores.subject import installed_log
+    from dengine_sm.conformance._log_store.subject import installed_log
     from dengine_sm.node.builder import backend_source
 
     if (name is None) == (log is None):

@@ -307,7 +307,7 @@ def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
     Do this before you change the code; it runs the commands again. `histories = [Path(FILE)]` in a
     MachineTests class then finds calls with other results or changes.
     """
-    from dengine_sm.conformance.history import record as write
+    from dengine_sm.conformance._application.history import record as write
 
     recorded = write(import_machine(machine), data_dir, file)
     if as_json:

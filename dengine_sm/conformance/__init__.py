@@ -1,25 +1,17 @@
 """The conformance kit tests that a state machine keeps the contract of `dengine_sm.contract`.
 
-    suite.py      StateMachineTests, the class to inherit from
-    checks/       a test for each clause
-    trial.py      what a test works with: random histories, `case.py`, and machines, `driver.py`
-    workload.py   commands for a machine; `key_value.py` has those of `kv/3`, and a model
-
-`reference.py` turns commands into entries for a machine that logs effects. `machine.py` has
-MachineTests for applications; `history.py` and `rerun.py` compare a node's log with changed code.
-`applications.py`, `sequences.py` and `arguments.py` draw, run and shrink an application's calls.
-
-`hostile.py` applies the `mutations.py` of `examples.py`, and `sizes.py` builds large states with
-`growth.py`; both compare `replicas.py`. `traces.py` names the rejected command that made replicas
-differ. `skips.py` has the two ways to leave a check out.
-
-`methods.py` tests the twelve small methods. `engine_runs.py` and `engine_faults.py` test a
-machine's storage engine directly, against the dict of `engine_model.py`.
-
-Tests that need more than calls: `observers.py` reads from threads, `processes.py` runs functions
-elsewhere, `kills.py`, `power.py` and `full_disk.py` break off writes, `tripwire.py` notices clocks.
-
-`_stores/` has LogStoreTests, for the store of a shared log.
+_suite.py       StateMachineTests, the class to inherit from
+_checks/        a check for each clause
+workload.py     the commands that the kit applies, and how it reads the state
+_harness/       what every check works with: the subject, its replicas, and the findings
+_faults/        kills, power loss, full disks, and the detector of nondeterminism
+_fuzz/          hostile commands, derived from the workload's own
+_scale/         large states and large chunks
+_engine/        checks of a storage engine, compared with a dict
+_key_value/     the workload and the reference model for key-value machines
+_application/   MachineTests, for a `Machine` class
+_log_store/     LogStoreTests, for the store of a shared log
+_report.py      the result of `dengine-sm conformance`
 """
 
 from __future__ import annotations
@@ -30,9 +22,9 @@ from typing import TYPE_CHECKING, Any
 from dengine_sm._base.deprecation import loaded
 
 if TYPE_CHECKING:
-    from dengine_sm.conformance.machine import MachineTests
-    from dengine_sm.conformance.stores.suite import LogStoreTests
-    from dengine_sm.conformance.suite import StateMachineTests
+    from dengine_sm.conformance._application.suite import MachineTests
+    from dengine_sm.conformance._log_store.suite import LogStoreTests
+    from dengine_sm.conformance._suite import StateMachineTests
     from dengine_sm.conformance.workload import Workload
 
 __all__ = ["LogStoreTests", "MachineTests", "StateMachineTests", "Workload"]
@@ -41,9 +33,9 @@ __all__ = ["LogStoreTests", "MachineTests", "StateMachineTests", "Workload"]
 def __getattr__(name: str) -> Any:
     """Load the kit late: every pytest run imports this package for its plugin."""
     modules = {
-        "LogStoreTests": "stores.suite",
-        "MachineTests": "machine",
-        "StateMachineTests": "suite",
+        "LogStoreTests": "_log_store.suite",
+        "MachineTests": "_application.suite",
+        "StateMachineTests": "_suite",
         "Workload": "workload",
     }
     if name not in modules:

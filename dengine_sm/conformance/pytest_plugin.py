@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from dengine_sm.conformance.processes import ForkServer
+    from dengine_sm.conformance._harness.fork_server import ForkServer
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -50,7 +50,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Report on the backend or log that is named."""
     name = config.getoption("--state-machine") or config.getoption("--commit-log")
     if name and not hasattr(config, "workerinput"):
-        from dengine_sm.conformance.report import Reporter
+        from dengine_sm.conformance._report import Reporter
         from dengine_sm.errors import DEngineError
 
         try:
@@ -118,7 +118,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.fixture(scope="session")
 def conformance_server() -> Iterator[Callable[..., ForkServer]]:
     """Return a function that gives the fork server for a subject, and starts it if need be."""
-    from dengine_sm.conformance.processes import ForkServer
+    from dengine_sm.conformance._harness.fork_server import ForkServer
 
     with ExitStack() as stack:
         servers: dict[str, ForkServer] = {}

@@ -49,8 +49,8 @@ from dengine_sm.application._types.values import (
     unaliased,
 )
 from dengine_sm.application.text import from_json, json_of, json_schema
-from dengine_sm.conformance.arguments import parts_of
-from dengine_sm.conformance.findings import differ
+from dengine_sm.conformance._application.arguments import parts_of
+from dengine_sm.conformance._harness.findings import differ
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -64,7 +64,7 @@ def test_macos_tells_the_boot_and_open_files_and_allows_more_of_them(mac, tmp_pa
     (tmp_path / "ask.py").write_text(
         "import pathlib, resource\n"
         "from dengine_sm import platform\n"
-        "from dengine_sm.conformance.processes import open_files\n"
+        "from dengine_sm.conformance._harness.fork_server import open_files\n"
         "platform.raise_descriptor_limit()\n"
         "print(platform.boot_id(), resource.getrlimit(resource.RLIMIT_NOFILE)[0])\n"
         "with open('tmp/held', 'w'): print(*open_files(pathlib.Path('tmp')))\n"

@@ -17,13 +17,9 @@ from conformance.engines import CreatedInSteps, DictEngine, DictView, OnDisk, Pa
 from conformance.machines import JournalEngine
 
 from dengine_sm import Survives
-from dengine_sm.conformance import (
-    engine_faults,
-    engine_holding,
-    engine_runs,
-    engine_sharing,
-    neighbours,
-)
+from dengine_sm.conformance._checks import isolation
+from dengine_sm.conformance._engine import faults as engine_faults
+from dengine_sm.conformance._engine import long_views, operations, shared_readers
 from dengine_sm.kv import MemoryEngine, state_id
 
 
@@ -33,11 +29,11 @@ def _failing_writes(trial):
 
 
 def _hold(trial):
-    engine_runs.run_on_engine(trial, lambda _, engine: list(engine_holding.hold(engine, 1, 2100)))
+    operations.run_on_engine(trial, lambda _, engine: list(long_views.hold(engine, 1, 2100)))
 
 
 def _run(name):
-    return partial(engine_runs.run_on_engine, run=getattr(engine_runs, name))
+    return partial(operations.run_on_engine, run=getattr(operations, name))
 
 
 PARTS = {
@@ -53,8 +49,8 @@ PARTS = {
     "failing_writes": ("CRASH-4", _failing_writes),
     "fail_reads": ("READ-4", engine_faults.fail_reads),
     "leak_views": ("START-2", engine_faults.leak_views),
-    "neighbours": ("START-2", neighbours.engines),
-    "shared_readers": ("SHARE-1", engine_sharing.shared_readers),
+    "neighbours": ("START-2", isolation.engines),
+    "shared_readers": ("SHARE-1", shared_readers.shared_readers),
     "held_views": (None, _hold),  # only a test class starts it
 }
 """The parts of the kit that test an engine, each with the clause whose check runs it."""

@@ -24,7 +24,7 @@ from dengine_sm import (
     Survives,
 )
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance.subject import Subject
+from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.snapshots import checksum_of
 
 NAMES = st.sampled_from(["ann", "bob", "cy"])

@@ -31,15 +31,15 @@ from conformance import (  # noqa: E402 - found by the line above
 )
 from conformance.broken import BANKS, BROKEN, broken_subject, careful_bank_subject  # noqa: E402
 
-from dengine_sm.conformance import engine_holding  # noqa: E402
-from dengine_sm.conformance.findings import CLAUSES, STORE_CLAUSES  # noqa: E402
-from dengine_sm.conformance.processes import ForkServer  # noqa: E402
-from dengine_sm.conformance.stores.subject import StoreSubject  # noqa: E402
-from dengine_sm.conformance.stores.suite import CHECKS as STORE_CHECKS  # noqa: E402
-from dengine_sm.conformance.stores.trial import StoreTrial  # noqa: E402
-from dengine_sm.conformance.subject import Subject  # noqa: E402
-from dengine_sm.conformance.suite import CHECKS  # noqa: E402
-from dengine_sm.conformance.trial import Trial  # noqa: E402
+from dengine_sm.conformance._engine import long_views  # noqa: E402
+from dengine_sm.conformance._harness.findings import CLAUSES, STORE_CLAUSES  # noqa: E402
+from dengine_sm.conformance._harness.fork_server import ForkServer  # noqa: E402
+from dengine_sm.conformance._harness.subject import Subject  # noqa: E402
+from dengine_sm.conformance._harness.trial import Trial  # noqa: E402
+from dengine_sm.conformance._log_store.subject import StoreSubject  # noqa: E402
+from dengine_sm.conformance._log_store.suite import CHECKS as STORE_CHECKS  # noqa: E402
+from dengine_sm.conformance._log_store.trial import StoreTrial  # noqa: E402
+from dengine_sm.conformance._suite import CHECKS  # noqa: E402
 
 CELL, LEFT, TOP = 17, 250, 62
 
@@ -100,11 +100,11 @@ def machine_failures(name: str, clauses: Iterable[str]) -> Iterator[tuple[str, s
 
         holder, holding = new_trial(), None
         if holder.has_engine:  # as the fixtures of a test class do
-            effort = engine_holding._effort(holder)
-            holding = holder.spawn(engine_holding._hold_elsewhere, holder.directory(), *effort)
+            effort = long_views._effort(holder)
+            holding = holder.spawn(long_views._hold_elsewhere, holder.directory(), *effort)
         for clause in clauses:
             trial = new_trial()
-            engine_holding._started[trial] = holding
+            long_views._started[trial] = holding
             with suppress(pytest.skip.Exception, pytest.fail.Exception):
                 CHECKS[clause](None, trial)
             if trial.findings:

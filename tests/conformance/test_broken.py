@@ -7,9 +7,9 @@ import re
 import pytest
 from conformance.broken import BROKEN, broken_subject
 
-from dengine_sm.conformance.findings import CLAUSES
-from dengine_sm.conformance.suite import CHECKS
-from dengine_sm.conformance.trial import Trial
+from dengine_sm.conformance._harness.findings import CLAUSES
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._suite import CHECKS
 
 
 @pytest.mark.parametrize("name", BROKEN)

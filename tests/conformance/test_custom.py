@@ -7,9 +7,9 @@ import pytest
 from conformance.custom import BANKS, Bank, DurableBank, bank_subject
 from hypothesis import strategies as st
 
-from dengine_sm.conformance.subject import Subject
-from dengine_sm.conformance.suite import CHECKS
-from dengine_sm.conformance.trial import Trial
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._suite import CHECKS
 
 
 @pytest.mark.parametrize("name", [name for name in BANKS if BANKS[name].clause])

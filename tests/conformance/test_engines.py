@@ -13,11 +13,13 @@ from conformance.engines import subject_of
 from conformance.test_doors import run as run_command
 
 from dengine_sm import Backend
-from dengine_sm.conformance import Workload, neighbours, subject
-from dengine_sm.conformance.key_value import key_value_workload
-from dengine_sm.conformance.processes import ForkServer
-from dengine_sm.conformance.suite import CHECKS
-from dengine_sm.conformance.trial import Trial
+from dengine_sm.conformance import Workload
+from dengine_sm.conformance._checks import isolation
+from dengine_sm.conformance._harness import subject
+from dengine_sm.conformance._harness.fork_server import ForkServer
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._key_value.workload import key_value_workload
+from dengine_sm.conformance._suite import CHECKS
 
 ONE_OF_EACH_PART = {part: engine for engine, part in reversed(BROKEN_ENGINES.items())}
 
@@ -94,8 +96,8 @@ def test_a_machine_must_leave_its_neighbours_alone(engine, findings, trial_of):
     trial = trial_of(engine)
     broken_engines.OnOneServer.server.clear()
 
-    neighbours.machines(trial)
-    neighbours.engines(trial)
+    isolation.machines(trial)
+    isolation.engines(trial)
 
     assert findings == [*trial.findings][:1]
 

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from dengine_sm import Machine, Rejected, Survives, command, query
 from dengine_sm.application import Application
 from dengine_sm.conformance import MachineTests
-from dengine_sm.conformance.subject import Subject
-from dengine_sm.conformance.trial import Trial
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 from conformance.machines import journal_machine
 
 from dengine_sm import Survives
-from dengine_sm.conformance.power import _syncs, _trace
-from dengine_sm.conformance.suite import StateMachineTests
+from dengine_sm.conformance._faults.power_loss import _syncs, _trace
+from dengine_sm.conformance._suite import StateMachineTests
 
 
 class TestJournal(StateMachineTests):

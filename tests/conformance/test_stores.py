@@ -13,10 +13,10 @@ from conformance.test_doors import run
 
 from dengine_sm import ConfigError
 from dengine_sm.conformance import LogStoreTests
-from dengine_sm.conformance.findings import STORE_CLAUSES
-from dengine_sm.conformance.stores.subject import StoreSubject
-from dengine_sm.conformance.stores.suite import CHECKS
-from dengine_sm.conformance.stores.trial import StoreTrial, probe
+from dengine_sm.conformance._harness.findings import STORE_CLAUSES
+from dengine_sm.conformance._log_store.subject import StoreSubject
+from dengine_sm.conformance._log_store.suite import CHECKS
+from dengine_sm.conformance._log_store.trial import StoreTrial, probe
 
 LEAKING = """
 @attrs.frozen

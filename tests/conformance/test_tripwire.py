@@ -9,7 +9,7 @@ from pathlib import Path
 from support.nodes import JournalEngine
 
 from dengine_sm import Entry
-from dengine_sm.conformance.tripwire import Tripwire
+from dengine_sm.conformance._faults.nondeterminism import Tripwire
 from dengine_sm.kv import KeyValueStateMachine
 
 

@@ -12,7 +12,7 @@ import pytest
 from support.applications import Inventory, application_of, config_of, node_of
 from support.nodes import BACKENDS
 
-from dengine_sm.conformance.processes import open_files
+from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import MemoryEngine
 from dengine_sm.node._shared_rows import open_shared_rows

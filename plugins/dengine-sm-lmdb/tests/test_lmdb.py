@@ -12,7 +12,7 @@ import pytest
 from dengine_sm_lmdb import LMDBEngine, LMDBOptions
 
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
-from dengine_sm.conformance.processes import open_files
+from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node import Node, NodeBuilder

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from dengine_sm_sqlite import SQLiteEngine, SQLiteOptions
 
-from dengine_sm.conformance.processes import open_files
+from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.errors import CorruptionError, PluginError
 
 ROWS = {b"%03d" % i: b"new" * 100 for i in range(300)}

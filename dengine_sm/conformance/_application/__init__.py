@@ -1,0 +1,1 @@
+"""`MachineTests`, the kit for a `Machine` class."""

@@ -1,0 +1,205 @@
+"""Recorded histories: the calls in a node's log and what they did, to test changed code.
+
+A file is one CBOR array. Its first three items are for entries that are calls, and are all that
+release 6286cdb wrote: the snapshot that they follow, or null; blocks of entries with their results;
+and a checksum of each field at the end. Two more are for effects: the rows that they follow, and
+their batches (see `rerun.py`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import tempfile
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from itertools import groupby, takewhile
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.codec import decode_any, encode
+from dengine_sm.application import Application, Machine
+from dengine_sm.application.internal import Changes, OwnRows, calls, effects
+from dengine_sm.conformance._application.rerun import Batch, Change, Rerun, words_of
+from dengine_sm.conformance._faults.nondeterminism import Tripwire
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.contract import ApplyResult, Entry, LogId, SnapshotMetadata
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import ConfigError, DataLossError, DEngineError
+from dengine_sm.files import storage_errors
+from dengine_sm.log.files import read_sound
+from dengine_sm.node.directory import DataDirectory
+from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+from dengine_sm.storage.overlay import Patched
+
+
+@attrs.frozen
+class Recorded:
+    """What a history holds."""
+
+    entries: int
+    unchecked: Counter[str]
+    """By command, the calls that this code does not reproduce; changed code is not compared."""
+
+
+def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
+    """Write the calls that the log in a data directory holds, with what this code does for each.
+
+    Raises:
+        DataLossError: there is no log, or no snapshot that it goes on from.
+        ConfigError: the data is of another class.
+        StorageError: a node is running in the directory, or the disk refused.
+    """
+    with closing(DataDirectory(data_dir)) as directory:
+        directory.open_to_read()
+        blocks = list(read_sound(directory.log))
+        start = _start(data_dir, blocks, SnapshotStore(directory.snapshots).list())
+
+    first_index = start[1] + 1 if start else 1
+    log = [entry for block in blocks for entry in block if entry.index >= first_index]
+    first_rows, progress = _state_at(machine, start)
+    old = [] if progress.switched_at else [*takewhile(_is_before_switch, log)]
+    batches = _record_effects(machine, first_rows, progress, log[len(old) :])
+    try:
+        replayed = _record_calls(machine, start, old)
+    except DEngineError:
+        if not batches:
+            raise
+        replayed, log = _record_calls(machine, None, []), log[len(old) :]  # edited since then
+    with storage_errors(file, "write the history"):
+        file.write_bytes(encode([*replayed, first_rows, batches]))
+    steps = [step for batch in batches for step in batch[-1]]
+    unchecked = [calls.call_in(calls.decoded(one)) for _, one, _, words in steps if words is None]
+    return Recorded(len(log), Counter(call.name for call in unchecked if call))
+
+
+def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
+    """Yield each call that does something else now, with what was recorded and what it does.
+
+    None stands for the state after the calls of release 6286cdb.
+    """
+    start, rows, checksums, *of_effects = decode_any(file.read_bytes())
+    blocks = [EntryBlock(at, term, [*map(tuple, times)], data) for at, term, times, data, _ in rows]
+    results, found = _replay(machine, start, blocks)
+    for block, row, observed in zip(blocks, rows, results, strict=True):
+        for entry, one, other in zip(block, row[-1], observed, strict=True):
+            if one not in (None, other):
+                yield entry, one, other
+    if wrong := [name for name in found if checksums.get(name) not in (None, found[name])]:
+        yield None, "as recorded", f"another {', '.join(wrong)}"
+    if of_effects:
+        yield from Rerun(machine).changes(*of_effects)
+
+
+# Effects
+
+
+def _state_at(machine: type[Machine], start: Any) -> tuple[Changes, effects.Progress]:
+    """Return rows and progress of a snapshot of effects; the first effect needs no others."""
+    application = Application(machine, Path())
+    if start and start[3] not in (application.snapshot_format, *application.readable_formats):
+        raise _of_another_class(machine, start[3])
+    if start and start[3] == application.snapshot_format:
+        with closing(_begun(machine, start)) as driver:
+            state = driver.machine.state
+            if state.progress.switched_at:
+                return dict(state.rows.scan(b"", None)), state.progress
+    return {}, effects.Progress()
+
+
+def _of_another_class(machine: type[Machine], found: str) -> ConfigError:
+    return ConfigError(f"the data is of {found!r}, not {machine.data_name}; name that class")
+
+
+def _is_before_switch(entry: Entry) -> bool:
+    return effects.switch_version(calls.decoded(entry.data)) is None
+
+
+def _record_effects(
+    machine: type[Machine], first_rows: Changes, progress: effects.Progress, log: Sequence[Entry]
+) -> list[Batch]:
+    """Apply entries, and run the calls of each accepted effect on the state before it."""
+    stored, batches = {**first_rows}, []
+    state, rerun, tripwire = Patched(OwnRows(), stored), Rerun(machine), Tripwire(Path(os.devnull))
+    for entry in log:
+        written = Changes()
+        applying = effects.Applying(state, progress, written)
+        applying.apply(effects.read_entry(entry.data))
+        if effect := applying.accepted:
+            for call in map(calls.call_in, map(calls.decoded, effects.notes_of(effect)[2])):
+                if call and call.data_name and call.data_name != machine.data_name:
+                    raise _of_another_class(machine, call.data_name)
+            batches.append(rerun.record(state, entry.index, effect, tripwire))
+        stored.update(written)
+    return batches
+
+
+# The calls of release 6286cdb
+
+
+def _record_calls(machine: type[Machine], start: Any, log: Sequence[Entry]) -> list[Any]:
+    """Replay entries twice, and keep the results and checksums that are equal both times."""
+    if not any(entry.data for entry in log):
+        return [None, [], {}]
+    blocks = [EntryBlock.of([*part]) for _, part in groupby(log, lambda entry: entry.term)]
+    (results, checksums), (again, other) = (_replay(machine, start, blocks) for _ in range(2))
+    rows = []
+    for block, first, second in zip(blocks, results, again, strict=True):
+        words = [one if one == two else None for one, two in zip(first, second, strict=True)]
+        rows.append([block.first_index, block.last_id.term, block.times, block.payloads, words])
+    return [start, rows, dict(sorted(checksums.items() & other.items()))]
+
+
+def _replay(
+    machine: type[Machine], start: Any, blocks: Sequence[EntryBlock]
+) -> tuple[list[list[str]], dict[str, bytes]]:
+    """Return the results of each block, and the checksums after them."""
+    with closing(_begun(machine, start)) as driver:
+        results = [[*map(_words, driver.apply(block))] for block in blocks]
+        return results, _checksums(machine, driver)
+
+
+def _start(
+    data_dir: Path, blocks: Sequence[EntryBlock], snapshots: Sequence[PublishedSnapshot]
+) -> Any:
+    """Return the oldest snapshot that the log goes on from; None if the log is complete."""
+    if blocks and blocks[0].first_index == 1:
+        return None
+    for snapshot in reversed(snapshots):
+        metadata, last = snapshot.metadata, snapshot.metadata.last_included
+        if blocks and last.index + 1 >= blocks[0].first_index:
+            files = {path.name: path.read_bytes() for path in snapshot.directory.iterdir()}
+            return [last.term, last.index, metadata.checksum, metadata.format, files]
+    raise DataLossError(
+        f"{data_dir}: has no log, or no snapshot that the log continues; expected "
+        "the directory of a single node: a cluster keeps its log on its servers"
+    )
+
+
+def _begun(machine: type[Machine], start: Any) -> Driver:
+    """Return a started machine, with the snapshot that a history begins with."""
+    driver = Driver(Application(machine, Path()), {})
+    driver.start()
+    if start is not None:
+        term, index, checksum, form, files = start
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as directory:
+            for name, content in files.items():
+                (Path(directory) / Path(name).name).write_bytes(content)
+            driver.install(SnapshotMetadata(LogId(term, index), checksum, form), Path(directory))
+    return driver
+
+
+def _checksums(machine: type[Machine], driver: Driver) -> dict[str, bytes]:
+    contents = {name: driver.machine.get(name.encode()) for name in machine.fields}
+    return {
+        name: hashlib.sha256(content).digest()
+        for name, content in contents.items()
+        if content is not None
+    }
+
+
+def _words(result: ApplyResult) -> str:
+    return words_of((result.succeeded, result.value))

@@ -1,0 +1,252 @@
+"""Runs the calls of logged effects again, to compare one program's behaviour with another's.
+
+A batch is `[index, effect id, time, elapsed, logged rows, steps]`. A step is `[position, command,
+rows, result]`: what the recording code did for a call, or for the timers before it (no command).
+A step whose result is null is not compared. Each step starts from the recorded rows of those before
+it, so a difference belongs to one call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+from dengine_sm._base.codec import decode_any, decode_prefix
+from dengine_sm.application import Machine, Table
+from dengine_sm.application.failures import ConversionFailed, SchemaError
+from dengine_sm.application.internal import (
+    Answer,
+    Binding,
+    Changes,
+    Effect,
+    Evaluation,
+    OwnRows,
+    Reader,
+    Scheduled,
+    Scope,
+    Watchdog,
+    calls,
+    items_among,
+    layout,
+    migration,
+    notes_of,
+)
+from dengine_sm.conformance._faults.nondeterminism import Tripwire
+from dengine_sm.conformance._harness.findings import differ
+from dengine_sm.contract import Entry
+from dengine_sm.storage.overlay import Overlay, Patched
+from dengine_sm.storage.rows import Rows
+
+Batch: TypeAlias = list[Any]
+Change: TypeAlias = tuple[Entry | None, str, str]
+"""A call, with what was recorded and what it does now."""
+
+_FIELDS = layout.field_key("")
+"""Rows before this one are the node's own."""
+_TIMERS_RAN = "run"
+_ABSENT: Any = type("Absent", (), {"__repr__": lambda self: "nothing"})()
+
+
+class Rerun:
+    """Evaluates single calls with the newest version of a class, and changes no rows."""
+
+    def __init__(self, machine: type[Machine]) -> None:
+        self._machine = machine
+        self._bindings: dict[bytes | None, Binding] = {}
+        self._evaluation = Evaluation(machine, self._bind, Watchdog())
+        self._adopted: set[bytes | None] = set()
+        """Schemas that need no change."""
+
+    def _bind(self, rows: Rows) -> Binding:
+        if (row := rows.get(layout.SCHEMA)) not in self._bindings:
+            self._bindings[row] = Binding(self._machine, rows)
+        return self._bindings[row]
+
+    def _adoption(self, rows: Rows) -> Changes:
+        """Return the changes that put the class in force."""
+        overlay = Overlay(rows)
+        if rows.get(layout.SCHEMA) not in self._adopted:
+            migration.adopt(overlay, self._machine, self._machine.version)
+            self._adopted.add(overlay.get(layout.SCHEMA))
+        return overlay.changes
+
+    def _in_force(self, rows: Rows) -> Rows:
+        return Patched(rows, self._adoption(rows))
+
+    def _with_indexes(self, rows: Rows) -> Rows:
+        """Build the new indexes. That reads whole tables, so it waits until a step needs one."""
+        overlay = Overlay(rows)
+        with suppress(ValueError):  # the step then shows that its index is not ready
+            migration.build_indexes(overlay, self._bind(rows))
+        return Patched(rows, overlay.changes)
+
+    def _step(self, rows: Rows, batch: Batch, at: int, command: bytes) -> tuple[Changes, str]:
+        """Return what a call changes, and its result; for no command, the timers that are due."""
+        evaluation, seed = self._evaluation, (int.from_bytes(batch[1], "big"), at)
+        evaluation.rows.reset(rows)
+        evaluation.set_times(*batch[2:4])
+        if not command:
+            evaluation.run_due(*seed)
+            return evaluation.rows.changes, _TIMERS_RAN
+        try:
+            call = calls.parse(self._machine, command)
+        except TypeError as exc:
+            return {}, f"is refused: {exc}"
+        if isinstance(call, bytes):
+            answer = evaluation.run_other(call)
+        else:
+            answer = (evaluation.run_once if call.once else evaluation.run_call)(call, seed)
+        return evaluation.rows.changes, words_of(answer)
+
+    def record(self, state: Rows, index: int, effect: Effect, tripwire: Tripwire) -> Batch:
+        """Return the batch of an effect, given the state before it.
+
+        A step is compared later only if it gives the logged rows, does the same twice, and uses no
+        clock, random source or file.
+        """
+        time_ms, elapsed_ms, commands = notes_of(effect)
+        steps: list[Any] = []
+        batch = [index, effect.id, time_ms, elapsed_ms, effect.rows, steps]
+        if not (commands and effect.base):
+            return batch
+        try:
+            so_far = self._adoption(state)
+        except (SchemaError, ConversionFailed):  # a state of code that is gone
+            steps += [[at, call, {}, None] for at, call in enumerate(commands)]
+            return batch
+        if so_far:
+            steps.append([0, b"", {**so_far}, None])
+        rows = Patched(state, so_far)
+        for at, call in enumerate(commands):
+            for command in dict.fromkeys([b"", call]):
+                changed, result = self._step(rows, batch, at, command)
+                if command or any(key >= _FIELDS for key in changed):
+                    tripwire.found.clear()
+                    with tripwire:
+                        again = self._step(rows, batch, at, command)
+                    is_pure = all(what.startswith("math.") for what in tripwire.found)
+                    is_known = is_pure and again == (changed, result)
+                    is_known &= not result.startswith("is refused")
+                    steps.append([at, command, changed, result if is_known else None])
+                    so_far.update(changed)
+        logged = Patched(state, effect.rows)
+        for step in steps:
+            if any(key >= _FIELDS and rows.get(key) != logged.get(key) for key in step[2]):
+                step[3] = None
+        return batch
+
+    def changes(self, first_rows: Changes, batches: Iterable[Batch]) -> Iterator[Change]:
+        """Yield each recorded call that has another result now, or leaves another state."""
+        stored = {**first_rows}
+        state = Patched(OwnRows(), stored)
+        for batch in batches:
+            index, _, time_ms, elapsed_ms, logged, steps = batch
+            so_far = Changes()
+            for at, command, recorded, expected in steps:
+                if expected is not None:
+                    rows = Patched(state, so_far)
+                    before = self._in_force(rows)
+                    changed, observed = self._step(before, batch, at, command)
+                    if self._evaluation.rows.has_missed_index:
+                        before = self._with_indexes(before)
+                        changed, observed = self._step(before, batch, at, command)
+                    found = [] if expected == observed else [(expected, observed)]
+                    if changed != recorded:
+                        then = self._in_force(Patched(rows, recorded))
+                        names = layout.read(rows, layout.SCHEMA)["fields"]
+                        scopes = self._scope(then), self._scope(Patched(before, changed))
+                        found += _differences(scopes, names, [*{*changed, *recorded}])
+                    if found:
+                        one, other = map("\n".join, zip(*found, strict=True))
+                        yield Entry(index, 0, time_ms, elapsed_ms, command), one, other
+                so_far.update(recorded)
+            stored.update(logged)
+
+    def _scope(self, rows: Rows) -> Scope:
+        return Scope(self._bind(rows), Overlay(rows))
+
+
+def words_of(answer: Answer) -> str:
+    """Return a result in readable words; without the line of an error, which may move."""
+    succeeded, value = answer
+    try:
+        match decode_any(value or b""):
+            case [None, [error, *_]]:
+                return f"fails with {error}"
+            case [str(kind), fields]:
+                return f"raises {kind}: {fields}"
+            case [int(), result]:
+                return f"returns {result!r}"
+    except ValueError:
+        pass
+    return f"{'applied' if succeeded else 'rejected'}, {value!r}"
+
+
+def _differences(
+    scopes: Sequence[Scope], recorded_fields: Iterable[str], keys: Sequence[bytes]
+) -> Iterator[tuple[str, str]]:
+    """Yield the first difference in each field, as values: a new schema may store other bytes."""
+    declared = {one.stored_as: name for name, one in scopes[0].binding.cls.fields.items()}
+    names = [declared[key] for key in recorded_fields if key in declared]
+    for name in [*names, "timers"]:
+        if not differ(*(_changed_rows(scope, name, keys) for scope in scopes)):
+            continue
+        one, other = (_content(scope, name) for scope in scopes)
+        for place in one | other:
+            values = one.get(place, _ABSENT), other.get(place, _ABSENT)
+            if differ(*values):
+                where = "".join(f"[{key!r}]" for key in place)
+                yield f"{name}{where} = {values[0]!r}", f"{name}{where} = {values[1]!r}"
+                break
+        else:
+            if differ([*one], [*other]):
+                yield f"{name} in the recorded order", f"{name} in another order"
+
+
+def _content(scope: Scope, name: str) -> dict[tuple[Any, ...], Any]:
+    """Return the values of a field by their subscripts."""
+    if name == "timers":
+        return {(number,): _call_of(scope, timer) for number, timer in scope.timers.items()}
+    held, container = getattr(scope.machine, name), scope.binding.cls.fields[name].container
+    if container is None:
+        return {(): held}
+    if container is set:
+        return {(item,): item for item in held}
+    return {
+        (key,): one for key, one in (held.items() if isinstance(held, Mapping) else enumerate(held))
+    }
+
+
+def _changed_rows(scope: Scope, name: str, keys: Sequence[bytes]) -> list[Any]:
+    """Return a field's row and its items among some keys, which spares reading all of them."""
+    is_timers = name == "timers"
+    header = scope.rows.get(layout.TIMERS if is_timers else scope.binding.keys[name])
+    container = dict if is_timers else scope.binding.cls.fields[name].container
+    if container is None or header is None:
+        return [header]
+    if container is Table:
+        return items_among(scope.binding.container(name, scope.rows), keys)
+
+    def value_of(row: bytes) -> Any:
+        if is_timers:
+            return _call_of(scope, layout.PLAIN.unpack(row))
+        return scope.binding.columns[name][-1].unpack(row)
+
+    found: list[Any] = [header]
+    prefix = header[24:]
+    for key in keys:
+        if key.startswith(prefix) and (row := scope.rows.get(key)):
+            if key.startswith(prefix + b"k"):
+                found.append((key, row[:8], value_of(row[8:])))
+            else:
+                found.append((key, value_of(row) if container is list else row))
+    return found
+
+
+def _call_of(scope: Scope, timer: Scheduled) -> tuple[Any, ...]:
+    """Return a timer's command, its arguments and when it is due, whichever version stored it."""
+    _, name, values, signature = decode_prefix(timer[2])
+    reader = Reader.of(scope.binding.cls, scope.timers.signatures[signature], [])
+    clock = "wall clock" if timer[0] else "elapsed"
+    return name, [*reader.decode(values)] if reader else values, f"due at {timer[1]} ms, {clock}"

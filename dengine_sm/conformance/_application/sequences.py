@@ -1,0 +1,388 @@
+"""Random sequences of calls on a `Machine`, and the shortest one that shows each failure.
+
+A sequence is chosen while it runs, so that a call can take an id that an earlier one returned or
+stored. Hypothesis only draws the other arguments.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import shutil
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from typing import Any, TypeAlias
+from uuid import UUID
+
+import attrs
+from hypothesis.errors import Unsatisfiable
+from hypothesis.strategies import SearchStrategy
+
+from dengine_sm.application import CommandFailed, Machine, Operation, Rejected, result_of
+from dengine_sm.application.internal import (
+    compared,
+    has_fields,
+    is_model,
+    is_record,
+    logger,
+    values_of,
+)
+from dengine_sm.conformance._application.arguments import (
+    Arguments,
+    Strategies,
+    parts_of,
+    reusable_classes,
+)
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.effect_log import Reference
+from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._harness.trial import Trial, for_each
+from dengine_sm.contract import Entry
+
+Invariants: TypeAlias = Mapping[str, Callable[[Any], object]]
+Origin: TypeAlias = tuple[int, type, int]
+"""The step that first showed a value, its class, and its position among the step's new ones."""
+
+_FIRST_TIME_MS = 1_700_000_000_000
+_WAITS_MS = (1, 10, 1000, 100_000, 3_600_000, 366 * 86_400_000)
+_MOST_FINDINGS = 10
+_MOST_ITEMS = 50
+"""Of a container, that are searched for values; and simpler arguments that are tried."""
+_MOST_CHARS = 200
+_LARGEST_COUNT = 1000
+"""A larger number is reused only as an id: a command may loop that often."""
+
+
+@attrs.frozen
+class Step:
+    """A call of a method; without a name, time that passes."""
+
+    number: int
+    name: str = ""
+    arguments: Arguments = attrs.field(factory=dict)
+    origins: Mapping[str, Origin] = attrs.field(factory=dict)
+    """Of the reused arguments: a random id differs when the sequence runs again."""
+    wait_ms: int = 0
+
+
+class Search:
+    """Runs random sequences, and adds what fails to the findings of a trial.
+
+    Args:
+        trial: opens the machines.
+        machine: their class.
+        given: the user's strategies.
+        invariants: if there are any, only they are judged, not the calls.
+    """
+
+    def __init__(
+        self,
+        trial: Trial,
+        machine: type[Machine],
+        given: Strategies,
+        invariants: Invariants | None = None,
+    ) -> None:
+        self._trial, self._invariants, self._rng = trial, invariants or {}, trial.rng
+        self._calls = machine.operations
+        count = trial.effort(30, 200, 1000)
+        self._samples = {
+            name: [
+                _sample(part, count, self._rng.getrandbits(32)) for part in parts_of(call, given)
+            ]
+            for name, call in self._calls.items()
+        }
+        self._reusable = {name: reusable_classes(call, given) for name, call in self._calls.items()}
+        self._outcomes: dict[str, Counter[str]] = defaultdict(Counter)
+        """For each method, how often it raised each error; the empty text counts successes."""
+        self._accepted: dict[str, list[Arguments]] = defaultdict(list)
+        """Drawn arguments that have succeeded: they build the state that other calls need."""
+
+    def run(self) -> None:
+        """Search, and shrink each new finding."""
+        findings = self._trial.findings
+        for _ in range(self._trial.effort(30, 200, 3000)):
+            run = self._run(self._random_steps)
+            calls = (step for step in run.steps if step.name)
+            for step, error in zip(calls, run.errors, strict=False):
+                self._outcomes[step.name][error] += 1
+                if not error and not step.origins:
+                    self._accepted[step.name].append(step.arguments)
+            for what, (finding, length) in run.findings.items():
+                if what not in findings and len(findings) < _MOST_FINDINGS:
+                    findings[what] = self._shrink(finding, run.steps[:length])
+
+    def never_succeeded(self) -> list[dict[str, Any]]:
+        """Return name, number of calls and most frequent error of methods that never returned."""
+        found = []
+        for name in self._calls:
+            outcomes = self._outcomes[name]
+            if not outcomes[""]:
+                error = outcomes.most_common(1)[0][0] if outcomes else "no arguments were drawn"
+                found.append({"name": name, "calls": outcomes.total(), "error": error})
+        return found
+
+    def _run(self, steps: Callable[[Values], Iterable[Step]]) -> Run:
+        state_dir, node_dir = self._trial.directory(), self._trial.directory()
+        with _timer_failures() as failures, Case(self._trial, ()) as case:
+            run = Run(self._invariants, failures)
+            with closing(Reference(case.open(state_dir), node_dir)) as reference:
+                run.perform(reference, steps(run.values))
+        for finding in case.findings:  # the machine itself has raised
+            run.note("the sequence", finding.expected, finding.observed)
+        for directory in (state_dir, node_dir):
+            shutil.rmtree(directory)
+        return run
+
+    def _random_steps(self, values: Values) -> Iterator[Step]:
+        rng = self._rng
+        names = ["", *(name for name, parts in self._samples.items() if all(parts))]
+        # Uneven weights: some sequences only fill the state, others also drain it.
+        weights = [0.05 + rng.random() ** 2 for _ in names]
+        length = self._trial.effort(30, 50, 80)
+        for number, name in enumerate(rng.choices(names, weights, k=length)):
+            if not name:
+                yield Step(number, wait_ms=rng.choice(_WAITS_MS))
+                continue
+            if self._accepted[name] and rng.random() < 0.3:
+                yield Step(number, name, rng.choice(self._accepted[name]))
+                continue
+            arguments, origins = dict[str, Any](), {}
+            for part in self._samples[name]:
+                arguments |= rng.choice(part)
+            for argument, classes in self._reusable[name].items():
+                if (known := values.matching(argument, classes)) and rng.random() < 0.6:
+                    recent = known[-rng.choice([1, 3, len(known)]) :]
+                    origins[argument], arguments[argument] = rng.choice(recent)
+            yield Step(number, name, arguments, origins)
+
+    def _shrink(self, finding: Finding, steps: list[Step]) -> Finding:
+        """Delete and simplify steps while the finding stays."""
+
+        def keep_if_it_fails(candidate: list[Step]) -> bool:
+            nonlocal finding, steps
+            run = self._run(lambda values: candidate)
+            if found := run.findings.get(finding.what):
+                finding, steps = found[0], run.steps[: found[1]]
+            return found is not None
+
+        for _ in range(3):  # simpler arguments may make more steps needless
+            for size in (16, 8, 4, 3, 2, 1):
+                for at in range(len(steps) - size, -1, -max(1, size // 2)):
+                    if at < len(steps):
+                        keep_if_it_fails(steps[:at] + steps[at + size :])
+            for at in range(len(steps)):
+                if at < len(steps):
+                    self._simplify(steps, at, keep_if_it_fails)
+        return finding
+
+    def _simplify(self, steps: list[Step], at: int, fails: Callable[[list[Step]], bool]) -> None:
+        def first_failing(candidates: Iterable[Step]) -> Step:
+            return next(
+                (one for one in candidates if fails([*steps[:at], one, *steps[at + 1 :]])), step
+            )
+
+        step = steps[at]
+        if not step.name:
+            first_failing(Step(step.number, wait_ms=ms) for ms in _WAITS_MS if ms < step.wait_ms)
+            return
+        for part in self._samples[step.name]:
+            step = first_failing(_with_simpler(step, part))
+
+
+def _with_simpler(step: Step, samples: Sequence[Arguments]) -> Iterator[Step]:
+    for simpler in samples[:_MOST_ITEMS]:
+        if simpler.items() <= step.arguments.items():
+            return
+        origins = {name: one for name, one in step.origins.items() if name not in simpler}
+        yield attrs.evolve(step, arguments=step.arguments | simpler, origins=origins)
+
+
+class Run:
+    """One sequence on a new machine."""
+
+    def __init__(self, invariants: Invariants, timer_failures: list[tuple[str, str]]) -> None:
+        self.values = Values()
+        self.steps: list[Step] = []
+        self.errors: list[str] = []
+        """For each call; empty if it succeeded."""
+        self.findings: dict[str, tuple[Finding, int]] = {}
+        """Each with the number of steps that led to it."""
+        self._invariants, self._timer_failures = invariants, timer_failures
+        self._history: list[str] = []
+        self._elapsed_ms = 1
+
+    def perform(self, reference: Reference, steps: Iterable[Step]) -> None:
+        """Run steps, and look at the machine before the first and after each."""
+        reference.evaluate(self._entry(b""))
+        self._look(reference.machine(), -1, None)
+        for step in steps:
+            self.steps.append(step)
+            result = None
+            if not step.name:
+                self._history.append(f"wait {step.wait_ms} ms")
+                self._elapsed_ms += step.wait_ms
+                reference.evaluate(self._entry(b""))
+            else:
+                call = reference.machine().machine_class().operations[step.name]
+                result = self._call(reference, call, self.values.arguments_of(step))
+            self._look(reference.machine(), step.number, result)
+
+    def note(self, what: str, expected: str, observed: str) -> None:
+        """Keep the first finding of a kind."""
+        if what not in self.findings:
+            finding = Finding(what, expected, shown(observed), tuple(self._history))
+            self.findings[what] = finding, len(self.steps)
+
+    def _entry(self, data: bytes) -> Entry:
+        return Entry(0, 1, _FIRST_TIME_MS + self._elapsed_ms, self._elapsed_ms, data)
+
+    def _call(self, reference: Reference, call: Operation[Any, Any, Any], kwargs: Arguments) -> Any:
+        words = ", ".join(f"{name}={value!r}" for name, value in kwargs.items())
+        self._history.append(shown(f"{call.name}({words})"))
+        if call.is_read_only:
+            result, error = self._query(reference, call, kwargs)
+        else:
+            result, error = self._command(reference, call, kwargs)
+        if error is not None:
+            self._history[-1] += f" raises {type(error).__name__}"
+        elif result is not None:
+            self._history[-1] += f" returns {shown(repr(result))}"
+        self.errors.append("" if error is None else shown(f"{type(error).__name__}: {error}"))
+        return result
+
+    def _command(
+        self, reference: Reference, call: Operation[Any, Any, Any], kwargs: Arguments
+    ) -> tuple[Any, Exception | None]:
+        try:
+            data = call.to_bytes((), kwargs)
+        except TypeError as exc:
+            self.note(f"the strategies for {call.name}()", "arguments that fit", str(exc))
+            return None, exc
+        answer = reference.evaluate(self._entry(data))
+        if answer is None:
+            return None, TypeError("the node refuses the arguments")
+        try:
+            return result_of(call, answer), None
+        except Rejected as exc:
+            return None, exc
+        except CommandFailed as exc:
+            self._note_call(f"{call.name}()", "a result, or Rejected", str(exc))
+            return None, exc
+
+    def _query(
+        self, reference: Reference, call: Operation[Any, Any, Any], kwargs: Arguments
+    ) -> tuple[Any, Exception | None]:
+        try:
+            return reference.machine().run_query(call, (), kwargs), None
+        except Exception as exc:  # reaches the caller; a KeyError may well be meant
+            if isinstance(exc, TypeError) and str(exc).startswith("a query changed the state"):
+                self._note_call(f"{call.name}()", "no change of the state", str(exc))
+            return None, exc
+
+    def _note_call(self, what: str, expected: str, observed: str) -> None:
+        if not self._invariants:
+            self.note(what, expected, observed)
+
+    def _look(self, application: Any, number: int, result: Any) -> None:
+        for name, error in self._timer_failures:
+            self._note_call(f"scheduled {name}()", "a result, or Rejected", error)
+        self._timer_failures.clear()
+        for name, invariant in self._invariants.items():
+            try:
+                holds = invariant(application.machine)
+            except Exception as exc:
+                self.note(f"{name}()", "no exception", describe_error(exc))
+            else:
+                if holds is not None and not holds:
+                    self.note(f"{name}()", "a true value, or None", repr(holds))
+        self.values.add(number, [*_stored_in(application.machine), result])
+
+
+class Values:
+    """What the calls of one sequence have returned and stored, oldest first."""
+
+    def __init__(self) -> None:
+        self._by_origin: dict[Origin, Any] = {}
+        self._texts: set[str] = set()
+
+    def add(self, number: int, found: Iterable[Any]) -> None:
+        """Keep the values that a step shows for the first time."""
+        counts = Counter[type]()
+        for value in itertools.chain.from_iterable(map(_identifiers_in, found)):
+            if (text := repr(value)) not in self._texts and len(text) <= _MOST_CHARS:
+                self._texts.add(text)
+                self._by_origin[number, type(value), counts[type(value)]] = value
+                counts[type(value)] += 1
+
+    def matching(self, argument: str, classes: set[Any]) -> list[tuple[Origin, Any]]:
+        """Return the values that an argument can take."""
+        is_id = argument == "id" or argument.endswith("_id")
+        return [
+            (origin, value)
+            for origin, value in self._by_origin.items()
+            if type(value) in classes
+            and (type(value) is not int or is_id or abs(value) <= _LARGEST_COUNT)
+        ]
+
+    def arguments_of(self, step: Step) -> Arguments:
+        """Return a step's arguments, with this run's values for those that were another run's."""
+        return step.arguments | {
+            name: self._by_origin[origin]
+            for name, origin in step.origins.items()
+            if origin in self._by_origin and repr(step.arguments[name]) not in self._texts
+        }
+
+
+def _stored_in(machine: Any) -> Iterator[Any]:
+    for name, field in machine.fields.items():
+        held = getattr(machine, name)
+        if field.container is None:
+            yield held
+        else:
+            yield from itertools.islice(held.items() if field.has_keys else held, _MOST_ITEMS)
+
+
+def _identifiers_in(value: Any) -> Iterator[Any]:
+    """Yield the parts of a value that may identify something."""
+    cls = type(value)
+    if cls in (str, bytes, UUID) or (cls is int and value.bit_length() <= 256):
+        yield value
+    elif is_record(cls):
+        yield value
+        yield from _identifiers_in([getattr(value, name) for name in compared(cls)])
+    elif has_fields(cls) or is_model(cls):  # itself it may change, so it is not reused
+        yield from _identifiers_in(
+            [*(values_of(value) if has_fields(cls) else vars(value)).values()]
+        )
+    elif cls in (list, dict, set, frozenset) or isinstance(value, tuple):
+        items = sorted(value, key=repr) if cls in (set, frozenset) else value
+        for item in itertools.islice(value.items() if cls is dict else items, _MOST_ITEMS):
+            yield from _identifiers_in(item)
+
+
+def _sample(strategy: SearchStrategy[Arguments], count: int, seed: int) -> list[Arguments]:
+    """Return some values, the simplest first; none if validators refuse them all."""
+    drawn: list[Arguments] = []
+
+    with suppress(Unsatisfiable):
+        for_each(strategy, count, seed, drawn.append)
+    return drawn[:1] + sorted(drawn[1:], key=lambda one: (len(repr(one)), repr(one)))
+
+
+@contextmanager
+def _timer_failures() -> Iterator[list[tuple[str, str]]]:
+    """Collect name and error of scheduled commands that fail, which the machine only logs."""
+    failures: list[tuple[str, str]] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        match record.args:
+            case (str(name), CommandFailed() as error):
+                failures.append((name, str(error)))
+        return False  # shrinking would repeat the line hundreds of times
+
+    logger.addFilter(collect)
+    try:
+        yield failures
+    finally:
+        logger.removeFilter(collect)

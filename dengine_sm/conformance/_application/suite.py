@@ -1,0 +1,200 @@
+"""`MachineTests`: the kit for a `Machine` class, with commands drawn from its annotations."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, ClassVar
+
+import attrs
+import pytest
+from hypothesis import strategies as st
+
+from dengine_sm._base.codec import decode_any, encode
+from dengine_sm.application import Application, Command, Machine, Operation
+from dengine_sm.conformance._application.arguments import (
+    Arguments,
+    Strategies,
+    check_strategies,
+    parts_of,
+)
+from dengine_sm.conformance._application.history import changes
+from dengine_sm.conformance._application.sequences import Search
+from dengine_sm.conformance._checks.determinism import DeterminismChecks
+from dengine_sm.conformance._checks.snapshot import SnapshotChecks
+from dengine_sm.conformance._faults.nondeterminism import Tripwire
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.effect_log import Reference
+from dengine_sm.conformance._harness.findings import differ
+from dengine_sm.conformance._harness.skips import not_bound
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial, check
+from dengine_sm.conformance._suite import Fixtures
+from dengine_sm.conformance.workload import Workload
+from dengine_sm.contract import StateMachine
+
+PROMISES: Mapping[str, str] = {
+    "COMMANDS": "a command returns, or raises Rejected; a query changes nothing",
+    "INVARIANTS": "the invariants hold after every call",
+    "UPGRADE": "an upgrade converts what earlier versions have stored",
+    "HISTORIES": "changed code gives recorded calls their results and changes",
+}
+"""What `MachineTests` checks besides the contract, by its name in reports."""
+
+
+class MachineTests(Fixtures):
+    """Finds commands, timers and converters of a `Machine` that fail, and changed behaviour.
+
+    class TestInventory(MachineTests):
+        machine = Inventory
+        strategies = {"reserve.quantity": st.integers(1, 5)}  # optional
+        histories = [Path("tests/may.history")]  # optional, see `dengine-sm record`
+
+        def invariant_stock_is_not_negative(self, inventory):  # optional
+            assert all(left >= 0 for left in inventory.stock.values())
+    """
+
+    machine: ClassVar[type[Machine]]
+    histories: ClassVar[Sequence[Path]] = ()
+    """Files that `dengine-sm record` wrote: the results and changes of their calls must stay."""
+    strategies: ClassVar[Strategies] = MappingProxyType({})
+    """Hypothesis strategies that replace the default arguments.
+
+    A key is a type, `"method.argument"`, or `"method"` for a dict of all its keyword arguments.
+    """
+
+    def __init_subclass__(cls) -> None:
+        """Draw the commands from the class."""
+        super().__init_subclass__()
+        check_strategies(cls.__qualname__, cls.machine, cls.strategies)
+        cls.workload = machine_workload(cls.machine, cls.strategies)
+
+    @pytest.fixture
+    def open_state_machine(self) -> Callable[[Path], StateMachine]:
+        """Return what runs the machine."""
+        return functools.partial(Application, self.machine)
+
+    @check(PROMISES["COMMANDS"])
+    def test_commands_do_not_fail(self, trial: Trial) -> None:
+        """Make random calls, look for other exceptions, and note what never succeeded."""
+        search = Search(trial, self.machine, self.strategies)
+        search.run()
+        if never_succeeded := search.never_succeeded():
+            trial.properties.append(("never_succeeded", never_succeeded))
+
+    @check(PROMISES["INVARIANTS"])
+    def test_invariants_hold(self, trial: Trial) -> None:
+        """Make random calls; after each, pass the machine to the methods named `invariant_*`."""
+        members = {name: getattr(self, name) for name in dir(self) if name.startswith("invariant_")}
+        invariants = {name: member for name, member in members.items() if callable(member)}
+        if not invariants:
+            not_bound("there are no invariants")
+        Search(trial, self.machine, self.strategies, invariants).run()
+
+    test_a_new_process_agrees = DeterminismChecks.test_det_1_replicas_agree
+    test_applying_looks_at_the_log_alone = (
+        DeterminismChecks.test_det_2_applying_looks_at_the_log_alone
+    )
+    test_a_snapshot_and_the_rest_give_the_whole = (
+        SnapshotChecks.test_snap_2_a_snapshot_and_the_rest_give_the_whole
+    )
+
+    @check(PROMISES["UPGRADE"])
+    def test_an_upgrade_converts_the_state(self, trial: Trial) -> None:
+        """Run commands of each earlier version, go to the newest one, and read every field."""
+        *earlier, newest = self.machine.versions.values()
+        if not earlier:
+            not_bound("there is one version")
+
+        tripwire = Tripwire(trial.directory())
+
+        def run(case: Case) -> None:
+            before = case.open()
+            with closing(trial.subject.open(trial.directory())) as after:
+                for chunk in case.chunks:
+                    before.apply(chunk)
+                    after.apply(chunk)
+                case.history.append(f"the upgrade to {newest.__name__}")
+                with closing(Reference(after, trial.directory())) as reference:
+                    reference.evaluate(attrs.evolve(case.log[-1], data=b""))
+                after.state()
+            _expect_pure_converters(case, before.machine.machine, newest, tripwire)
+
+        for old in earlier:
+            of_old = copy.copy(trial)  # shares the findings
+            of_old.workload = machine_workload(old, self.strategies)
+            create = functools.partial(Application, old)
+            of_old.subject = Subject(create, trial.subject.survives, of_old.workload)
+            of_old.explore(run)
+
+    @check(PROMISES["HISTORIES"])
+    def test_recorded_results_stay(self, trial: Trial) -> None:
+        """Run the calls of recorded histories again, and compare."""
+        if not self.histories:
+            not_bound("there are no histories")
+        for path in self.histories:
+            with trial.case() as case:
+                for entry, expected, observed in changes(self.machine, path):
+                    call = "the last state" if entry is None else _describe(entry.data)
+                    case.history = [f"entry {entry.index}: {call}"] if entry else []
+                    case.expect(f"{call.partition('(')[0]} in {path}", expected, observed)
+
+
+def _expect_pure_converters(
+    case: Case, old: Machine, newest: type[Machine], tripwire: Tripwire
+) -> None:
+    """Convert each value of a dict twice: until it is stored, every read converts it anew."""
+    expected = "a result that depends on the argument alone"
+    for name, field in old.fields.items():
+        values = [*getattr(old, name).values()] if field.has_keys else []
+        for version, cls in newest.versions.items():
+            if version > old.version and (convert := cls.converters.get(name)):
+                tripwire.found.clear()
+                with tripwire:
+                    pairs = [(convert(value), convert(value)) for value in values]
+                for what, place in tripwire.found.items():
+                    case.expect(f"{convert.__qualname__}()", expected, f"{place} uses {what}")
+                for one, other in pairs:
+                    if differ(one, other):
+                        observed = f"{one!r}, then {other!r}"
+                        case.expect(f"{convert.__qualname__}()", expected, observed)
+                values = [one for one, _ in pairs]
+
+
+def machine_workload(machine: type[Machine], given: Strategies = MappingProxyType({})) -> Workload:
+    """Return commands of a class, and reads of its fields."""
+    calls = [
+        st.builds(functools.partial(_call, call), *parts_of(call, given))
+        for call in machine.operations.values()
+        if isinstance(call, Command)
+    ]
+    others = st.sampled_from([b"", b"malformed", encode([machine.version + 1, "unknown", []])])
+    reads = {name: functools.partial(_read, name.encode()) for name in machine.fields}
+    commands = st.one_of(*calls * 4, others)
+    return Workload(machine.__qualname__, commands, reads, describe=_describe)
+
+
+def _call(call: Operation[Any, Any, Any], *parts: Arguments) -> bytes:
+    # An earlier version lacks the arguments that were added since.
+    known = {name: part[name] for part in parts for name in part if name in call.arguments}
+    return call.to_bytes((), known)
+
+
+def _read(name: bytes, application: Any) -> Any:
+    return application.get(name)
+
+
+def _describe(command: bytes) -> str:
+    if not command:
+        return "due timers"
+    try:
+        match call := decode_any(command):
+            case [int(), str(name), list(arguments), *_]:
+                return f"{name}({', '.join(map(repr, arguments))})"
+        return repr(call)
+    except ValueError:
+        return repr(command)

@@ -1,0 +1,141 @@
+"""CRASH: what a machine finds after its process was killed, power failed or the disk was full."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._engine import faults as engine_faults
+from dengine_sm.conformance._faults.full_disk import SIZES, Failure, fill_disk
+from dengine_sm.conformance._faults.kills import Step, flush_each, kill_somewhere, work
+from dengine_sm.conformance._faults.power_loss import fail_power
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.trial import Trial, check
+from dengine_sm.conformance._scale import size_checks
+from dengine_sm.contract import LogId, Survives
+from dengine_sm.errors import StorageError
+
+_RESTART_THEN_FLUSH = 4
+"""A seed with which `work` does both within three chunks."""
+
+
+class CrashChecks:
+    """The checks of CRASH-1 to CRASH-4."""
+
+    @check("CRASH-1", needs=Survives.KILL)
+    def test_crash_1_a_killed_machine_has_the_state_of_its_id(self, trial: Trial) -> None:
+        """Kill processes at random instants; compare each state with its `last_applied()`."""
+        with trial.case(trial.sample(400)) as case:
+            for directory, _ in _kills(trial, case):
+                _expect_recovered(case, directory, LogId.ZERO)
+        engine_faults.kill_during_writes(trial)
+
+    @check("CRASH-2", needs=Survives.KILL)
+    def test_crash_2_a_killed_machine_keeps_what_was_flushed(self, trial: Trial) -> None:
+        """Kill processes at random instants; compare `last_applied()` with the latest `flush`."""
+        with trial.case(trial.sample(400)) as case:
+            for directory, durable in _kills(trial, case):
+                driver = case.open(directory)
+                _expect_kept(case, durable, driver.last_applied())
+                driver.stop()
+            for name in ["flush", *case.open(start=False).own_flushes()]:
+                directory = trial.directory()
+                process = trial.spawn(flush_each, directory, case.chunks, ["flush", name])
+                *_, step = process
+                process.wait()
+                case.history = [str(step), "the process is killed"]
+                _expect_recovered(case, directory, step.last_applied)
+        size_checks.kill_after_many_chunks(trial)
+
+    @check("CRASH-3", needs=Survives.POWER_LOSS)
+    def test_crash_3_a_power_failure_is_as_a_kill(self, trial: Trial) -> None:
+        """Start on what is left if the power fails at each sync."""
+        with trial.case(trial.sample(trial.effort(30, 200, 2000))) as case:
+            _expect_power_failures(case, work, case.chunks, _RESTART_THEN_FLUSH)
+        with trial.case(trial.sample(60)) as case:
+            if names := case.open(start=False).own_flushes():
+                _expect_power_failures(case, flush_each, case.chunks, names)
+
+    @check("CRASH-4", needs=Survives.KILL)
+    def test_crash_4_a_full_disk_is_reported(self, trial: Trial) -> None:
+        """Let writes fail, then give room again and start."""
+        with engine_faults.failing_writes(trial):
+            _fill_disks(trial)
+
+
+def _fill_disks(trial: Trial) -> None:
+    # A node writes thousands of rows at once; here the second half of them has no room.
+    count = trial.if_fast(trial.effort(5000, 5000, 50_000))
+    entries = [*chain.from_iterable(trial.large_sample(count))]
+    large = [entries[: len(entries) // 2], entries[len(entries) // 2 :]]
+    for chunks, size in [*((trial.sample(100), size) for size in SIZES), (large, 1.5)]:
+        with trial.case(chunks) as case:
+            process = trial.spawn(fill_disk, trial.directory(), case.chunks, size)
+            failure: Failure = next(process)
+            case.history = ["the disk is full", f"{failure.call or 'nothing'} fails"]
+            if not failure.is_storage_error:
+                case.expect(f"error of {failure.call}()", "StorageError", failure.error)
+            case.history += ["there is room again", "stop()", "start()"]
+            for last, state in process:
+                case.expect_state_at("the state with room again", last, state)
+                _expect_kept(case, failure.durable, last)
+            case.expect("last_applied() after the rest", case.id_at(len(case.log)), last)
+
+
+def _expect_power_failures(case: Case, *work: Any) -> None:
+    for event, directory, steps in fail_power(case.trial, *work):
+        case.history = [*map(str, steps), event]
+        durable = _durable(steps)
+        try:
+            _expect_recovered(case, directory, durable)
+        except StorageError:
+            # A store that was being created may not open: the node rebuilds it (NODE-5).
+            if any(step.is_durable for step in steps):
+                raise
+
+
+def _kills(trial: Trial, case: Case) -> Iterator[tuple[Path, LogId]]:
+    """Kill processes one after the other on the same directory.
+
+    Yields:
+        A copy of what each leaves, and the id that it had made durable.
+    """
+    directory, durable, has_started = trial.directory(), LogId.ZERO, False
+    for _ in range(trial.effort(8, 60, 2000)):
+        process = trial.spawn(work, directory, case.chunks, trial.rng.randrange(1 << 30))
+        steps = kill_somewhere(process, trial.rng)
+        has_started = has_started or bool(steps)
+        if not has_started:  # a store that was being created may not open (NODE-5)
+            directory = trial.directory()
+            continue
+        durable = max(durable, _durable(steps))
+        case.history = [*map(str, steps), "the process is killed"]
+        copy = shutil.copytree(directory, trial.directory() / "copy")
+        yield copy, durable
+        trial.retire_copy(copy)
+        if steps and steps[-1].last_applied.index > len(case.log) * 0.9:
+            directory, durable, has_started = trial.directory(), LogId.ZERO, False
+
+
+def _durable(steps: Sequence[Step]) -> LogId:
+    return max((step.last_applied for step in steps if step.is_durable), default=LogId.ZERO)
+
+
+def _expect_recovered(case: Case, directory: Path, durable: LogId) -> None:
+    """Start on what a crash has left; expect a whole state, and all that was durable."""
+    driver = case.open(directory)
+    last = driver.last_applied()
+    if last not in [LogId.ZERO, *(chunk.last_id for chunk in case.chunks)]:
+        case.expect("last_applied() after the crash", "the end of a chunk", str(last))
+    case.expect_state("the state after the crash", driver)
+    _expect_kept(case, durable, last)
+    driver.stop()
+
+
+def _expect_kept(case: Case, durable: LogId, observed: LogId) -> None:
+    if observed < durable:
+        expected = f"at least {durable}, which flush() or stop() had made durable"
+        case.expect("last_applied() after the crash", expected, str(observed))

@@ -1,0 +1,76 @@
+"""DET: replicas cannot differ."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._faults.nondeterminism import apply_watched
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.skips import not_bound
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial, check
+from dengine_sm.conformance._key_value.model import KeyValueModel
+from dengine_sm.contract import ApplyResult, LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.kv import CompareAndSwap, Put, encode_command
+
+
+class DeterminismChecks:
+    """The checks of DET-1 to DET-3."""
+
+    @check("DET-1")
+    def test_det_1_replicas_agree(self, trial: Trial) -> None:
+        """Apply one log in another process, with another hash seed and time zone."""
+        with trial.case(trial.sample(trial.effort(400, 2000, 20_000))) as case:
+            process = trial.spawn(_replay, trial.directory(), case.chunks)
+            for chunk, (results, last, state) in zip(case.chunks, process, strict=True):
+                case.history = [
+                    f"entries 1 to {last.index} are applied in another process; the last:"
+                ]
+                case.history += [f"  {case.describe(entry.data)}" for entry in chunk]
+                case.expect_results(chunk, results)
+                case.expect_state_at("the state there", last, state)
+
+    @check("DET-2")
+    def test_det_2_applying_looks_at_the_log_alone(self, trial: Trial) -> None:
+        """Apply with tripwires on clocks, randomness, environment, files and network."""
+        with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
+            process = trial.spawn(apply_watched, trial.directory(), case.chunks)
+            for what, place in process:
+                case.expect(f"{what} while applying", "not called", place)
+
+    @check("DET-3")
+    def test_det_3_expiry_follows_the_log(self, trial: Trial) -> None:
+        """Let keys and sessions expire, one by one and many at once, while wall clocks jump."""
+        if not trial.is_key_value:
+            not_bound("the machine is not key-value")
+
+        def run(case: Case) -> None:
+            driver, model = case.open(), KeyValueModel()
+            for chunk in case.chunks:
+                case.expect_results(chunk, driver.apply(chunk))
+                case.expect_state("the state", driver, chunk.last_id)
+                for entry in chunk:
+                    model.apply(entry)
+                due = model.next_deadline()
+                if hasattr(driver.machine, "next_deadline") and due is not None:
+                    observed = driver.machine.next_deadline()
+                    if observed is None or observed > due:
+                        case.expect("next_deadline()", f"at most {due}", observed)
+
+        trial.explore(run)
+        keys = [b"%d" % number for number in range(300)]
+        together = [(encode_command(Put(key, b"1", 10)), 0) for key in keys]
+        again = [(encode_command(CompareAndSwap(key, None, b"2")), 0) for key in reversed(keys)]
+        with trial.case([together, [(b"", 10)], again[:100], again[100:]]) as case:
+            run(case)
+
+
+def _replay(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
+) -> Iterator[tuple[list[ApplyResult], LogId, Mapping[str, Any]]]:
+    driver = subject.open(directory)
+    for chunk in chunks:
+        yield driver.apply(chunk), driver.last_applied(), driver.state()

@@ -1,0 +1,171 @@
+"""States side by side, as in a rebuild or on a shared server: none may show or change another."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._engine.model import MismatchError, ModelledEngine, engine_of
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.findings import differ, shown
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.contract import Survives, destroy_method
+from dengine_sm.errors import StorageError
+from dengine_sm.identity import IDENTITY_FILE
+
+_ROWS = 1300
+"""Of the state that is destroyed: more than one batch of deletes."""
+
+
+def _directories(trial: Trial) -> list[Path]:
+    """Return one directory, then two for running neighbours and two for stopped ones.
+
+    In each pair, one name begins with that of the first directory, and one is the same.
+    """
+    here = trial.directory()
+    directories = [here / "state-1"]
+    for longer in "state-10", "state-11":
+        directories += [here / longer, trial.directory() / "state-1"]
+    for directory in directories:
+        trial.state_directory(directory).mkdir()
+    return directories
+
+
+def machines(trial: Trial) -> None:
+    """Fill, reset, rebuild and destroy one machine beside running and stopped ones."""
+    with trial.case(trial.sample(40)) as case:
+        _beside_machines(case, *_directories(trial))
+
+
+def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
+    """Compare each neighbour with itself earlier: other checks tell whether its state is right."""
+    trial, half = case.trial, (len(case.chunks) + 1) // 2
+    survives = trial.subject.survives is not Survives.NOTHING
+    empty: dict[str, Any] = {}
+    before: dict[Driver, dict[str, Any]] = {}
+
+    def expect(what: str, expected: dict[str, Any], driver: Driver) -> None:
+        case.history.append(f"reading {what}")
+        for name, observed in _look(driver).items():
+            if differ(expected[name], observed) and not case.findings:
+                case.add(what, f"{name} = {shown(expected[name])}", shown(observed))
+
+    def restart(driver: Driver) -> None:
+        if survives:  # it may answer from memory
+            driver.stop()
+            driver.start()
+
+    for number, one in enumerate(others, 1):
+        driver = case.open(one, name=f"neighbour {number}")
+        empty = empty or _look(driver)
+        expect("a new state beside another", empty, driver)
+        driver.apply_all(case.chunks[:half])
+        restart(driver)
+        before[driver] = _look(driver)
+    running = [*before]
+    while survives and len(running) > 2:
+        running.pop().stop()
+    driver = case.open(directory)
+    expect("a new state beside another", empty, driver)
+    for deed in _live_and_die(case, driver, directory):
+        for neighbour in running:
+            expect(f"a state after another {deed}", before[neighbour], neighbour)
+    for neighbour in running:
+        neighbour.flush()
+    for driver, state in before.items():
+        restart(driver)
+        expect("a restarted state after another was reset and destroyed", state, driver)
+
+
+def _look(driver: Driver) -> dict[str, Any]:
+    return {"last_applied()": driver.last_applied(), **driver.state()}
+
+
+def _live_and_die(case: Case, driver: Driver, directory: Path) -> Iterator[str]:
+    """Yield after each thing that a node does to a state."""
+    with suppress(Exception):  # other checks report these calls
+        driver.apply_all(case.chunks)
+        yield "was filled"
+        snapshot = case.trial.directory() / "snapshot"
+        metadata = driver.snapshot(snapshot)
+        driver.reset()
+        yield "was reset"
+        driver.install(metadata, snapshot)
+        yield "was rebuilt from a snapshot"
+    driver.stop()
+    for one in directory, case.trial.state_directory():  # the second was never opened
+        if destroy := destroy_method(case.trial.subject.create(one)):
+            case.history.append("destroy_state()")
+            destroy()
+    yield "was stopped and destroyed"
+
+
+def engines(trial: Trial) -> None:
+    """Do the same to engines, whose rows no machine caches; a destroyed one has no rows left."""
+    if not trial.has_engine:
+        return
+    with trial.case() as case, ExitStack() as cleanup:
+
+        def opened(directory: Path, name: str, count: int) -> ModelledEngine:
+            engine = ModelledEngine(
+                lambda: engine_of(trial.subject.create(directory)),
+                lambda line: case.history.append(f"{name}: {line}"),
+            )
+            cleanup.callback(engine.abandon)
+            engine.open()
+            engine.compare(keys[:3])
+            engine.write(dict.fromkeys(keys[:count], name.encode()))
+            engine.compare(keys[:3])
+            return engine
+
+        keys = [b"row %d" % number for number in range(_ROWS)]
+        directory, *others = _directories(trial)
+        survives = trial.subject.survives is not Survives.NOTHING
+        try:
+            running = [opened(one, f"neighbour {at}", 20) for at, one in enumerate(others[:2], 1)]
+            # With more than 16, two share a place on a server that has 16 numbered databases.
+            others += [trial.state_directory() for _ in range(trial.effort(0, 15, 300))]
+            stopped = []
+            for number, place in enumerate(others[2:] if survives else ()):
+                stopped.append(opened(place, f"stopped neighbour {number}", 5))
+                stopped[-1].close()
+            view = running[0].view()
+            engine = opened(directory, "another engine", _ROWS)
+            _destroy(engine, directory, keys)
+            view.scan()
+            for one in stopped:
+                one.reopen()
+                one.compare(keys[:3])
+                one.close()
+            for one in running:
+                one.compare(keys[:3])
+                one.write({keys[0]: b"later"})
+                if survives:
+                    one.reopen()
+                one.compare(keys[:3])
+        except MismatchError as exc:
+            what, expected, observed = exc.args
+            case.add(f"{what}, beside other states", expected, observed)
+
+
+def _destroy(engine: ModelledEngine, directory: Path, keys: list[bytes]) -> None:
+    """Destroy the state, and open the same instance again, as `reset` does."""
+    engine.close()
+    if destroy := destroy_method(engine.engine):
+        engine.note("Engine.destroy_state()")
+        destroy()
+    identity = directory / IDENTITY_FILE
+    known = identity.read_bytes() if identity.exists() else None
+    shutil.rmtree(directory)
+    directory.mkdir()
+    if destroy and known:  # under its old name, whatever is left on the server shows
+        identity.write_bytes(known)
+    engine.rows = {}
+    with suppress(StorageError):  # a server may refuse to use that name again
+        engine.open()
+        engine.compare(keys[:3])
+    engine.close()

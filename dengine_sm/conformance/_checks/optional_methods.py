@@ -1,0 +1,107 @@
+"""The checks of what a custom machine may offer: reproducible snapshots and `get_many`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.observers import observe
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.contract import Entry, Survives
+
+_MOST_KEYS = 50
+
+
+def reproducible_snapshots(trial: Trial) -> None:
+    """Compare the snapshots of replicas that have reached one state in different ways."""
+    checksums: list[str] = []
+
+    def run(case: Case) -> None:
+        def expect_same(how: str, driver: Any) -> None:
+            observed = driver.snapshot(trial.directory() / "snapshot").checksum.hex()
+            case.expect(f"checksum of a snapshot {how}", expected, observed)
+
+        first, half = case.open(), len(case.chunks) // 2
+        first.apply_all(case.chunks)
+        expected: str = first.snapshot(trial.directory() / "snapshot").checksum.hex()
+        expect_same("that is repeated", first)
+        other = case.open(home := trial.directory(), name="another machine")
+        other.apply_all([entry] for chunk in case.chunks[:half] for entry in chunk)
+        metadata = other.snapshot(middle := trial.directory() / "snapshot")
+        if trial.subject.survives is not Survives.NOTHING:
+            other.stop()
+            other = case.open(home, name="another machine")
+        other.apply_all(case.chunks[half:])
+        expect_same("after other chunks, an earlier snapshot and any restart", other)
+        installed = case.open(name="a third machine")
+        installed.install(metadata, middle)
+        installed.apply_all(case.chunks[half:])
+        expect_same("after an install", installed)
+        checksums.append(expected)
+
+    trial.explore(run)
+    with trial.case(trial.sample(trial.effort(400, 2000, 20_000))) as case:
+        run(case)
+        time.sleep(1 - time.time() % 1)  # gzip and tar store the second
+        (observed,) = trial.spawn(_checksum, trial.directory(), case.chunks)
+        case.expect(
+            "checksum of a snapshot in another process, a second later", checksums[-1], observed
+        )
+
+
+def _checksum(
+    subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
+) -> Iterator[str]:
+    driver = subject.open(directory)
+    driver.apply_all(chunks)
+    yield driver.snapshot(directory.with_name(f"{directory.name}-snapshot")).checksum.hex()
+
+
+class _Asked:
+    """Stands for a machine, and notes the keys that a workload reads."""
+
+    def __init__(self, machine: Any) -> None:
+        self._machine, self.keys = machine, dict[bytes, None]()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._machine, name)
+
+    def get(self, key: bytes) -> Any:
+        self.keys[key] = None
+        return self._machine.get(key)
+
+    def get_many(self, keys: Sequence[bytes]) -> Any:
+        return [*map(self.get, keys)]
+
+
+def several_keys(trial: Trial) -> None:
+    """Compare `get_many` with `get` after each chunk, and from threads while chunks are applied."""
+    with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
+        driver = case.open()
+        machine, asked = driver.machine, _Asked(driver.machine)
+        driver.apply_all(case.chunks)
+        for read in driver.reads.values():
+            with suppress(Exception):  # it may need the machine itself
+                read(asked)
+        if hasattr(machine, "scan_prefix"):
+            asked.keys.update((key, None) for key, _ in machine.scan_prefix(b"").entries)
+        found = [*asked.keys][:_MOST_KEYS]
+        keys = [*reversed(found), b"no such key", *found]
+        case.expect("get_many([])", [], [*machine.get_many([])])
+        driver, states = case.open(), []
+        for chunk in ((), *case.chunks):
+            if chunk:
+                driver.apply(chunk)
+            states.append([*map(driver.machine.get, keys)])
+            case.expect(
+                "get_many(), compared with get()", states[-1], [*driver.machine.get_many(keys)]
+            )
+        for sight in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):
+            if sight.error or sight.value not in states:
+                expected = "the values at the end of one chunk"
+                case.expect("get_many() in another thread", expected, sight.error or sight.value)

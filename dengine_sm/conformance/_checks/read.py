@@ -1,0 +1,185 @@
+"""READ: what reads show, from any thread, and of damaged files."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import accumulate, compress, product
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._checks import optional_methods
+from dengine_sm.conformance._engine import faults as engine_faults
+from dengine_sm.conformance._engine import operations, shared_readers
+from dengine_sm.conformance._engine.operations import run_on_engine
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.observers import matching_ends, observe
+from dengine_sm.conformance._harness.skips import not_bound
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial, check
+from dengine_sm.conformance._key_value.workload import KEYS
+from dengine_sm.contract import LogId, ScanResult, Survives
+from dengine_sm.errors import StorageError
+from dengine_sm.kv import Put, encode_command
+from dengine_sm.node.capabilities import Capabilities
+
+
+class ReadChecks:
+    """The checks of READ-1 to READ-4, and SHARE-1."""
+
+    @check("READ-1")
+    def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
+        """Read from threads while entries are applied; compare with the state at chunk ends."""
+        run_on_engine(trial, operations.other_threads)
+        run_on_engine(trial, operations.concurrent_writes)
+        with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
+            for sight in observe(case):
+                if sight.error:
+                    case.expect(f"{sight.name} in another thread", "no error", sight.error)
+                elif not matching_ends(case, sight):
+                    expected = "what it is at the end of a chunk"
+                    case.expect(f"{sight.name} in another thread", expected, repr(sight.value))
+
+    @check("READ-2")
+    def test_read_2_a_scan_is_one_point_in_time(self, trial: Trial) -> None:
+        """Scan from threads while entries are applied; then scan ranges of every kind."""
+        run_on_engine(trial, operations.ranges)
+        with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
+            machine = case.open().machine
+            has_get_many = Capabilities.of(machine, "").get_many == getattr(machine, "get_many", 0)
+            if has_get_many and not trial.is_only_an_engine:
+                optional_methods.several_keys(trial)
+            if not hasattr(machine, "scan_prefix"):
+                if has_get_many:
+                    return
+                not_bound("the machine has neither scan_prefix nor get_many")
+            for sight in observe(case, {_SCAN: lambda machine: machine.scan_prefix(b"")}):
+                case.expect("error of a scan in another thread", "", sight.error)
+                if not sight.error:
+                    found: ScanResult = sight.value
+                    what = "a scan in another thread"
+                    case.expect_state_at(what, found.last_applied, {_SCAN: found.entries})
+
+        options = product(KEYS, (None, *KEYS), (None, 0, 2), (None, 1, 9))
+        ranges = trial.rng.sample(list(options), trial.if_fast(80))
+
+        def run(case: Case) -> None:
+            driver = case.open()
+            driver.apply_all(case.chunks)
+            scan = driver.machine.scan_prefix
+            everything = scan(b"").entries
+            for prefix, start_after, limit, max_bytes in ranges:
+                is_behind = [start_after is None or key > start_after for key, _ in everything]
+                rows = [row for row in compress(everything, is_behind) if row[0].startswith(prefix)]
+                rows = rows[:limit]
+                sizes = accumulate(len(key) + len(value) for key, value in rows[:-1])
+                fitting = 1 + sum(max_bytes is None or size < max_bytes for size in sizes)
+                named = {"limit": limit, "start_after": start_after, "max_bytes": max_bytes}
+                found = scan(prefix, **named)
+                case.history.append(f"scan_prefix({prefix!r}, **{named})")
+                expected = tuple(rows[:fitting]), fitting < len(rows)
+                observed = found.entries, found.is_cut
+                case.expect(
+                    "entries and is_cut, compared with scan_prefix(b'')", expected, observed
+                )
+                case.history.pop()
+
+        trial.explore(run)
+
+    @check("READ-3")
+    def test_read_3_keys_and_values_are_any_bytes(self, trial: Trial) -> None:
+        """Put odd, empty and longest keys and values, and some that are too long."""
+        run_on_engine(trial, operations.edges)
+        if not trial.is_key_value:
+            if trial.has_engine:
+                return
+            not_bound("the machine is not key-value")
+        most_key, most_value = trial.limits.max_key_bytes, trial.limits.max_value_bytes
+        rows = {bytes([number]) * 3: bytes([number]) for number in range(256)}
+        rows |= dict.fromkeys(KEYS, b"")
+        # Random bytes: a limit may apply after compression.
+        rows |= {trial.rng.randbytes(size): b"long key" for size in (most_key, most_key + 1)}
+        noise = trial.rng.randbytes(min(most_value, trial.effort(5, 64, 1024) << 20))
+        rows |= {b"v0": noise.ljust(most_value, b"\0"), b"v1": bytes(most_value + 1)}
+        with trial.case([[(encode_command(Put(*row)), 0) for row in rows.items()]]) as case:
+            driver = case.open()
+
+            def expect_rows(what: str) -> None:
+                for key, value in rows.items():
+                    is_kept = len(key) <= most_key and len(value) <= most_value
+                    sizes = f"a key of {len(key)} bytes, a value of {len(value)} bytes"
+                    case.history = [f"Put({sizes})"]
+                    case.expect(what, value if is_kept else None, driver.machine.get(key))
+
+            for chunk in case.chunks:
+                case.expect_results(chunk, driver.apply(chunk))
+            expect_rows("get()")
+            if trial.subject.survives is not Survives.NOTHING:
+                driver.stop()  # until now, the machine may have answered from memory
+                driver.start()
+                expect_rows("get() after stop() and start()")
+
+    @check("READ-4", needs=Survives.KILL)
+    def test_read_4_damage_is_never_read_as_data(self, trial: Trial) -> None:
+        """Cut files short, and flip bits in keys and values; each read is right or raises."""
+        engine_faults.fail_reads(trial)
+        # Engines may pass over a damaged block as a whole: there must be sound ones behind it.
+        # Random values cannot be compressed, and so are found in the files.
+        rows = [(b"key %d" % number, trial.rng.randbytes(750)) for number in range(100, 200)]
+        commands = [(encode_command(Put(*row)), 0) for row in rows]
+        puts = [commands[at : at + 5] for at in range(0, 100, 5)]
+        keys = [key for key, _ in rows] if trial.is_key_value else []
+        history = puts if trial.is_key_value else trial.sample(50)
+        sound = trial.directory()
+        with trial.case(history) as written:
+            driver = written.open(sound)
+            driver.apply_all(written.chunks)
+            driver.stop()
+        targets = [rows[50][0], *(value[300:340] for _, value in rows[2::30])]
+        for event, name, content in _damages(sound, targets):
+            copy = shutil.copytree(sound, trial.directory() / "state")
+            (copy / name).write_bytes(content)
+            with trial.case(written) as case:
+                case.history = [event]
+                for last, state, values in trial.spawn(_read_everything, copy, keys):
+                    case.expect_state_at("the state of damaged files", last, state)
+                    if values and last and last == case.id_at(last.index):
+                        due = dict(case.due.state(last.index)[_SCAN])
+                        wrong = [key for key in values if values[key] != due.get(key)]
+                        case.expect("keys that get() reads wrongly from damaged files", [], wrong)
+
+    @check("SHARE-1", needs=Survives.KILL)
+    def test_share_1_other_processes_read_whole_writes(self, trial: Trial) -> None:
+        """Read beside writers that are busy, stopped and killed; kill a reader with a view."""
+        shared_readers.shared_readers(trial)
+
+
+_SCAN = "scan_prefix(b'')"
+
+
+def _damages(directory: Path, values: Iterable[bytes]) -> Iterator[tuple[str, Path, bytes]]:
+    """Yield each file cut short, and with a bit flipped in each value; say what was done."""
+    for path in [path for path in directory.rglob("*") if path.is_file()]:
+        name, content = path.relative_to(directory), path.read_bytes()
+        for part in (0.3, 0.9) if content else ():
+            yield f"{name} is cut to {part:.0%}", name, content[: int(len(content) * part)]
+        for value in values:
+            flipped = value[:-1] + bytes([value[-1] ^ 64])
+            if value in content:
+                yield f"a bit in {name} is flipped", name, content.replace(value, flipped)
+
+
+def _read_everything(
+    subject: Subject, directory: Path, keys: Iterable[bytes]
+) -> Iterator[tuple[LogId | None, Mapping[str, Any], Mapping[bytes, bytes | None]]]:
+    """Yield what each read shows; those that raise `StorageError` are left out."""
+    try:
+        driver = subject.open(directory)
+    except StorageError:
+        return
+    values = {}
+    for key in keys:
+        with suppress(StorageError):
+            values[key] = driver.machine.get(key)
+    yield *driver.look(), values

@@ -1,0 +1,79 @@
+"""The methods beside applying, reading and snapshots; `BaseStateMachine` supplies them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.contract import LogId, SnapshotMetadata, Survives
+
+
+def expect_bookkeeping(case: Case) -> None:
+    """After each chunk, the small methods agree with the log and change no state."""
+    driver = case.open()
+    machine = driver.machine
+    _expect_summary(case, driver)
+    for chunk in case.chunks:
+        driver.apply(chunk)
+        _expect_summary(case, driver)
+        last = chunk.last_id
+        for name in ("update_last_applied", "persist_last_applied"):
+            driver.note(f"{name}({last})")
+            getattr(machine, name)(last)
+            for other in (LogId(last.term, last.index + 1), LogId.ZERO):
+                driver.note(f"{name}({other})")
+                with suppress(Exception):  # it may refuse the id, or ignore it
+                    getattr(machine, name)(other)
+                case.expect(f"last_applied() after {name}()", last, driver.last_applied())
+    for name in driver.FLUSHES:
+        driver.flush(name)
+        case.expect_state(f"the state after {name}()", driver, case.id_at(len(case.log)))
+
+
+def _expect_summary(case: Case, driver: Driver) -> None:
+    machine, last = driver.machine, driver.last_applied().index
+    case.expect("is_running() after start()", True, machine.is_running())
+    case.expect("is_empty(), compared with len()", machine.len() == 0, machine.is_empty())
+    for index in {1, last // 2, last - 1, last, last + 1} - {0, -1}:
+        driver.note(f"entry_term({index})")
+        if (term := machine.entry_term(index)) is not None:
+            expected = case.log[index - 1].term if index <= last else None
+            case.expect("entry_term()", expected, term)
+
+
+def expect_snapshot_metadata(case: Case) -> None:
+    """`snapshot_metadata` returns what was recorded last."""
+    driver = case.open()
+    machine = driver.machine
+    case.expect("snapshot_metadata() of a new machine", None, machine.snapshot_metadata())
+    names = ("update_last_snapshot_metadata", "persist_last_snapshot_metadata") * 2
+    for name, chunk in zip(names, case.chunks, strict=False):
+        driver.apply(chunk)
+        metadata = driver.snapshot(case.trial.directory() / "snapshot")
+        driver.note(f"{name}(at {metadata.last_included})")
+        getattr(machine, name)(metadata)
+        observed: SnapshotMetadata | None = machine.snapshot_metadata()
+        case.expect(f"snapshot_metadata() after {name}()", metadata, observed)
+
+
+def expect_reset(case: Case) -> None:
+    """`reset` empties a machine for good, which then takes a snapshot or the log again."""
+    driver, directory = case.open(), case.trial.directory() / "snapshot"
+    first, *rest = case.chunks
+    driver.apply(first)
+    metadata = driver.snapshot(directory)
+    driver.apply_all(rest)
+    driver.flush()
+    driver.reset()
+    case.expect_state("the state after reset()", driver, LogId.ZERO)
+    driver.install(metadata, directory)
+    for chunk in rest:
+        case.expect_results(chunk, driver.apply(chunk))
+    case.expect_state("the refilled state", driver, case.id_at(len(case.log)))
+    driver.reset()
+    if case.trial.subject.survives is not Survives.NOTHING:
+        driver.stop()
+        driver.start()
+    case.expect_state("the state after reset() and a restart", driver, LogId.ZERO)
+    case.expect_results(first, driver.apply(first))

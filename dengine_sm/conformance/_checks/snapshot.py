@@ -1,0 +1,283 @@
+"""SNAP: writing and installing snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import shutil
+import tempfile
+import tracemalloc
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._base.processes import anonymous_memory
+from dengine_sm.conformance._checks import optional_methods, small_methods
+from dengine_sm.conformance._engine import faults as engine_faults
+from dengine_sm.conformance._engine import operations
+from dengine_sm.conformance._engine.model import engine_of
+from dengine_sm.conformance._engine.operations import run_on_engine
+from dengine_sm.conformance._fuzz.example_commands import at_once
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.fork_server import Process, open_files
+from dengine_sm.conformance._harness.skips import not_bound, partly_tested
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial, check
+from dengine_sm.conformance._scale import size_checks
+from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, measure
+from dengine_sm.contract import LogId, Survives
+from dengine_sm.entries import EntryBlock
+from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
+from dengine_sm.node.capabilities import is_reproducible
+from dengine_sm.snapshots import checksum_of
+
+_ITEM_BYTES = (64 << 10, 4 << 10, 400)
+_LONG_TEXT = "let Workload.grow store a text of 400 characters, if an item can hold one"
+
+
+class SnapshotChecks:
+    """The checks of SNAP-1 to SNAP-5."""
+
+    @check("SNAP-1")
+    def test_snap_1_a_snapshot_holds_the_state_at_its_label(self, trial: Trial) -> None:
+        """Apply entries while a snapshot is written, and install it."""
+        run_on_engine(trial, operations.old_views)
+        with trial.case(trial.sample(50)) as case:
+            small_methods.expect_snapshot_metadata(case)
+
+        def run(case: Case) -> None:
+            driver = case.open()
+            before, meanwhile = _halves(case)
+            driver.apply_all(before)
+            directory = trial.directory() / "snapshot"
+            metadata = driver.snapshot(directory, meanwhile)
+            case.expect("checksum", checksum_of(directory).hex(), metadata.checksum.hex())
+            other = case.open(name="another machine")
+            other.install(metadata, directory)
+            case.expect_state("the installed state", other, metadata.last_included)
+
+        trial.explore(run)
+        large = trial.large_sample(trial.effort(1000, 3000, 50_000))
+        with trial.case([*large, *trial.sample(100), *large]) as case:
+            run(case)
+
+    @check("SNAP-2")
+    def test_snap_2_a_snapshot_and_the_rest_give_the_whole(self, trial: Trial) -> None:
+        """Install a snapshot, apply the rest of the log, and compare results and state."""
+
+        def run(case: Case) -> None:
+            driver = case.open()
+            before, after = _halves(case)
+            driver.apply_all(before)
+            directory = trial.directory() / "snapshot"
+            other = case.open(name="another machine")
+            other.install(driver.snapshot(directory), directory)
+            for chunk in after:
+                case.expect_results(chunk, other.apply(chunk))
+            case.expect_state("the state", other, case.id_at(len(case.log)))
+
+        trial.explore(run)
+        with trial.case(trial.sample(40)) as case:
+            small_methods.expect_reset(case)
+        if not trial.findings and not trial.is_only_an_engine:  # a short history says more
+            size_checks.renew_a_large_state(trial)
+        if trial.is_key_value:  # a key that expires after the snapshot: chance may have none
+            expiring = encode_command(Put(b"a", b"1", 10))
+            with trial.case([[(expiring, 0)], [(b"", 1000)]]) as case:
+                run(case)
+
+    @check("SNAP-3")
+    def test_snap_3_equal_states_give_identical_bytes(self, trial: Trial) -> None:
+        """Compare snapshots with those of the engine in memory, and install them crosswise."""
+        if not trial.is_key_value:
+            with trial.case() as case:
+                if not is_reproducible(case.open(start=False).machine):
+                    not_bound("the machine does not declare has_reproducible_snapshots")
+            optional_methods.reproducible_snapshots(trial)
+            return
+
+        def run(case: Case) -> None:
+            driver, installed = case.open(), case.open(name="another machine")
+            reference = Driver(KeyValueStateMachine(trial.directory(), MemoryEngine(Path())), {})
+            reference.start()
+            for chunk in case.chunks:
+                driver.apply(chunk)
+                reference.apply(chunk)
+            directories = [trial.directory() / "snapshot" for _ in range(3)]
+            metadata = reference.snapshot(directories[0])
+            reference.close()
+            driver.snapshot(directories[1])
+            case.expect("files of the snapshot", *map(_contents, directories[:2]))
+            installed.install(metadata, directories[0])
+            case.expect_state("the state from the other engine", installed, metadata.last_included)
+            installed.snapshot(directories[2])
+            case.expect("files of a snapshot after the install", *map(_contents, directories[::2]))
+
+        trial.explore(run)
+
+    @check("SNAP-4", needs=Survives.KILL)
+    def test_snap_4_snapshots_take_bounded_memory(self, trial: Trial) -> None:
+        """Measure the memory of a process that writes and installs a large state."""
+        if (items := _large_items(trial)) is None:
+            what = "the memory for a snapshot of a large state"
+            partly_tested(trial.properties, what, _LONG_TEXT if trial.growth else REMEDY)
+            engine_faults.scan_in_bounded_memory(trial)
+            return
+        growth, item_bytes = items
+        size = trial.effort(24, 64, 512) << 20
+        with trial.case() as case:
+            directory = trial.directory()
+            first = Case(trial, trial.with_settings(at_once(growth.earlier))).chunks
+            command = None if trial.workload.grow else growth.command  # a lambda is not pickled
+            process = trial.spawn(_fill, directory, first, command, size // item_bytes, item_bytes)
+            # Engines have buffers, which applying fills, too.
+            most = _growth(process) + size * 2 // 3
+            process = trial.spawn(_copy, directory, trial.directory())
+            if next(process) > size // 2:
+                not_bound("the state is in memory")
+            # A page of these large rows may be most of the state; small rows test the engine below.
+            page = next(process)
+            most += 2 * page
+            for call in ("generate_snapshot_data", "apply_snapshot_from_file"):
+                used = _growth(process)
+                if used > most:
+                    expected = f"at most {most >> 20} MiB for a state of {size >> 20} MiB"
+                    case.expect(f"memory for {call}()", expected, f"{used >> 20} MiB")
+            # Buffers could hide a copy. The background check after a start has a page of its own.
+            if (peak := next(process)) > size * 2 // 3 + 2 * page:
+                expected = f"well below the state's {size >> 20} MiB"
+                case.expect("Python objects to read all rows", expected, f"{peak >> 20} MiB")
+        engine_faults.scan_in_bounded_memory(trial)
+
+    @check("SNAP-5")
+    def test_snap_5_a_failed_snapshot_changes_nothing(self, trial: Trial) -> None:
+        """Cancel snapshots, write one into no directory, and install a damaged one."""
+        count = trial.if_fast(trial.effort(3000, 12_000, 120_000))
+        with trial.case(trial.large_sample(count)) as case:
+            driver = case.open()
+            driver.apply_all(case.chunks)
+            last = driver.last_applied()
+            for number in range(trial.effort(6, 50, 500)):
+                directory = trial.directory()
+                case.history = [f"generate_snapshot_data(at {last}), cancelled"]
+                error = driver.run(_cancel(driver.machine, directory, number * 0.0003))
+                case.expect("error of a cancelled snapshot", "", error)
+                case.expect("files open after a cancelled snapshot", [], open_files(directory))
+                shutil.rmtree(directory)
+            driver.note("generate_snapshot_data(into a missing directory)")
+            writing = driver.machine.generate_snapshot_data(directory, last)
+            case.expect("a snapshot into a missing directory", "an error", _error(driver, writing))
+            case.expect_state("the state after failed snapshots", driver, last)
+            metadata = driver.snapshot(directory)
+            for path in directory.iterdir():
+                path.write_bytes(b"nonsense")
+            other = case.open(name="another machine")
+            installing = other.machine.apply_snapshot_from_file(metadata, directory)
+            case.expect("installing a damaged snapshot", "an error", _error(other, installing))
+            case.expect("last_applied() after that", LogId.ZERO, other.last_applied())
+
+
+def _halves(case: Case) -> tuple[list[EntryBlock], list[EntryBlock]]:
+    half = (len(case.chunks) + 1) // 2
+    return case.chunks[:half], case.chunks[half:]
+
+
+def _contents(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+async def _cancel(machine: Any, directory: Path, after_s: float) -> str:
+    """Cancel a snapshot after a moment; return what it raised instead of `CancelledError`."""
+    writing = asyncio.ensure_future(
+        machine.generate_snapshot_data(directory, machine.last_applied())
+    )
+    await asyncio.sleep(after_s)
+    writing.cancel()
+    await asyncio.wait([writing])
+    error = None if writing.cancelled() else writing.exception()
+    return describe_error(error) if error else ""
+
+
+def _error(driver: Driver, call: Coroutine[Any, Any, Any]) -> str:
+    try:
+        driver.run(call)
+    except Exception:
+        return "an error"
+    return "no error"
+
+
+def _large_items(trial: Trial) -> tuple[Growth, int] | None:
+    """Return how to fill the state, and the longest text that an item holds, if it is long."""
+    if trial.workload.is_bounded:
+        not_bound("the state is declared to be bounded")
+    if trial.logs_effects:
+        not_bound("the machine logs effects; a backend's own run tests its engine")
+    if growth := trial.growth:
+        for size in _ITEM_BYTES:
+            # A snapshot may compress the text, but not to half.
+            if trial.is_key_value or measure(trial, growth, _noise(size))[1] > PROBES * size // 2:
+                return growth, size
+    return None
+
+
+def _noise(size: int) -> str:
+    """Return alphanumeric text that compresses badly."""
+    return base64.b64encode(os.urandom(size * 3 // 4), b"aA").decode()
+
+
+def _fill(
+    subject: Subject,
+    directory: Path,
+    first: Sequence[EntryBlock],
+    command: Callable[[int, str], bytes] | None,
+    count: int,
+    item_bytes: int,
+) -> Iterator[int]:
+    """Make a large state, by default with the workload's `grow`; yield the memory before."""
+    command = command or (subject.workload.grow if subject.workload else None)
+    assert command is not None
+    driver = subject.open(directory)
+    driver.apply_all(first)
+    times, step = first[-1].times[-1] if first else (1, 1), (1 << 20) // item_bytes
+    yield anonymous_memory(os.getpid())
+    for at in range(0, count, step):
+        commands = [command(at + number, _noise(item_bytes)) for number in range(step)]
+        last = driver.last_applied()
+        driver.apply(EntryBlock(last.index + 1, last.term or 1, [times] * step, commands))
+    driver.stop()
+    yield 0
+
+
+def _copy(subject: Subject, directory: Path, empty: Path) -> Iterator[int]:
+    """Start on a large state, write its snapshot, and install it.
+
+    Yields:
+        The bytes of Python objects after the start, and of those in a scan of the engine; the
+        memory of the process before the snapshot, and before it is installed; the peak of Python
+        objects up to then.
+    """
+    other = subject.open(empty)
+    snapshot = Path(tempfile.mkdtemp(dir=directory.parent)) / "snapshot"
+    tracemalloc.start()
+    driver = subject.open(directory)
+    yield tracemalloc.get_traced_memory()[0]
+    engine = engine_of(driver.machine)
+    yield 0 if engine is None else engine_faults.page_bytes(engine)
+    yield anonymous_memory(os.getpid())
+    metadata = driver.snapshot(snapshot)
+    _, peak = tracemalloc.get_traced_memory()
+    yield anonymous_memory(os.getpid())
+    other.install(metadata, snapshot)
+    yield peak
+
+
+def _growth(process: Process) -> int:
+    """Return by how much the memory of a process grows until it yields again."""
+    before: int = next(process)
+    highest = before
+    while not process.connection.poll(0.001):
+        highest = max(highest, anonymous_memory(process.pid))
+    return highest - before

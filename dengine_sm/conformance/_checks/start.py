@@ -1,0 +1,175 @@
+"""START: constructing, starting and stopping."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._base.processes import held_resources
+from dengine_sm.conformance._checks import isolation
+from dengine_sm.conformance._engine import faults as engine_faults
+from dengine_sm.conformance._engine.long_views import HoldingFixtures
+from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.fork_server import open_files
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial, check
+from dengine_sm.contract import Entry, LogId, SnapshotMetadata
+from dengine_sm.errors import NotRunningError, StorageError
+
+_ROUNDS = 50
+
+
+class StartChecks(HoldingFixtures):
+    """The checks of START-1 to START-3."""
+
+    @check("START-1")
+    def test_start_1_construction_touches_no_file(self, trial: Trial) -> None:
+        """Construct machines on a new directory and on a used one."""
+        used = trial.directory()
+        with trial.case(trial.sample(20)) as case:
+            driver = case.open(used)
+            driver.apply_all(case.chunks)
+            driver.stop()
+            for name, directory in (("a new", trial.directory()), ("a used", used)):
+                before = _files(directory), open_files(directory)
+                machine = case.open(directory, start=False).machine
+                after = _files(directory), open_files(directory)
+                case.expect(f"files and descriptors in {name} directory", before, after)
+                case.expect("is_running() before start()", False, machine.is_running())
+
+    @check("START-2")
+    def test_start_2_starts_and_stops_leak_nothing(self, trial: Trial) -> None:
+        """Start, apply and stop fifty times, some after a failed start; then test neighbours."""
+        with trial.case(trial.sample(60)) as case:
+            directory = trial.directory() / "state"
+            directory.mkdir()
+            held: list[Counter[str]] = []
+            for call, expected, observed in trial.spawn(_live, directory, case.chunks):
+                if call == "held":
+                    held.append(observed)
+                else:
+                    case.expect(call, expected, observed)
+            early, middle, end = (held[at] for at in (9, 24, 49))
+            for kind in end:
+                # A pool that fills up is no leak: that grows in both halves.
+                if early[kind] < middle[kind] < end[kind]:
+                    more = end[kind] - middle[kind]
+                    case.expect(f"{kind} after 25 more starts and stops", "no more", f"{more} more")
+        if not trial.is_only_an_engine:
+            isolation.machines(trial)
+        isolation.engines(trial)
+        engine_faults.leak_views(trial)
+
+    @check("START-3")
+    def test_start_3_a_stopped_machine_refuses(self, trial: Trial) -> None:
+        """Make every call before `start` and after `stop`."""
+        with trial.case(trial.sample(10)) as case:
+            (chunk, *_) = case.chunks
+            for call, observed in trial.spawn(_use_while_stopped, trial.directory(), chunk):
+                case.history = []
+                if observed:
+                    case.expect(call, "NotRunningError", observed)
+                case.history = [call]  # named if the process dies
+
+
+def _files(directory: Path) -> dict[str, tuple[int, int]]:
+    stats = {str(path): path.stat() for path in [directory, *directory.rglob("*")]}
+    return {path: (one.st_size, one.st_mtime_ns) for path, one in stats.items()}
+
+
+def _live(
+    subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
+) -> Iterator[tuple[str, Any, Any]]:
+    """Start and stop again and again; yield what is compared, and what the process holds."""
+    tempfile.tempdir = str(directory.parent)
+    driver = subject.open(directory, start=False)
+    machine = driver.machine
+    for number in range(_ROUNDS):
+        if number % 5 == 0:
+            _fail_to_start(driver, directory)
+        driver.start()
+        applied = driver.last_applied()
+        chunk = next((one for one in chunks if one[0].index == applied.index + 1), None)
+        if chunk is not None:
+            driver.apply(chunk)
+            applied = LogId(chunk[-1].term, chunk[-1].index)
+        driver.start()
+        yield "last_applied() after a second start()", applied, driver.last_applied()
+        driver.stop()
+        driver.stop()
+        yield "is_running() after stop()", False, machine.is_running()
+        yield "held", None, _held(directory.parent)
+
+
+def _fail_to_start(driver: Any, directory: Path) -> None:
+    """Start while the directory is a file, which fails unless the machine needs none."""
+    aside = directory.rename(directory.with_name("aside"))
+    directory.touch()
+    with suppress(StorageError):
+        driver.start()
+    driver.stop()
+    directory.unlink()
+    aside.rename(directory)
+
+
+def _held(temporary: Path) -> Counter[str]:
+    return Counter({**held_resources(), "files": sum(1 for _ in temporary.iterdir())})
+
+
+def _use_while_stopped(
+    subject: Subject, directory: Path, chunk: Sequence[Entry]
+) -> Iterator[tuple[str, str]]:
+    """Yield each call before it is made, and again with what it did instead of refusing."""
+    driver = subject.open(directory, start=False)
+    for when in ("before start()", "after stop()"):
+        if when == "after stop()":
+            driver.start()
+            driver.apply(chunk)
+            driver.stop()
+        for name, call in _calls(driver.machine, directory.parent, chunk).items():
+            yield f"{name}() {when}", ""
+            try:
+                result = call()
+                observed = f"returned {driver.run(result) if hasattr(result, 'send') else result!r}"
+            except NotRunningError:
+                continue
+            except Exception as exc:
+                observed = describe_error(exc)
+            yield f"{name}() {when}", observed
+
+
+def _calls(machine: Any, parent: Path, chunk: Sequence[Entry]) -> dict[str, Callable[[], Any]]:
+    """Return every call that reads or changes state, by name."""
+    last = LogId(chunk[-1].term, chunk[-1].index)
+    metadata = SnapshotMetadata(last, bytes(32))
+    snapshot = Path(tempfile.mkdtemp(dir=parent))
+    arguments: dict[str, tuple[Any, ...]] = {
+        "apply_chunk": (chunk,),
+        "last_applied": (),
+        "get": (b"a",),
+        "len": (),
+        "is_empty": (),
+        "generate_snapshot_data": (snapshot, last),
+        "apply_snapshot_from_file": (metadata, snapshot),
+        "entry_term": (1,),
+        "update_last_applied": (last,),
+        "persist_last_applied": (last,),
+        "snapshot_metadata": (),
+        "update_last_snapshot_metadata": (metadata,),
+        "persist_last_snapshot_metadata": (metadata,),
+        "save_hard_state": (),
+        "flush": (),
+        "flush_async": (),
+        "reset": (),
+        "scan_prefix": (b"",),
+    }
+    return {
+        name: partial(getattr(machine, name), *values)
+        for name, values in arguments.items()
+        if hasattr(machine, name)
+    }

@@ -1,0 +1,285 @@
+"""What the checks do with a storage engine in other processes: faults, kills, leaks and memory."""
+
+from __future__ import annotations
+
+import gc
+import os
+import resource
+import socket
+import stat
+import time
+import tracemalloc
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from dengine_sm._base.platform import open_paths
+from dengine_sm._base.processes import held_resources
+from dengine_sm.conformance._engine.model import MismatchError, ModelledEngine, engine_of
+from dengine_sm.conformance._engine.operations import expect_generation, generation, numbered
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.storage.engine import Engine
+
+_ROWS = 3000
+"""Rows of a write that is interrupted."""
+_WATCHED = [b"row %05d" % number for number in (0, 1, 2, _ROWS - 1)]
+"""Rows that such a write deletes, adds and changes."""
+_SCANNED_ROWS, _SCANNED_ROW_BYTES = 30_000, 600
+
+
+def _opened(subject: Subject, directory: Path) -> ModelledEngine:
+    engine = ModelledEngine(lambda: engine_of(subject.create(directory)))
+    engine.open()
+    return engine
+
+
+def _stored_generation(engine: Engine, what: str) -> int:
+    with closing(engine.view()) as view:
+        return expect_generation(what, [*view.scan(b"", None)], _ROWS)
+
+
+def _kill_and_expect(case: Case, process: Process, directory: Path, durable: int) -> None:
+    """Open what a killed process has left; expect one whole write, and not an outdated one."""
+    process.kill()
+    process.wait()
+    case.history.append("Engine.open()")
+    with closing(_opened(case.trial.subject, directory)) as engine:
+        try:
+            number = _stored_generation(engine.engine, "a row of the engine after a restart")
+        except MismatchError as exc:
+            case.add(*exc.args)
+        else:
+            if number < durable:
+                case.add("the engine's last write", f"at least number {durable}", str(number))
+
+
+def kill_during_writes(trial: Trial) -> None:
+    """Kill processes within large writes; each write must be atomic."""
+    if not trial.has_engine:
+        return
+    directory, kills = trial.state_directory(), trial.effort(4, 20, 400)
+    with trial.case() as case:
+        for number in range(kills):
+            case.history = [f"Engine.write({_ROWS} rows) is repeated", "the process is killed"]
+            process = trial.spawn(_write_for_ever, directory)
+            durable, write_s = next(process)
+            time.sleep(write_s * 2 * (number + trial.rng.random()) / kills)
+            _kill_and_expect(case, process, directory, durable)
+
+
+def _write_for_ever(subject: Subject, directory: Path) -> Iterator[tuple[int, float]]:
+    """Yield the number of a flushed write and its duration, then go on writing."""
+    engine = _opened(subject, directory).engine
+    first = _stored_generation(engine, "a row") + 1
+    writes = [generation(first + number, _ROWS) for number in range(3)]
+    began_s = time.monotonic()
+    engine.write(writes[0])
+    write_s = time.monotonic() - began_s
+    engine.flush()
+    yield first, write_s
+    for number in count():
+        engine.write(writes[1 + number % 2])
+
+
+@contextmanager
+def failing_writes(trial: Trial) -> Iterator[None]:
+    """Let a write meet a full disk or an I/O error; it must raise, or take effect.
+
+    The processes run beside the `with` block, because engines wait and retry before they raise.
+    """
+    runs = []
+    for fault in ("the disk is full", "I/O fails") if trial.has_engine else ():
+        directory = trial.directory()
+        runs.append((fault, directory, trial.spawn(_write_with_fault, directory, "I/O" in fault)))
+    yield
+    for fault, directory, process in runs:
+        with trial.case() as case:
+            case.history = [fault, f"Engine.write({_ROWS} rows)", "Engine.flush()"]
+            durable = next(process)
+            # To abort, or to go on retrying, loses nothing.
+            with suppress(ProcessFailedError, StopIteration):
+                while process.connection.poll(trial.effort(1, 6, 60)):
+                    durable, *comparison = next(process)
+                    case.expect(*comparison)
+            case.history.append("the process is killed")
+            _kill_and_expect(case, process, directory, durable)
+
+
+def _write_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator[Any]:
+    """Yield the number of the durable write; after the fault, with something to compare."""
+    inherited = set(open_paths())
+    engine = _opened(subject, directory).engine
+    engine.write(generation(1, _ROWS))
+    engine.flush()
+    for key in _WATCHED:
+        engine.get(key)  # into a cache, if there is one
+    yield 1
+    kind = resource.RLIMIT_NOFILE if is_io else resource.RLIMIT_FSIZE
+    limits = resource.getrlimit(kind)
+    if is_io:
+        _break_descriptors(directory, inherited)
+    else:
+        resource.setrlimit(kind, (0, limits[1]))
+    what = "the write that reads show after write() returned"
+    try:
+        engine.write(generation(2, _ROWS))
+    except Exception:
+        resource.setrlimit(kind, limits)
+        yield from _traces(engine)
+        return
+    with suppress(Exception):
+        yield 1, what, 2, int(engine.get(_WATCHED[-1]) or 0)
+    with suppress(Exception):
+        engine.flush()
+        yield 2, what, 2, 2
+
+
+def _traces(engine: Engine) -> Iterator[Any]:
+    """Compare `get` with a scan after a failed write, and after the restart that follows it."""
+    for when in "after a failed write", "after a failed write, close() and open()":
+        with suppress(Exception):
+            values = [*map(engine.get, _WATCHED)], engine.get_many(_WATCHED)
+            with closing(engine.view()) as view:
+                stored = [dict(view.scan(key, key + b"\0")).get(key) for key in _WATCHED]
+            for name, observed in zip(("get", "get_many"), values, strict=True):
+                yield 1, f"Engine.{name}() {when}, compared with a scan", stored, list(observed)
+        if "close" not in when:
+            with suppress(Exception):
+                engine.close()
+            engine.open()
+
+
+def fail_reads(trial: Trial) -> None:
+    """Let I/O fail, and bits flip, under an open engine; a read is right or raises."""
+    for fault in ("I/O fails", "bits flip") if trial.has_engine else ():
+        with trial.case() as case:
+            case.history = ["Engine.open()", f"{fault} while the engine is open"]
+            process = trial.spawn(_read_with_fault, trial.state_directory(), fault == "I/O fails")
+            next(process)
+            with suppress(ProcessFailedError):  # to abort is to report the fault
+                for read, expected, observed in process:
+                    case.add(f"{read} when {fault}", f"{expected}, or an error", observed)
+
+
+def _read_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator[Any]:
+    """Yield None before the fault, and then each mismatch."""
+    inherited = set(open_paths())
+    engine = _opened(subject, directory)
+    engine.write(numbered(Random(0), 1500, 750))  # noqa: S311 - no secret
+    engine.flush()
+    engine.reopen()  # empties its caches
+    first, *keys = list(engine.rows)[::100]
+    view = engine.view()
+    engine.get([first])  # an engine may connect at the first read
+    yield None
+    if is_io:
+        _break_descriptors(directory, inherited)
+    elif engine.engine.has_checksums:
+        _flip_bits(directory, [engine.rows[key][300:340] for key in keys])
+    reads: list[Callable[[], None]] = [
+        lambda: engine.get(keys),
+        lambda: engine.get_many(keys),
+        lambda: view.get(keys),
+        view.scan,
+        lambda: engine.view().scan(),
+    ]
+    for read in reads:
+        with suppress(Exception):
+            try:
+                read()
+            except MismatchError as exc:
+                yield exc.args
+
+
+def _break_descriptors(directory: Path, inherited: set[int]) -> None:
+    """Make the engine's files fail and end its connections, in this process alone."""
+    unusable, real = os.open(directory, os.O_RDONLY), directory.resolve()
+    has_connections = False
+    for fd, path in open_paths().items():
+        with suppress(OSError):  # the listing has a descriptor of its own
+            mode = 0 if fd in inherited else os.fstat(fd).st_mode
+            if stat.S_ISREG(mode) and Path(path).is_relative_to(real):
+                os.dup2(unusable, fd)
+            elif stat.S_ISSOCK(mode):
+                has_connections = True
+                with socket.socket(fileno=os.dup(fd)) as connection:
+                    connection.shutdown(socket.SHUT_RDWR)
+    if not has_connections:  # a pool would wait for a new connection
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
+
+
+def _flip_bits(directory: Path, parts: list[bytes]) -> None:
+    for path in filter(Path.is_file, directory.rglob("*")):
+        with suppress(FileNotFoundError), path.open("r+b") as file:  # a compaction may remove it
+            content = file.read()
+            for part in parts:
+                if (at := content.find(part)) >= 0:
+                    os.pwrite(file.fileno(), bytes([part[0] ^ 64]), at)
+
+
+def leak_views(trial: Trial) -> None:
+    """Open and close more views than an engine has slots; they must leave nothing."""
+    if not trial.has_engine:
+        return
+    with trial.case() as case:
+        views = trial.if_fast(trial.effort(400, 2000, 20_000))
+        case.history = [f"Engine.view() and View.close() in an unfinished scan, {3 * views} times"]
+        early, middle, end = trial.spawn(_use_views, trial.state_directory(), views)
+        for kind in end:
+            if min(middle[kind] - early[kind], end[kind] - middle[kind]) > views // 10:
+                more = end[kind] - middle[kind]
+                case.add(f"{kind} after {views} more views", "no more", f"{more} more")
+
+
+def _use_views(subject: Subject, directory: Path, views: int) -> Iterator[Counter[str]]:
+    with closing(_opened(subject, directory)) as modelled:
+        modelled.write(numbered(Random(0), 20))  # noqa: S311 - no secret
+        for _ in range(3):
+            for _ in range(views):
+                with closing(modelled.engine.view()) as view:
+                    next(iter(view.scan(b"", None)))
+            gc.collect()
+            yield Counter(held_resources())
+
+
+def scan_in_bounded_memory(trial: Trial) -> None:
+    """Scan many small rows; an engine may hold a page of them, but not all."""
+    if not trial.has_engine:
+        return
+    with trial.case() as case:
+        case.history = [f"View.scan({_SCANNED_ROWS} rows)"]
+        (peak,) = trial.spawn(_scan_many, trial.state_directory())
+        size = _SCANNED_ROWS * _SCANNED_ROW_BYTES
+        if peak > size * 0.9:
+            expected = f"well below their {size >> 20} MiB"
+            case.add("Python objects to scan all rows", expected, f"{peak >> 20} MiB")
+
+
+def _scan_many(subject: Subject, directory: Path) -> Iterator[int]:
+    with closing(_opened(subject, directory)) as modelled:
+        for first in range(0, _SCANNED_ROWS, 5000):
+            numbers = range(first, first + 5000)
+            modelled.engine.write({b"%05d" % n: bytes(_SCANNED_ROW_BYTES) for n in numbers})
+        tracemalloc.start()
+        yield page_bytes(modelled.engine, most_rows=100)
+
+
+def page_bytes(engine: Engine, most_rows: int | None = None) -> int:
+    """Return the peak of Python objects in a scan; `tracemalloc` must be tracing."""
+    tracemalloc.reset_peak()
+    before, _ = tracemalloc.get_traced_memory()
+    with closing(engine.view()) as view:
+        for number, _row in enumerate(view.scan(b"", None)):
+            if number == most_rows:
+                break
+    peak = tracemalloc.get_traced_memory()[1] - before
+    tracemalloc.reset_peak()
+    return peak

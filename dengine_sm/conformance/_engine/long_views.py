@@ -1,0 +1,126 @@
+"""Views that are held for seconds, as a snapshot of a large state holds one.
+
+Another process holds them from the second check on, so READ-2 seldom waits for the result.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import ExitStack, closing, suppress
+from itertools import islice
+from pathlib import Path
+from random import Random
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import pytest
+
+from dengine_sm.conformance._engine.model import ModelledEngine, engine_of, expect_rows
+from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
+from dengine_sm.conformance._harness.skips import partly_tested
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.kv import MemoryEngine
+
+_ROWS, _TICK_S = 2500, 0.25
+_GRACE_S = 5
+"""More time for the writes of a slow engine."""
+_started: WeakKeyDictionary[Trial, Process | None] = WeakKeyDictionary()
+"""The process that began to hold views for a trial's subject; None if there can be none."""
+
+
+def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
+    """Leave views unused for a time and over many writes, then read them; yield now and then."""
+    rng = Random(0)  # noqa: S311 - no secret
+    keys = [b"row %04d" % number for number in range(_ROWS)]
+    engine.write({key: rng.randbytes(8) for key in keys})
+    unread, scanned = engine.view(), engine.view()
+    unfinished, expected = iter(scanned.view.scan(b"", None)), scanned.between(b"", None)
+    expect_rows("a row of View.scan()", expected[:10], islice(unfinished, 10))
+    changed, done = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
+    end_s = time.monotonic() + seconds
+    while (now_s := time.monotonic()) < end_s or (done < writes and now_s < end_s + _GRACE_S):
+        # A slow engine gets fewer writes; one more in each tick lets old versions expire.
+        while True:
+            engine.write({changed[done % len(changed)]: rng.randbytes(8) if done % 5 else None})
+            done += 1
+            if done >= writes or time.monotonic() > now_s + _TICK_S:
+                break
+        time.sleep(max(now_s + _TICK_S - time.monotonic(), 0))
+        yield
+    engine.flush()
+    engine.compare(changed)
+    engine.note(f"View.scan(continued after {seconds:g} s and {done} writes)")
+    expect_rows("a row of a scan in a view that was held", expected[10:], unfinished)
+    for view in unread, scanned:
+        view.get(changed)
+        view.scan()
+
+
+def _effort(trial: Trial) -> tuple[float, int]:
+    """Return seconds and writes: more than the usual timeouts of 5 s, 30 s and 5 minutes."""
+    return trial.effort(6, 32, 310), trial.effort(2100, 11_000, 110_000)
+
+
+def _hold_elsewhere(subject: Subject, directory: Path, *effort: Any) -> Iterator[None]:
+    with closing(ModelledEngine(lambda: engine_of(subject.create(directory)))) as engine:
+        engine.open()
+        if type(engine.engine) is not MemoryEngine:  # it has no timeout, and its checks are short
+            yield from hold(engine, *effort)
+
+
+def held_views(trial: Trial, engine: ModelledEngine) -> None:
+    """Wait for the process that holds views; if it fails, hold them here to report the cause."""
+    if trial not in _started:
+        return
+    if (process := _started[trial]) is None:
+        remedy = "put the class at module level, and let the fixture ask for no other fixtures"
+        partly_tested(trial.properties, "views that are held for seconds", remedy)
+        return
+    try:
+        list(process)
+    except ProcessFailedError:  # perhaps only because a fixture has restarted a server
+        engine.write(dict.fromkeys(engine.rows))
+        list(hold(engine, *_effort(trial)))
+
+
+class HoldingFixtures:
+    """Start the process that holds views, and end it with the test class."""
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def _holder(conformance_server: Any) -> Iterator[Callable[[Hashable, Trial], Process | None]]:
+        processes: dict[Hashable, Process | None] = {}
+
+        def start(key: Hashable, of: Trial) -> Process | None:
+            if key not in processes:
+                processes[key] = None
+                root = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="dengine-sm-"))
+                trial = Trial(of.subject, of.profile, Path(root), server=conformance_server)
+                cleanup.callback(trial.discard)
+                cleanup.callback(trial.end_processes)
+                with suppress(ProcessFailedError):  # the other checks report that
+                    if of.subject.load and trial.has_engine:
+                        directory = trial.directory()
+                        processes[key] = trial.spawn(_hold_elsewhere, directory, *_effort(trial))
+            return processes[key]
+
+        with ExitStack() as cleanup:
+            yield start
+
+    @pytest.fixture(autouse=True)
+    def _hold_views(self, request: pytest.FixtureRequest, _holder: Any) -> None:
+        # During START-1 the fork server is still loading.
+        if _clause_of(request.node) in (None, "START-1"):
+            return
+        siblings = (item for item in request.session.items if item.parent is request.node.parent)
+        if "READ-2" in map(_clause_of, siblings):
+            trial = request.getfixturevalue("trial")
+            variant = request.node.name.partition("[")[2]  # of a fixture with parameters
+            _started[trial] = _holder(variant, trial)
+
+
+def _clause_of(item: Any) -> str | None:
+    return getattr(getattr(item, "function", None), "clause", None)

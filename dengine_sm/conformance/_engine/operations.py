@@ -1,0 +1,328 @@
+"""What the checks do with a healthy storage engine: sizes, edges, ranges, views and threads."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from itertools import islice
+from random import Random
+
+from dengine_sm.conformance._engine.long_views import held_views
+from dengine_sm.conformance._engine.model import (
+    MOST_KEYS,
+    Changes,
+    MismatchError,
+    ModelledEngine,
+    engine_of,
+    expect_rows,
+)
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.contract import Survives
+from dengine_sm.kv.state import ROW_OVERHEAD_BYTES, USER
+from dengine_sm.storage.engine import Engine
+
+_ALIKE = (
+    *(b"a", b"A", b"a ", b"a  ", b" a", b"a\0", b"a\0\0", b"a\0b", b"a\0c", b"a\n", b"a\xff"),
+    *(b"a%", b"a_", b"a*", b"a\\", b"a'", b'a"', b"a/b", b"a//b", b"a.b", b"a:b", b".", b".."),
+    *(b"1", b"01", b"1.0", b"1e0", b"10", b"9", b"-1", b"null", b"None", b"\xff" * 9),
+    *(text.encode() for text in ("\xe9", "e\u0301", "e", "\xdf", "ss", "\uffff", "\U00010000")),
+    *(b"\x80", b"\x7f", b"\xc3", b"\xfe", b"\xff", b"\xff\0", b"\0", b"\0S", b"\1", b"\1\0"),
+    *(b"meta", b"version", b"__meta__", b"plumless", b"buckeroo"),  # the last two have one CRC-32
+)
+"""Keys that a collation, an encoding, a pattern or a hash would confuse."""
+_MARKERS = (
+    *(b"", b"\0", b"\0" * 4, b"\1", b"\xff", b" ", b"v ", b"v\0", b"\0v", b"\r\n", b"007", b"1.0"),
+    *(b"null", b"None", b"\\N", b"deleted", b"tombstone", b"__deleted__", b"__tombstone__"),
+    *(b"\x1f\x8b\x08", b"\x78\x9c", b"\x28\xb5\x2f\xfd", b"\x80\x04", b"\\x00"),
+)
+"""Values that look like nothing, a number, a tombstone or compressed data."""
+_READERS = 32
+"""The most threads in the default executor of a node's event loop."""
+
+
+def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) -> None:
+    """Call a function with an open, empty engine, if the machine has one."""
+    if not trial.has_engine:
+        return
+    directory = trial.state_directory()
+    with trial.case() as case:
+        engine = ModelledEngine(
+            lambda: engine_of(trial.subject.create(directory)), case.history.append
+        )
+        try:
+            engine.open()
+            run(trial, engine)
+            engine.close()
+        except MismatchError as exc:
+            case.add(*exc.args)
+        finally:
+            history = [*case.history]
+            engine.abandon()
+            case.history[:] = history
+
+
+def numbered(rng: Random, count: int, value_bytes: int = 8) -> dict[bytes, bytes]:
+    """Return rows with random values, not in key order."""
+    return {b"row %d" % number: rng.randbytes(value_bytes) for number in range(count)}
+
+
+def _random_changes(rng: Random, keys: Sequence[bytes], count: int) -> Changes:
+    sizes = (None, None, 0, 1, 8, 8, 8, 100, 3000)
+    chosen = zip(rng.sample(keys, count), rng.choices(sizes, k=count), strict=True)
+    return {key: None if size is None else rng.randbytes(size) for key, size in chosen}
+
+
+def _compare_twice(trial: Trial, engine: ModelledEngine, keys: Sequence[bytes]) -> None:
+    """Compare now, and after reopening if the rows survive that."""
+    engine.compare(keys)
+    if trial.subject.survives is not Survives.NOTHING:
+        engine.reopen()
+        engine.compare(keys)
+
+
+def many_writes(trial: Trial, engine: ModelledEngine) -> None:
+    """Put, overwrite and delete a few keys again and again, between flushes and restarts."""
+    rng, keys = trial.rng, [b"key %d" % number for number in range(40)]
+    count = trial.if_fast(trial.effort(1200, 6000, 100_000))
+    for number in range(1, count + 1):
+        changes = _random_changes(rng, keys, rng.choice([1, 1, 2, 5]))
+        key = next(iter(changes))
+        engine.get([key])  # a cache must forget this answer
+        engine.write(changes)
+        engine.get([key])
+        if number % 100 == 0:
+            engine.compare(keys)
+        if number % 500 == 0:
+            engine.flush()
+    for _ in range(trial.effort(3, 12, 100)):
+        _compare_twice(trial, engine, keys)
+        engine.write(_random_changes(rng, keys, 10))
+    engine.write({})  # installing a snapshot may do that
+    engine.write(dict.fromkeys(keys))
+    _compare_twice(trial, engine, keys[:5])
+
+
+def large_writes(trial: Trial, engine: ModelledEngine) -> None:
+    """Write more rows at once than a statement has parameters, and delete most of them at once."""
+    rng = trial.rng
+    rows = numbered(rng, trial.if_fast(trial.effort(34_000, 110_000, 1_100_000)))
+    keys = list(rows)
+    some = [keys[0], keys[-1], *rng.sample(keys, 20)]
+    _write_watched(engine, rows)
+    _compare_twice(trial, engine, some)
+    kept, old = keys[::50], engine.view()
+    _write_watched(engine, dict.fromkeys(keys) | {key: rng.randbytes(8) for key in kept})
+    old.get(some)  # an engine may keep too few old versions
+    old.close()
+    asked = [*kept[:500], *kept[:12], *rng.sample(keys, MOST_KEYS)][:MOST_KEYS]
+    rng.shuffle(asked)
+    engine.get_many(asked)
+    _compare_twice(trial, engine, some)
+
+
+def large_values(trial: Trial, engine: ModelledEngine) -> None:
+    """Write megabytes at once beside an open view; then shrink and delete the values."""
+    engine.write({b"small": b"1"})
+    old = engine.view()
+    most = min(trial.limits.max_value_bytes if trial.is_key_value else 1 << 20, 1 << 20)
+    noise = trial.rng.randbytes(most)
+    keys = [b"large %03d" % number for number in range(trial.effort(12, 80, 600))]
+    _write_watched(engine, {key: key + noise[at:] for at, key in enumerate(keys)})
+    old.scan()
+    engine.compare(keys[:2])
+    engine.write({key: noise[: most >> at] if at < 5 else None for at, key in enumerate(keys)})
+    _compare_twice(trial, engine, keys[:7])
+
+
+def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
+    """Write while another thread tests that the first and the last row change together."""
+    ends, has_ended = [next(iter(rows)), list(rows)[-1]], threading.Event()
+    whole = [[*map(of.get, ends)] for of in (engine.rows, rows)]
+
+    def watch() -> None:
+        while not has_ended.wait(0.0005):
+            with closing(engine.engine.view()) as view:
+                if [*map(view.get, ends)] not in whole:
+                    raise MismatchError("a view during a large write", "all or none", "a part")
+
+    with ThreadPoolExecutor(1) as pool:
+        watching = pool.submit(watch)
+        try:
+            engine.write(rows)
+        finally:
+            has_ended.set()
+        watching.result()
+
+
+def edges(trial: Trial, engine: ModelledEngine) -> None:
+    """Store keys that are alike, and incompressible keys and values of every size."""
+    rng, longest = trial.rng, _longest_key(trial, engine.engine)
+    sizes = [2**power + more for power in range(5, 17) for more in (-1, 0, 1)]
+    stem = b"k" + rng.randbytes(longest - 1)
+    keys = [*_ALIKE, *(stem[:size] for size in sizes), stem, b"\xff" * longest]
+    keys += [stem[:-1] + bytes([stem[-1] ^ 1]), stem[:-1]]
+    keys += [stem[: longest // 2] + bytes([stem[longest // 2] ^ 1]) + stem[longest // 2 + 1 :]]
+    keys = [key for key in dict.fromkeys(keys) if len(key) <= longest]
+    values = [*_MARKERS, *map(rng.randbytes, sizes)]
+    engine.write({bytes([number, 255 - number]): bytes([number]) for number in range(256)})
+    engine.write({key: values[at % len(values)] for at, key in enumerate(keys)})
+    _compare_twice(trial, engine, keys)
+    rng.shuffle(values)
+    changes = {key: values[at % len(values)] if at % 2 else None for at, key in enumerate(keys)}
+    engine.write(changes | {b"never written": None})
+    _compare_twice(trial, engine, keys)
+    with closing(engine.view()) as view:
+        for key in rng.sample(keys, trial.if_fast(len(keys))):
+            view.scan(key, key + b"\0")
+            view.scan(key + b"\0", key + b"\xff")
+
+
+def _longest_key(trial: Trial, engine: Engine) -> int:
+    """Return the size of the longest key that a machine writes."""
+    if not trial.is_key_value:
+        return engine.max_key_bytes or 1 << 16
+    needed = trial.limits.max_key_bytes + ROW_OVERHEAD_BYTES + len(USER)
+    return min(engine.max_key_bytes or needed, needed)
+
+
+def ranges(trial: Trial, engine: ModelledEngine) -> None:
+    """Scan ranges of every kind, over gaps of deleted rows, two at a time, and in held views."""
+    _ranges(trial, engine)
+    held_views(trial, engine)
+
+
+def _ranges(trial: Trial, engine: ModelledEngine) -> None:
+    rng = trial.rng
+    # Wherever a page ends, the next key extends the last one or follows it closely.
+    tails = (b"", b"\0", b"\0\0", b"\1", b"\xff", b"\xff\0", b"\xff\xff")
+    keys = [b"p%03d" % number + tail for number in range(600) for tail in tails]
+    engine.write({key: rng.randbytes(4) for key in [*keys, *_ALIKE]})
+    engine.write(dict.fromkeys(keys[2500:3700]))
+    with closing(engine.view()) as view:
+        for start in keys[: len(tails)]:
+            view.scan(start, None)
+        for _ in range(trial.if_fast(trial.effort(60, 400, 4000))):
+            at = rng.randrange(len(keys) - 300)
+            view.scan(keys[at], keys[at + rng.choice([0, 1, 2, 10, 64, 100, 256])])
+            view.scan(*sorted(rng.sample(_ALIKE[:23], 2)))
+        for start, stop in [(b"b", b"a"), (b"", b""), (b"", b"\1"), (b"\xff" * 10, None)]:
+            view.scan(start, stop)
+        view.scan(keys[2500], keys[3800])
+        outer, expected = iter(view.view.scan(b"", None)), view.between(b"", None)
+        for at in range(0, len(expected) + 700, 700):
+            engine.note("View.scan(continued after other reads of its view)")
+            expect_rows("a row of a continued scan", expected[at : at + 700], islice(outer, 700))
+            view.get([rng.choice(keys)])
+            view.scan(b"a", b"b")
+
+
+def old_views(trial: Trial, engine: ModelledEngine) -> None:
+    """Keep views of several ages open, one of them in a scan, while all rows change."""
+    rng, views = trial.rng, []
+    empty = engine.view()
+    engine.write(numbered(rng, 2500))
+    keys = [*engine.rows, *(b"new %d" % number for number in range(500))]
+    scanned = engine.view()
+    unfinished, expected = iter(scanned.view.scan(b"", None)), scanned.between(b"", None)
+    expect_rows("a row of View.scan()", expected[:10], islice(unfinished, 10))
+    for _ in range(3):
+        engine.write(_random_changes(rng, keys, 1500))
+        twin = engine.view()
+        views.append(engine.view())  # not read before the next write
+        twin.close()
+        for _ in range(trial.if_fast(trial.effort(50, 100, 5000))):
+            engine.write(_random_changes(rng, keys[:20], 2))
+    engine.flush()
+    engine.compare(keys[:20])
+    engine.note("View.scan(continued after later writes)")
+    expect_rows("a row of a continued scan", expected[10:], unfinished)
+    for view in [views[1], empty, scanned, views[2], views[0]]:
+        view.get([*keys[:5], *rng.sample(keys, 20)])
+        view.scan()
+        view.close()
+        engine.write(_random_changes(rng, keys, 50))
+    _compare_twice(trial, engine, keys[:20])
+
+
+def other_threads(trial: Trial, engine: ModelledEngine) -> None:
+    """Make every call from another thread, and hold a view in many threads at once."""
+    rows = numbered(trial.rng, 20)
+    keys, barrier = list(rows), threading.Barrier(_READERS)
+
+    def hold_a_view(_: int) -> None:
+        with closing(engine.engine.view()) as view:
+            with suppress(threading.BrokenBarrierError):
+                barrier.wait(1)  # a pool of connections may make the others wait
+            expect_rows("a row of View.scan()", sorted(rows.items()), view.scan(b"", None))
+
+    with ThreadPoolExecutor(1) as other:
+        other.submit(engine.write, rows).result()
+        other.submit(engine.compare, keys).result()
+        other.submit(engine.flush).result()
+        view = engine.view()
+        engine.write({keys[0]: b"later"})
+        other.submit(engine.get, keys[:1]).result()
+        other.submit(view.scan).result()  # as for a snapshot
+        other.submit(view.close).result()
+        engine.write(rows)
+        engine.note(f"Engine.view(in {_READERS} threads at once)")
+        with ThreadPoolExecutor(_READERS) as readers:
+            list(readers.map(hold_a_view, range(_READERS)))
+        other.submit(engine.close).result()
+
+
+def generation(number: int, count: int) -> Changes:
+    """Return a write that changes every row; odd and even numbers delete different ones."""
+    value = b"%08d" % number
+    return {b"row %05d" % at: None if at % 8 == number % 2 else value for at in range(count)}
+
+
+def expect_generation(what: str, rows: Sequence[tuple[bytes, bytes]], count: int) -> int:
+    """Return the number of the write that some rows show; they must show exactly one."""
+    number = int(rows[0][1]) if rows else 0
+    whole = generation(number, count).items() if number else ()
+    expect_rows(what, [(key, value) for key, value in whole if value is not None], rows)
+    return number
+
+
+def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
+    """Read and flush in threads while large writes change every row."""
+    count, has_ended, raw = 2500, threading.Event(), engine.engine
+    ends = (b"row %05d" % 2, b"row %05d" % (count - 1))
+
+    def scan() -> None:
+        while not has_ended.wait(0.001):
+            with closing(raw.view()) as view:
+                expect_generation("a row of a scan during a write", [*view.scan(b"", None)], count)
+
+    def get() -> None:
+        latest = b"0"
+        while not has_ended.wait(0.0001):
+            for key in ends:
+                value = raw.get(key)
+                if value is None or value < latest:
+                    what = "Engine.get() during a write"
+                    raise MismatchError(what, f"{latest!r} or later", repr(value))
+                latest = value
+
+    engine.write(generation(1, count))
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-4)
+    with ThreadPoolExecutor(4) as pool:
+        calls = [pool.submit(read) for read in (scan, get, get)]
+        try:
+            for number in range(2, trial.effort(8, 40, 400)):
+                if any(call.done() for call in calls[:3]):
+                    break  # a reader has failed
+                if number % 4 == 0:
+                    calls.append(pool.submit(raw.flush))  # one thread is left for these
+                engine.write(generation(number, count))
+        finally:
+            has_ended.set()
+            sys.setswitchinterval(interval_s)
+        for call in calls:
+            call.result()
+    _compare_twice(trial, engine, ends)

@@ -1,0 +1,217 @@
+"""Shared readers beside writers that are busy, stopped and killed; see `SupportsSharedReaders`."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+from dengine_sm.conformance._engine.model import MismatchError, engine_of
+from dengine_sm.conformance._engine.operations import expect_generation, generation
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.fork_server import Process, open_files
+from dengine_sm.conformance._harness.skips import not_bound
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.identity import IDENTITY_FILE
+from dengine_sm.storage.engine import Engine, SharedReader, View, shared_reader_method
+from dengine_sm.storage.store import directory_bytes
+
+_ROWS, _THREADS, _STOPS = 200, 3, 3
+_BLOCKED_S = 2.0
+_OVERWRITES, _VALUE_BYTES = 96, 128 << 10
+
+
+def shared_readers(trial: Trial) -> None:
+    """Run each part on a state of its own, up to the first that finds something."""
+    sample = trial.has_engine and engine_of(trial.subject.create(trial.directory()))
+    if not shared_reader_method(sample):
+        not_bound("the machine has no engine with open_shared_reader")
+    for part in (_without_a_state, _in_one_process, _beside_killed_writers, _lost_views):
+        with trial.case() as case:
+            try:
+                part(case, trial.state_directory())
+            except MismatchError as exc:
+                case.add(*exc.args)
+        if trial.findings:
+            return
+
+
+def _writer(subject: Subject, directory: Path) -> closing[Engine]:
+    engine = engine_of(subject.create(directory))
+    engine.open()
+    return closing(engine)
+
+
+def _reader(subject: Subject, directory: Path) -> closing[SharedReader]:
+    return closing(engine_of(subject.create(directory)).open_shared_reader())
+
+
+def _shown_by(view: View) -> int:
+    return expect_generation("a row of a shared view", [*view.scan(b"", None)], _ROWS)
+
+
+def _latest(source: Engine | SharedReader, least: int, what: str = "a new shared view") -> int:
+    """Return the number of the write that a new view shows."""
+    with closing(source.view()) as view:
+        if (number := _shown_by(view)) < least:
+            raise MismatchError(what, f"write {least} or a later one", f"write {number}")
+    return number
+
+
+def _without_a_state(case: Case, directory: Path) -> None:
+    with suppress(Exception), _reader(case.trial.subject, directory) as reader:
+        reader.view().close()
+    case.history.append("open_shared_reader(in an empty directory)")
+    created = sorted({path.name for path in directory.iterdir()} - {IDENTITY_FILE})
+    case.expect("files that a shared reader creates", [], created)
+
+
+def _in_one_process(case: Case, directory: Path) -> None:
+    """Open and close a writer and readers in either order."""
+    subject, note = case.trial.subject, case.history.append
+    note("open_shared_reader(beside a writer in this process)")
+    with _writer(subject, directory) as writer:
+        writer.write(generation(1, _ROWS))
+        opening = _reader(subject, directory)
+    with opening as reader:
+        for number in (2, 3):
+            note("Engine.open(beside a shared reader in this process)")
+            with _writer(subject, directory) as writer:
+                held = reader.view()
+                writer.write(generation(number, _ROWS))
+                with _reader(subject, directory) as other:
+                    _latest(other, number)
+                _latest(reader, number)
+                note("Engine.close(while a shared view is open)")
+            with closing(held):
+                case.expect("the write that a held shared view shows", number - 1, _shown_by(held))
+        note("Engine.open(after it was closed beside a shared view)")
+        with _writer(subject, directory) as writer:
+            late = reader.view()
+            note("SharedReader.close(while a view is open)")
+            reader.close()
+            with suppress(Exception), closing(late):  # it may raise now, but not crash
+                late.get(b"absent")
+            del late
+            writer.write(generation(_latest(writer, 3, "the writer's state") + 1, _ROWS))
+    case.expect("files that are open after everything was closed", [], open_files(directory))
+
+
+def _write_for_ever(subject: Subject, directory: Path, least: int) -> Iterator[int]:
+    """Yield the number of each write that has returned."""
+    with _writer(subject, directory) as writer:
+        for number in count(_latest(writer, least, "the state of the next writer") + 1):
+            writer.write(generation(number, _ROWS))
+            yield number
+
+
+def _beside_killed_writers(case: Case, directory: Path) -> None:
+    """Read in threads under writes, and through stops, kills and restarts of the writer."""
+    trial, note = case.trial, case.history.append
+    writer = trial.spawn(_write_for_ever, directory, 0)
+    seen = next(writer)
+    note("open_shared_reader(beside a writer in another process)")
+    with _reader(trial.subject, directory) as reader, ThreadPoolExecutor(_THREADS) as pool:
+        for kills_left in reversed(range(trial.effort(3, 8, 200))):
+            note("SharedReader.view(in threads, while another process writes)")
+            with closing(reader.view()) as held:
+                first = _shown_by(held)
+                for _ in range(10):
+                    seen = max([seen, next(writer), *writer.available()])
+                    seen = max(pool.map(_latest, [reader] * _THREADS, [seen] * _THREADS))
+                _read_beside_stops(case, writer, lambda: _latest(reader, first), pool)  # noqa: B023 - called at once
+                note("kill(the writer)")
+                seen = max([seen, *writer.kill()])
+                writer.wait()
+                case.expect("the write that a held shared view shows", first, _shown_by(held))
+            try:
+                seen = _latest(reader, seen, "a shared view after the writer was killed")
+            except MismatchError:
+                raise
+            except Exception:
+                note("  a shared view raises, as it may while no writer runs")
+            if kills_left:
+                note("Engine.open(in a new process, beside the shared reader)")
+                writer = trial.spawn(_write_for_ever, directory, seen)
+                seen = next(writer)
+    note("Engine.open(after the writer was killed, and then the shared reader closed)")
+    with _writer(trial.subject, directory) as engine:
+        _latest(engine, seen, "the state after a shared reader has closed")
+
+
+def _read_beside_stops(
+    case: Case, writer: Process, read: Callable[[], int], pool: ThreadPoolExecutor
+) -> None:
+    """Allow one blocked read: a stop may hit the few instructions that publish a write."""
+    case.history.append("SharedReader.view(while the writer is stopped by SIGSTOP)")
+    blocked = 0
+    for _ in range(_STOPS):
+        writer.available()  # a writer whose pipe is full would not be within a write
+        time.sleep(case.trial.rng.random() * 0.002)
+        os.kill(writer.pid, signal.SIGSTOP)
+        try:
+            time.sleep(0.002)  # the signal takes effect later
+            is_blocked = not wait([reading := pool.submit(read)], _BLOCKED_S).done
+        finally:
+            os.kill(writer.pid, signal.SIGCONT)
+        if (blocked := blocked + is_blocked) > 1:
+            writer.kill()
+            raise MismatchError("a shared view beside a stopped writer", "no wait", "it waits")
+        if not is_blocked:
+            reading.result()
+        wait([reading])
+
+
+def _hold_a_view(subject: Subject, directory: Path) -> Iterator[None]:
+    with _reader(subject, directory) as reader, closing(reader.view()) as view:
+        view.get(b"large")
+        while True:
+            yield
+            time.sleep(1)
+
+
+@contextmanager
+def _reference_counting_only() -> Iterator[None]:
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+def _lost_views(case: Case, directory: Path) -> None:
+    """Compare the growth of the files after a view was lost with the growth before."""
+    trial, note = case.trial, case.history.append
+    values = [trial.rng.randbytes(_VALUE_BYTES) for _ in range(2)]
+
+    def growth_bytes() -> int:
+        before = directory_bytes(directory)
+        for number in range(_OVERWRITES):
+            writer.write({b"large": values[number % 2]})
+        return directory_bytes(directory) - before
+
+    def expect_reuse(what: str) -> None:
+        note(f"Engine.write(one row, {_OVERWRITES} times)")
+        if (grown := growth_bytes()) > most:
+            case.add(f"growth of the files after {what}", f"at most {most} bytes", f"{grown} bytes")
+
+    with _writer(trial.subject, directory) as writer:
+        most = max(growth_bytes(), 0) + _OVERWRITES * _VALUE_BYTES // 3
+        note("kill(a shared reader that holds a view)")
+        next(holder := trial.spawn(_hold_a_view, directory))
+        holder.kill()
+        holder.wait()
+        expect_reuse("a reader was killed")
+        with _reader(trial.subject, directory) as reader, _reference_counting_only():
+            note("SharedReader.view(which is dropped in a scan, without close)")
+            next(iter(reader.view().scan(b"", None)))
+            expect_reuse("a view was dropped")

@@ -1,0 +1,84 @@
+"""A disk without room: writes fail in a process of its own, by a limit on the size of files."""
+
+from __future__ import annotations
+
+import resource
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import StorageError
+
+SIZES = (0, 1.01)
+"""Limits to try: nothing can be written, or the largest file grows by a part of a record."""
+
+Look = tuple[LogId | None, Mapping[str, Any]]
+"""Id and state that a machine shows, without what raises."""
+
+
+@attrs.frozen
+class Failure:
+    """What happened when the disk was full."""
+
+    durable: LogId
+    """The id at the latest `flush` that returned."""
+    call: str
+    """The call that failed; empty if none did."""
+    error: str
+    is_storage_error: bool
+    before: Look
+    after: Look
+
+
+def fill_disk(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], size: float
+) -> Iterator[Any]:
+    """Apply half of the log, then go on while no file can grow beyond a limit.
+
+    Args:
+        subject: the state machine.
+        directory: empty.
+        chunks: the log.
+        size: the limit, as a part of the largest file.
+
+    Yields:
+        The `Failure`. Then, with room again, a `Look` after a new start, and one after the rest of
+        the log.
+    """
+    driver = subject.open(directory)
+    half = (len(chunks) + 1) // 2  # there may be one more, with settings
+    driver.apply_all(chunks[:half])
+    driver.machine.flush()
+    largest = max((path.stat().st_size for path in directory.rglob("*")), default=0)
+    _, most = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (int(largest * size), most))
+    yield _fail(driver, chunks[half:])
+    resource.setrlimit(resource.RLIMIT_FSIZE, (most, most))
+    driver.stop()
+    driver = subject.open(directory)
+    yield driver.look()
+    for chunk in chunks:
+        if chunk.first_index > driver.last_applied().index:
+            driver.apply(chunk)
+    yield driver.look()
+
+
+def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> Failure:
+    before, durable = driver.look(), driver.last_applied()
+    for chunk in chunks:
+        for call in ("apply_chunk", "flush"):
+            try:
+                driver.apply(chunk) if call == "apply_chunk" else driver.machine.flush()
+            except Exception as exc:
+                is_right = isinstance(exc, StorageError)
+                return Failure(durable, call, describe_error(exc), is_right, before, driver.look())
+            before = driver.look()
+        durable = driver.last_applied()
+    return Failure(durable, "", "", True, before, before)

@@ -1,0 +1,80 @@
+"""Processes that work on a machine until they are killed."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+
+import attrs
+
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.fork_server import Process
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+
+_RUNNING: list[Driver] = []
+"""Kept until the process ends, so that no finalizer writes what a machine has held back."""
+
+
+@attrs.frozen
+class Step:
+    """A call that returned."""
+
+    call: str
+    last_applied: LogId
+
+    def __str__(self) -> str:
+        return f"{self.call}() returns, last_applied() is {self.last_applied}"
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether it promises that everything applied is kept."""
+        return self.call in (*Driver.FLUSHES, "stop")
+
+
+def work(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], seed: int
+) -> Iterator[Step]:
+    """Go on with the log where the state ends: apply, flush, take snapshots, stop and start."""
+    rng = random.Random(seed)  # noqa: S311 - no secret
+    driver = subject.open(directory)
+    yield Step("start", driver.last_applied())
+    for chunk in chunks:
+        if chunk.first_index <= driver.last_applied().index:
+            continue
+        driver.apply(chunk)
+        yield Step("apply_chunk", driver.last_applied())
+        match rng.randrange(8):
+            case 0 | 1:
+                driver.machine.flush()
+                yield Step("flush", driver.last_applied())
+            case 2:
+                driver.snapshot(directory.with_name(f"snapshot-{seed}-{chunk.first_index}"))
+            case 3:
+                last = driver.last_applied()
+                driver.stop()
+                yield Step("stop", last)
+                driver.start()
+
+
+def flush_each(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], names: Sequence[str]
+) -> Iterator[Step]:
+    """Apply a chunk for each of some `Driver.FLUSHES`, and call it; the machine is not stopped."""
+    driver = subject.open(directory)
+    for chunk, name in zip(chunks, names, strict=False):
+        driver.apply(chunk)
+        driver.flush(name)
+        yield Step(name, driver.last_applied())
+    _RUNNING.append(driver)
+
+
+def kill_somewhere(process: Process, rng: random.Random) -> list[Step]:
+    """Kill a process after some steps, and a moment; return all steps it had told."""
+    steps = [*islice(process, rng.randrange(12))]
+    time.sleep(rng.random() * 0.002)  # the instant is random, not awaited
+    return [*steps, *process.kill()]

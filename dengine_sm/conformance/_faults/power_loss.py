@@ -1,0 +1,173 @@
+"""Power failures: what a disk would hold if everything that was not synced is lost.
+
+strace stops the process at every sync. The kit then notes what is durable, and lays out what a
+power failure at this instant could leave. Single writes are not followed: data written through
+O_SYNC counts as durable from the next sync of its file on.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import signal
+import stat
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import IO, Any
+
+from dengine_sm._base.platform import IS_LINUX, allow_tracing
+from dengine_sm._base.processes import thread_ids
+from dengine_sm.conformance._faults.kills import Step
+from dengine_sm.conformance._harness.skips import not_tested
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+
+_SYNCS = "fsync,fdatasync"
+_SYNC = re.compile(r" *f(?:data)?sync\(\d+<(.*?)(?: \(deleted\))?>")
+_BLOCK = 4096
+
+
+class _Disk:
+    """What is durable below a directory: names and contents, by inode."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._fds: dict[int, int] = {}
+        """Every inode seen, kept open so that its number is not given to another file."""
+        self._contents: dict[int, bytes] = {}
+        self._names: dict[int, dict[str, int]] = {}
+        self.sync(root)
+
+    def close(self) -> None:
+        for fd in self._fds.values():
+            os.close(fd)
+
+    def _inode(self, path: Path) -> int:
+        fd = os.open(path, os.O_RDONLY)
+        inode = os.fstat(fd).st_ino
+        if self._fds.setdefault(inode, fd) != fd:
+            os.close(fd)
+        return inode
+
+    def _entries(self, directory: Path) -> dict[str, int]:
+        return {path.name: self._inode(path) for path in directory.iterdir()}
+
+    def sync(self, path: Path) -> None:
+        """Note that a file's content, or a directory's entries, are durable from now on."""
+        if path.is_dir():
+            self._names[self._inode(path)] = self._entries(path)
+        elif path.exists():
+            self._contents[self._inode(path)] = path.read_bytes()
+
+    def leave(self, target: Path, rng: random.Random | None = None) -> Path:
+        """Lay out what a power failure leaves: only what is durable, or by chance some more."""
+        self._leave(self._inode(self._root), self._root, target, rng)
+        return target
+
+    def _leave(self, inode: int, live: Path, target: Path, rng: random.Random | None) -> None:
+        if not stat.S_ISDIR(os.fstat(self._fds[inode]).st_mode):
+            content = self._contents.get(inode, b"")
+            if rng:
+                present = os.pread(self._fds[inode], 1 << 30, 0)
+                content = _mix(content, present, rng)
+            target.write_bytes(content)
+            return
+        target.mkdir()
+        names = self._names.get(inode, {})
+        if rng and live.is_dir() and rng.random() < 0.5:
+            names = self._entries(live)
+        for name, child in names.items():
+            self._leave(child, live / name, target / name, rng)
+
+
+def _mix(durable: bytes, present: bytes, rng: random.Random) -> bytes:
+    """Return a file of which some blocks were written back in time, and others not."""
+    size = rng.choice([len(durable), len(present)])
+    mixed = bytearray()
+    for at in range(0, size, _BLOCK):
+        block = rng.choice([durable, present])[at : min(at + _BLOCK, size)]
+        mixed += block.ljust(min(_BLOCK, size - at), b"\0")
+    return bytes(mixed)
+
+
+def fail_power(
+    trial: Trial, work: Callable[..., Iterator[Step]], *args: Any
+) -> Iterator[tuple[str, Path, list[Step]]]:
+    """Run `work(subject, directory, *args)`, and let the power fail at each sync.
+
+    Yields:
+        What happened, a directory with what is left, and the steps that had returned by then.
+    """
+    if not IS_LINUX:
+        not_tested("syncs are followed with strace", "run the kit on Linux")
+    directory = Path(os.path.realpath(trial.directory())) / "state"
+    directory.mkdir()
+    process = trial.spawn(_work_traced, directory, work, *args)
+    next(process)
+    with closing(_Disk(directory)) as disk, _trace(process.pid) as log:
+        steps: list[Step] = []
+        try:
+            for path in _syncs(log, process.pid):
+                steps += process.available()
+                for rng in (None, trial.rng):
+                    left = trial.directory() / "state"
+                    yield f"power fails while {path.name} is synced", disk.leave(left, rng), steps
+                    trial.retire_copy(left)
+                disk.sync(path)
+            steps += process.available()
+            yield "power fails", disk.leave(trial.directory() / "state"), steps
+        finally:
+            process.kill()
+
+
+def _work_traced(
+    subject: Subject, directory: Path, work: Callable[..., Iterator[Step]], *args: Any
+) -> Iterator[Step | None]:
+    """Work on a log when the kit says that strace is there."""
+    allow_tracing()
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    yield None
+    signal.sigwait([signal.SIGUSR1])
+    yield from work(subject, directory, *args)
+
+
+@contextmanager
+def _trace(pid: int) -> Iterator[IO[str]]:
+    """Stop a process that waits for it at every sync; yield what strace writes."""
+    reader, writer = os.pipe()
+    command = ["strace", "-f", "-y", "-p", str(pid), "-o", f"/dev/fd/{writer}"]
+    command += ["-e", f"trace={_SYNCS}"]
+    command += ["-e", f"inject={_SYNCS}:retval=0:signal=SIGSTOP"]  # nothing is really synced
+    with open(reader, errors="replace") as log:
+        try:
+            strace = subprocess.Popen(command, pass_fds=[writer], stderr=writer)  # noqa: S603 - our own command
+        except OSError as exc:
+            not_tested(f"syncs are followed with strace: {exc}", "install strace")
+        finally:
+            os.close(writer)
+        with strace:
+            if not (line := log.readline()).endswith(" attached\n"):
+                not_tested(f"strace cannot follow syncs here: {line}", "allow ptrace")
+            os.kill(pid, signal.SIGUSR1)
+            yield log
+
+
+def _syncs(log: IO[str], pid: int) -> Iterator[Path]:
+    """Yield what is synced, while all threads are stopped; several may sync at once."""
+    synced: list[Path] = []
+    stopped: set[str] = set()
+    for line in log:
+        thread, _, event = line.partition(" ")
+        if found := _SYNC.match(event):
+            synced.append(Path(found[1]))
+        elif "stopped by SIGSTOP" in event:
+            stopped.add(thread)
+        elif "+++" in event and thread == str(pid):
+            return
+        if stopped and stopped.issuperset(map(str, thread_ids(pid))):
+            yield from synced
+            synced, stopped = [], set()
+            os.kill(pid, signal.SIGCONT)

@@ -1,0 +1,1 @@
+"""Hostile commands, which the kit derives from a workload's own."""

@@ -1,0 +1,78 @@
+"""Commands of a workload in states that accept them, as material for other commands."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm.conformance._fuzz.mutations import Field, fields_of
+from dengine_sm.conformance._harness.case import Case, Chunks
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._harness.trial import Trial
+
+_HISTORIES = 16
+_LENGTH = 24
+_MOST_VERBS = 16
+
+
+@attrs.frozen
+class Example:
+    """A field of a command, and the commands that came before."""
+
+    earlier: Sequence[bytes]
+    command: bytes
+    field: Field
+    is_accepted: bool
+
+
+def at_once(*chunks: Sequence[bytes]) -> Chunks:
+    """Return chunks of commands between which no time passes."""
+    return [[(command, 0) for command in chunk] for chunk in chunks if chunk]
+
+
+def find_examples(trial: Trial) -> list[Example]:
+    """Return each field of each kind of command; accepted commands and outer fields come first."""
+    rng = random.Random(trial.seed)  # noqa: S311 - no secret
+    runs: list[tuple[Sequence[bytes], bytes, bool]] = []
+    for _ in range(_HISTORIES):
+        commands = rng.choices(trial.commands, k=_LENGTH)
+        with Case(trial, trial.with_settings(at_once(commands))) as case:  # others report errors
+            driver = case.open()
+            results = [result for chunk in case.chunks for result in driver.apply(chunk)]
+            for at, result in enumerate(results[-_LENGTH:]):
+                runs.append((commands[:at], commands[at], result.succeeded))
+    rng.shuffle(runs)
+    runs.sort(key=lambda run: not run[2])
+
+    fields = {command: fields_of(command) for _, command, _ in runs}
+    labels = {command: _labels(command, fields[command]) for command in fields}
+    counts = Counter(label for command in labels for label in labels[command])
+    # The kit cannot tell which field is the verb: any frequent value may be it.
+    verbs = dict(counts.most_common(_MOST_VERBS))
+    seen: set[Any] = set()
+    ranked = []
+    for earlier, command, is_accepted in runs:
+        kinds = [None, *(label for label in labels[command] if label in verbs)]
+        for field in fields[command]:
+            if new := {(kind, field.path) for kind in kinds} - seen:
+                seen |= new
+                rank = not is_accepted, field.form == "raw", len(field.path)
+                ranked.append((rank, Example(earlier, command, field, is_accepted)))
+    return [example for _, example in sorted(ranked, key=lambda pair: pair[0])]
+
+
+def _labels(command: bytes, fields: Sequence[Field]) -> list[Any]:
+    """Return the parts of a command that may name its kind."""
+    if not fields or fields[0].form in ("word", "raw"):
+        return [command[:3] if command[:3].isalpha() else command[:1]]
+    outer = [field for field in fields if len(field.path) == 2]
+    return [
+        (field.path, repr(field.value))
+        for field in outer
+        if isinstance(field.value, str) or field.path[1] in (0, "op", "type")
+    ]

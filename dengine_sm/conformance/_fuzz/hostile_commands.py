@@ -1,0 +1,125 @@
+"""Hostile commands, and what rejected commands leave in a machine's memory (APPLY-5)."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from itertools import chain
+
+from dengine_sm.conformance._fuzz.divergence import explain
+from dengine_sm.conformance._fuzz.example_commands import at_once
+from dengine_sm.conformance._fuzz.mutations import FIXED, fields_of, truncations
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.replicas import Replicas, expect_same
+from dengine_sm.conformance._harness.trial import Trial
+
+_DAY_MS = 24 * 3600 * 1000
+_FOLLOWING = 14
+"""Commands of the workload that meet what a hostile one has left."""
+
+
+def attack_each_field(trial: Trial) -> None:
+    """Give each field each hostile value, in a state that accepts the original command."""
+    examples = [one for one in trial.examples if one.field.form != "raw"]
+    examples = examples[: trial.effort(32, 200, 3000)]
+    examples += [one for one in trial.examples if one.field.form == "raw"]  # with few mutants
+    queue = deque((one.earlier, one.command, deque(one.field.mutants())) for one in examples)
+    commands = {one.command: one.earlier for one in examples}
+    queue += [(earlier, one, deque(truncations(one))) for one, earlier in commands.items()]
+    queue.appendleft((trial.commands[:8], trial.commands[0], deque(FIXED)))
+    # The fields take turns, so that one that accepts anything does not use up the runs.
+    for _ in range(trial.if_fast(trial.effort(250, 2000, 100_000))):
+        if trial.findings or not queue:
+            break
+        earlier, original, mutants = turn = queue.popleft()
+        with trial.case(at_once(earlier)) as case:
+            _attack(case, original, mutants)
+        trial.discard()
+        if mutants:
+            queue.append(turn)
+
+
+def _attack(case: Case, original: bytes, mutants: deque[bytes]) -> None:
+    """Apply mutants until one is accepted; later ones could overwrite what it has stored."""
+    replicas = Replicas(case)
+    for chunk in case.chunks:
+        replicas.apply(chunk)
+    following = case.trial.rng.choices(case.trial.commands, k=_FOLLOWING)
+    state = replicas.state()
+    while mutants and not case.findings:
+        mutant, is_still = mutants.popleft(), replicas.is_still()
+        (result,) = replicas.propose(mutant)
+        before, state = state, replicas.state()
+        if result.succeeded:
+            replicas.propose(mutant)  # a sum may overflow only now
+            following.append(original)
+            break
+        if is_still:
+            expect_same(case, "state after a rejected entry", before, state)
+    else:
+        following.insert(0, original)  # the most likely to meet a trace of its mutants
+    replicas.renew()
+    for wait_ms, commands in ((1, following[:1]), (0, following[1:8]), (_DAY_MS, following[8:])):
+        if wait_ms:
+            replicas.wait(wait_ms)
+        replicas.propose(*commands)
+        replicas.compare()
+    explain(case, replicas.steps)
+
+
+def attack_within_chunks(trial: Trial) -> None:
+    """Put mutants between valid commands, whose effects a rollback must keep."""
+    if trial.findings:
+        return
+    examples = trial.examples[:100]
+    mutants = [mutant for one in examples for mutant in one.field.mutants()] or FIXED
+    count = trial.if_fast(trial.effort(150, 1500, 30_000))
+    drawn = [trial.rng.choices(one, k=count) for one in (trial.commands, mutants) * 2]
+    with trial.case(at_once(*zip(*drawn, strict=True))) as case:
+        whole, single = case.open(), case.open(name="a machine that gets single entries")
+        for chunk in case.chunks:
+            due = [result for entry in chunk for result in single.apply([entry])]
+            case.expect("results of a chunk with hostile commands", due, whole.apply(chunk))
+            expect_same(case, "the state after that chunk", single.state(), whole.state())
+            if case.findings:
+                break
+
+
+def attack_at_once(trial: Trial) -> None:
+    """Mix hostile commands into one history, for a machine whose parser is the library's."""
+    rng, count = trial.rng, trial.if_fast(trial.effort(150, 3000, 30_000))
+    originals = rng.choices(trial.commands, k=count // 10)
+    mutants = [*chain.from_iterable(map(truncations, originals))]
+    if not trial.logs_effects:  # the arguments of an application are its strategies' to choose
+        fields = chain.from_iterable(map(fields_of, originals))
+        mutants += chain.from_iterable(field.mutants() for field in fields)
+    commands = [*FIXED, *rng.choices(mutants, k=count), *rng.choices(trial.commands, k=count)]
+    rng.shuffle(commands)
+    chunks = [commands[at : at + 50] for at in range(0, len(commands), 50)]
+    _renew_after_rejections(trial, chunks, trial.effort(1, 5, 50))
+
+
+def look_for_traces(trial: Trial) -> None:
+    """Renew replicas after the workload's own rejections, in short histories from the start."""
+    for _ in range(trial.if_fast(trial.effort(16, 120, 3000))):
+        if not trial.findings:
+            commands = trial.rng.choices(trial.commands, k=30)
+            _renew_after_rejections(trial, [[command] for command in commands], 4)
+
+
+def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], most: int) -> None:
+    with trial.case(at_once(*chunks)) as case:
+        replicas = Replicas(case)
+        for chunk in case.chunks:
+            results = replicas.apply(chunk)
+            if most and not all(result.succeeded for result in results):
+                most -= 1
+                replicas.renew()
+            else:
+                replicas.compare()
+            if case.findings:
+                break
+        else:
+            replicas.renew()
+        explain(case, replicas.steps)
+    trial.discard()

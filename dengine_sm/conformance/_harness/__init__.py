@@ -1,0 +1,1 @@
+"""What every check works with: the subject under test, its replicas, and the findings."""

@@ -1,0 +1,272 @@
+"""One history of a check: a log, machines that apply it, and what is due."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.effect_log import Reference
+from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance.workload import Model
+from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome
+from dengine_sm.entries import EntryBlock
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._harness.trial import Trial
+
+Chunks = Sequence[Sequence[tuple[bytes, int]]]
+"""Commands in chunks, each with the milliseconds that pass before it."""
+
+_MOST_CALLS = 30
+"""Lines of a history that are shown."""
+_LONG_GAP = 400
+_FIRST_TIME_MS = 1_700_000_000_000
+_YEAR_MS = 365 * 24 * 3600 * 1000
+
+
+class Case:
+    """One history: a log in chunks, machines that apply it, and what was found.
+
+    A context manager, which closes the machines and turns an exception into a finding.
+
+    Args:
+        trial: has the machine.
+        chunks: the commands; or another case, to use its log again.
+    """
+
+    def __init__(self, trial: Trial, chunks: Chunks | Case) -> None:
+        self.trial = trial
+        self.findings: list[Finding] = []
+        self.history: list[str] = []
+        self.answers: list[tuple[Entry, ApplyResult | None]] = []
+        """If the machine logs effects: each command, and its result unless it was refused."""
+        self.chunks: list[EntryBlock] = []
+        self._commands: dict[bytes, bytes | None] = {}
+        """For an effect, the command that caused it."""
+        self._drivers: list[Driver] = []
+        if isinstance(chunks, Case):
+            self.chunks, self._commands = chunks.chunks, chunks._commands
+        elif chunks and trial.logs_effects:
+            with self:
+                self._evaluate(_blocks(chunks))
+        else:
+            self.chunks += _blocks(chunks)
+        self.log: list[Entry] = list(itertools.chain.from_iterable(self.chunks))
+        self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
+        """Indices between chunks."""
+        self.due = Oracle(self._new_model, self.log)
+
+    def _evaluate(self, chunks: Iterable[EntryBlock]) -> None:
+        """Run the commands once, and take the entries that they cause as the log."""
+        driver, new_model = self.open(), self.trial.workload.model
+        model = new_model() if new_model else None
+        with closing(Reference(driver, self.trial.directory())) as reference:
+            for chunk in chunks:
+                start = len(reference.entries)
+                self.history.append("evaluate(commands)")
+                for command in chunk:
+                    self.note_command(command)
+                    count, result = len(reference.entries), reference.evaluate(command)
+                    self.answers.append((command, result))
+                    *others, last = (entry.data for entry in reference.entries[count:])
+                    self._commands |= {**dict.fromkeys(others), last: command.data}
+                    if model and result:
+                        observed = result.outcome, result.value
+                        self.expect("result of a command", model.apply(command), observed)
+                if model:
+                    due, state = model.state(), driver.state()
+                    self.expect("the state", due, {name: state.get(name) for name in due})
+                self.chunks.append(EntryBlock.of(reference.entries[start:]))
+        self.history = []
+
+    def note_command(self, command: Entry) -> None:
+        """Add a command that is evaluated to the history."""
+        words = self._words(command.data)
+        self.history.append(f"  at {command.elapsed_ms} ms: {words}")
+
+    def describe(self, data: bytes) -> str:
+        """Return an entry in readable words; an effect as its command."""
+        command = self._commands.get(data, data)
+        if command is None:
+            return "an entry of the evaluator"
+        words = self._words(command)
+        return words if command == data else f"the effect of {words}"
+
+    def _words(self, command: bytes) -> str:
+        with suppress(Exception):  # the workload need not know hostile commands
+            return shown(self.trial.workload.describe(command))
+        return shown(command)
+
+    def __enter__(self) -> Case:
+        return self
+
+    def __exit__(
+        self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
+    ) -> bool:
+        if isinstance(error, Exception):
+            call = next((line for line in reversed(self.history) if line[0] != " "), "the machine")
+            is_elsewhere = isinstance(error, ProcessFailedError)
+            observed = str(error) if is_elsewhere else describe_error(error)
+            self.add(f"{call.partition('(')[0]} fails", "no exception", observed)
+        for driver in self._drivers:
+            with suppress(Exception):  # a broken machine may not stop; its check says so
+                driver.close()
+        self._drivers = []
+        return isinstance(error, Exception)
+
+    def open(self, directory: Path | None = None, *, start: bool = True, name: str = "") -> Driver:
+        """Construct a machine, and start it.
+
+        Args:
+            directory: a new one, unless given.
+            start: whether to start it.
+            name: tells it from others in the history.
+        """
+        driver = self._construct(directory)
+        driver.describe = self.describe
+        prefix = f"{name}: " if name else ""
+        driver.note = lambda line: self.history.append(line if line[0] == " " else prefix + line)
+        if start:
+            driver.start()
+        return driver
+
+    def close(self, driver: Driver) -> None:
+        """Stop a machine for good, before the case ends."""
+        self._drivers.remove(driver)
+        driver.note("stop()")
+        driver.close()
+
+    def _construct(self, directory: Path | None = None) -> Driver:
+        driver = self.trial.subject.open(self.trial.state_directory(directory), start=False)
+        self._drivers.append(driver)
+        return driver
+
+    def _new_model(self) -> Model:
+        if self.trial.workload.model and not self.trial.logs_effects:
+            return self.trial.workload.model()
+        driver = self._construct()
+        driver.start()
+        return _OneByOne(driver)
+
+    def add(self, what: str, expected: str, observed: str) -> None:
+        """Note a finding, with the calls that led to it."""
+        history = self.history[-_MOST_CALLS:]
+        if len(history) < len(self.history):
+            history.insert(0, f"({len(self.history) - _MOST_CALLS} earlier lines)")
+        self.findings.append(Finding(what, expected, observed, tuple(history)))
+
+    def expect(self, what: str, expected: Any, observed: Any) -> None:
+        """Note a finding if two values differ; the check goes on."""
+        if expected != observed:
+            self.add(what, shown(expected), shown(observed))
+
+    def expect_results(self, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
+        """Compare the results of entries with those that are due."""
+        for entry, result in zip(entries, results, strict=False):
+            outcome, value = self.due.result(entry.index)
+            expected = ApplyResult(entry.index, outcome, value)
+            self.expect("result of an entry", expected, result)
+
+    def expect_state(self, what: str, driver: Driver, last: LogId | None = None) -> None:
+        """Compare a machine's state with the one due at its `last_applied()`.
+
+        Args:
+            what: names the state in a finding.
+            driver: of the machine.
+            last: what `last_applied()` must be, if that is known.
+        """
+        observed = driver.last_applied()
+        if last is not None:
+            self.expect(f"last_applied() of {what}", last, observed)
+        self.expect_state_at(what, observed, driver.state())
+
+    def expect_state_at(self, what: str, last: LogId | None, state: Mapping[str, Any]) -> None:
+        """Compare what reads have shown with the state due at an id, if there is one."""
+        if last is None:
+            return
+        if last != self.id_at(last.index):
+            self.expect(f"last_applied() of {what}", "the id of an entry in the log", str(last))
+            return
+        due = self.due.state(last.index)
+        wrong = [name for name in state if name not in due or due[name] != state[name]]
+        if wrong:
+            expected, observed = (
+                "\n".join(f"{name} = {shown(of.get(name))}" for name in wrong)
+                for of in (due, state)
+            )
+            self.add(f"{what}, compared at its last_applied()", expected, observed)
+
+    def id_at(self, index: int) -> LogId | None:
+        """Return the id of an entry; None if the log has no such index."""
+        if not 0 < index <= len(self.log):
+            return None if index else LogId.ZERO
+        return LogId(self.log[index - 1].term, index)
+
+
+class Oracle:
+    """The results and states that are due."""
+
+    def __init__(self, new_model: Callable[[], Model], log: Sequence[Entry]) -> None:
+        self._new_model = new_model
+        self._log = log
+        self._model: Model | None = None
+        self._applied = 0
+        self._results: dict[int, tuple[Outcome, bytes | None]] = {}
+        self._states: dict[int, Mapping[str, Any]] = {}
+
+    def result(self, index: int) -> tuple[Outcome, bytes | None]:
+        """Return outcome and value of an entry."""
+        if index not in self._results:
+            self.state(index)
+        return self._results[index]
+
+    def state(self, index: int) -> Mapping[str, Any]:
+        """Return what each read shows after an entry."""
+        if index not in self._states:
+            if self._model is None or index < self._applied:
+                self._model, self._applied = self._new_model(), 0
+            # Single entries would take quadratic time on a machine that copies its large state.
+            while isinstance(self._model, _OneByOne) and index - self._applied > _LONG_GAP:
+                entries = self._log[self._applied : self._applied + 100]
+                for result in self._model.driver.apply(entries):
+                    self._results[result.index] = result.outcome, result.value
+                self._applied += len(entries)
+            for entry in self._log[self._applied : index]:
+                self._results[entry.index] = self._model.apply(entry)
+            self._applied = index
+            self._states[index] = self._model.state()
+        return self._states[index]
+
+
+@attrs.frozen
+class _OneByOne:
+    """The model for a workload without one: another machine, which gets single entries."""
+
+    driver: Driver
+
+    def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
+        (result,) = self.driver.apply([entry])
+        return result.outcome, result.value
+
+    def state(self) -> Mapping[str, Any]:
+        return self.driver.state()
+
+
+def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:
+    """Return chunks as a node hands them on; terms rise, and wall clocks jump."""
+    index, elapsed_ms = 1, 1
+    for number, chunk in enumerate(chunks):
+        times = []
+        for _, wait_ms in chunk:
+            elapsed_ms += wait_ms
+            times.append((_FIRST_TIME_MS + number // 4 * _YEAR_MS + elapsed_ms, elapsed_ms))
+        yield EntryBlock(index, 1 + number // 3, times, [command for command, _ in chunk])
+        index += len(chunk)

@@ -1,0 +1,91 @@
+"""Turns commands into log entries, for a machine that logs effects (`SupportsEvaluation`).
+
+The commands run once, on a reference machine. The machines under test only apply the entries.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.contract import ApplyResult, Entry, Evaluator
+from dengine_sm.errors import CorruptionError
+
+
+class Reference:
+    """The `EvaluationHost` of a lone node, whose log is a list.
+
+    Args:
+        driver: of a started machine.
+        directory: stands for the node's data directory.
+    """
+
+    node = ""
+    max_entry_bytes = 1 << 20
+
+    def __init__(self, driver: Driver, directory: Path) -> None:
+        self.directory = directory
+        self.entries: list[Entry] = []
+        """All that were appended."""
+        self._driver = driver
+        self._like: Entry
+        self._evaluator: Evaluator | None = None
+
+    def evaluate(self, command: Entry) -> ApplyResult | None:
+        """Commit a command in its term and at its times; return None if it is refused.
+
+        At least one entry is appended. A refused command is appended unchanged, as a malformed one.
+        """
+        self._like = command
+        return self._driver.run(self._evaluate(command.data))
+
+    async def _evaluate(self, command: bytes) -> ApplyResult | None:
+        count = len(self.entries)
+        if self._evaluator is None:
+            self._evaluator = self._driver.machine.open_evaluator(self)
+            await self._evaluator.start()
+        try:
+            request = self._evaluator.parse(command)
+        except TypeError:
+            await self.append(command)
+            return None
+        outcome: ApplyResult | Exception = (await self._evaluator.commit([request]))[0]
+        if isinstance(outcome, Exception):
+            raise outcome
+        if len(self.entries) == count:
+            await self.append(b"")
+        return outcome
+
+    def close(self) -> None:
+        """Close the evaluator."""
+        if self._evaluator is not None:
+            self._evaluator.close()
+
+    # What the evaluator calls
+
+    def machine(self) -> Any:
+        """Return the reference machine."""
+        return self._driver.machine
+
+    def stamp(self) -> tuple[int, int]:
+        """Return the times of the command."""
+        return self._like.time_ms, self._like.elapsed_ms
+
+    async def append(self, entry: bytes) -> ApplyResult:
+        """Apply an entry, and keep it."""
+        index = self._driver.last_applied().index + 1
+        self.entries.append(Entry(index, self._like.term, *self.stamp(), entry))
+        result: ApplyResult = (await self.machine().apply_chunk(self.entries[-1:]))[0]
+        return result
+
+    def is_rebuilding(self) -> bool:
+        """Return False: the machine is never replaced."""
+        return False
+
+    async def wait_applied(self, index: int) -> None:
+        """Return at once: `append` has applied every entry."""
+
+    async def repair(self, damage: CorruptionError, machine: Any) -> None:
+        """Raise the damage: the kit has caused none."""
+        raise damage

@@ -1,0 +1,180 @@
+"""Processes that can be killed: a fork server that has loaded the backend.
+
+A check runs a generator function in a process of its own, and gets what it yields.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
+from typing import Any, NoReturn
+
+from dengine_sm._base.platform import open_paths
+from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.subject import Subject
+
+_TIMEOUT_S = 60.0
+
+
+class ProcessFailedError(Exception):
+    """A function in another process raised, or the process died; the text says which."""
+
+
+class Process:
+    """A running generator function. Iterating gives what it yields, until it returns."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        try:
+            self.pid: int = connection.recv()
+        except (EOFError, ConnectionError):
+            raise ProcessFailedError("no process began; its error is in the output") from None
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        """Return the next value.
+
+        Raises:
+            ProcessFailedError: the function raised, the process died, or nothing came for a minute.
+        """
+        try:
+            if not self.connection.poll(_TIMEOUT_S):
+                self.kill()
+                raise ProcessFailedError(f"still busy after {_TIMEOUT_S:g} s")
+            kind, value = self.connection.recv()
+        except (EOFError, ConnectionError):
+            self.connection.close()
+            raise ProcessFailedError("the process died") from None
+        if kind == "yielded":
+            return value
+        with suppress(EOFError, ConnectionError):
+            self.connection.recv()  # returns when the process has ended
+        self.connection.close()
+        if kind == "raised":
+            raise ProcessFailedError(value)
+        raise StopIteration
+
+    def available(self) -> list[Any]:
+        """Return what has been yielded by now."""
+        values = []
+        while not self.connection.closed and self.connection.poll():
+            with suppress(StopIteration):
+                values.append(next(self))
+        return values
+
+    def kill(self) -> list[Any]:
+        """Kill the process; return the yielded values that were not read yet."""
+        rest = []
+        if not self.connection.closed:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+            with suppress(ProcessFailedError):
+                for value in self:
+                    rest.append(value)
+        return rest
+
+    def wait(self) -> None:
+        """Return when an ended process has released its locks; its connection closes earlier."""
+        end_s = time.monotonic() + _TIMEOUT_S
+        with suppress(ProcessLookupError, PermissionError):
+            while time.monotonic() < end_s:
+                os.kill(self.pid, 0)
+                time.sleep(0.001)
+
+
+def open_files(directory: Path) -> list[str]:
+    """Return the files below a directory that this process has open."""
+    real = directory.resolve()  # the temporary directory of macOS is below a link
+    return sorted(path for path in open_paths().values() if Path(path).is_relative_to(real))
+
+
+class ForkServer:
+    """A process that has loaded the subject, and forks in milliseconds.
+
+    Its hash seed and time zone differ from those of this process, for DET-1.
+
+    Args:
+        load: returns the subject there.
+    """
+
+    def __init__(self, load: Callable[[], Subject]) -> None:
+        self._control, theirs = socket.socketpair()
+        code = f"from {__name__} import serve; serve({theirs.fileno()})"
+        environment = {
+            "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
+            "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1",
+            "TZ": "Pacific/Kiritimati",
+        }
+        with theirs:
+            self._server = subprocess.Popen(  # noqa: S603 - our own interpreter
+                [sys.executable, "-P", "-c", code],
+                pass_fds=[theirs.fileno()],
+                env=os.environ | environment,
+                stdin=subprocess.DEVNULL,
+            )
+        with Connection(os.dup(self._control.fileno())) as connection:
+            connection.send(load)
+
+    def start(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
+        """Run `function(subject, *args)` in a new process."""
+        ours, theirs = Pipe()
+        with suppress(ConnectionError):  # the server has died, which `Process` reports
+            with theirs:
+                socket.send_fds(self._control, [b"f"], [theirs.fileno()])
+                self._control.recv(1)  # macOS may lose a socket that is closed in transit
+            ours.send((function, args))
+        return Process(ours)
+
+    def close(self) -> None:
+        """End the server; the processes that it started run on until their connections close."""
+        self._control.close()
+        self._server.kill()  # it may still be loading
+        self._server.wait()
+
+
+def serve(fd: int) -> NoReturn:
+    """Load the subject, and fork for each connection until the kit closes the socket."""
+    control = socket.socket(fileno=fd)
+    with Connection(os.dup(fd)) as connection:
+        subject = connection.recv()()
+    importlib.import_module(
+        "dengine_sm.conformance._suite"
+    )  # has the functions that will be called
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them
+    gc.freeze()  # a collection would copy all memory into each process
+    while True:
+        message, fds, _, _ = socket.recv_fds(control, 1, 1)
+        if not message:
+            os._exit(0)  # at once: nothing is left to do
+        control.send(b"a")
+        if os.fork() == 0:
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            control.close()
+            _work(subject, Connection(fds[0]))
+            os._exit(0)
+        os.close(fds[0])
+
+
+def _work(subject: Subject, connection: Connection) -> None:
+    connection.send(os.getpid())
+    function, args = connection.recv()
+    try:
+        for value in function(subject, *args):
+            connection.send(("yielded", value))
+        connection.send(("returned", None))
+    except ConnectionError:
+        pass  # the kit has heard enough
+    except BaseException as exc:
+        connection.send(("raised", describe_error(exc)))

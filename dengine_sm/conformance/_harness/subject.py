@@ -1,0 +1,71 @@
+"""The state machine under test, and how another process finds it."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._key_value.workload import READS
+from dengine_sm.conformance.workload import Workload
+from dengine_sm.contract import StateMachine, Survives
+from dengine_sm.plugins import Backend, find, structure_options
+
+
+@attrs.frozen(eq=False)
+class Subject:
+    """The state machine under test."""
+
+    create: Callable[[Path], StateMachine]
+    """Constructs a machine on a directory."""
+    survives: Survives
+    workload: Workload | None = None
+    """None for a key-value machine."""
+    load: Callable[[], Subject] | None = None
+    """Picklable; returns the same subject in another process. None if that is impossible."""
+
+    def open(self, directory: Path, *, start: bool = True) -> Driver:
+        """Construct a machine, and start it."""
+        driver = Driver(self.create(directory), self.workload.reads if self.workload else READS)
+        if start:
+            driver.start()
+        return driver
+
+
+def installed_subject(name: str, options: Mapping[str, Any]) -> Subject:
+    """Return the subject for an installed backend."""
+    backend = find(Backend, name)
+    structured = structure_options(backend, dict(options))
+    workload: Any = backend.workload
+    return Subject(
+        lambda directory: backend.create(directory, structured),
+        backend.survives,
+        workload() if callable(workload) else workload,
+        partial(installed_subject, name, options),
+    )
+
+
+def subject_of_class(cls: Any, create: Callable[[Path], StateMachine]) -> Subject:
+    """Return the subject for a subclass of `StateMachineTests`, whose fixture gave `create`."""
+    fixture = inspect.unwrap(cls.open_state_machine)
+    load = None
+    if list(inspect.signature(fixture).parameters) == ["self"] and "<" not in cls.__qualname__:
+        file = inspect.getfile(cls)
+        load = partial(_subject_of_class_named, cls.__module__, file, cls.__qualname__)
+    return Subject(create, Survives(cls.survives), cls.workload, load)
+
+
+def _subject_of_class_named(module: str, file: str, name: str) -> Subject:
+    # pytest imports test files under names that sys.path may not lead to.
+    sys.path.insert(0, str(Path(file).parents[module.count(".")]))
+    cls: Any = importlib.import_module(module)
+    for part in name.split("."):
+        cls = getattr(cls, part)
+    return subject_of_class(cls, inspect.unwrap(cls.open_state_machine)(cls()))

@@ -1,0 +1,372 @@
+"""What a check works with: the machine under test, histories for it, and what was found."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+import random
+import shutil
+import time
+import timeit
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import attrs
+import hypothesis
+import pytest
+from hypothesis import HealthCheck, Phase
+from hypothesis import strategies as st
+from hypothesis.errors import Flaky
+from hypothesis.strategies import SearchStrategy
+
+from dengine_sm.conformance._engine.model import engine_of
+from dengine_sm.conformance._fuzz.example_commands import Example, at_once, find_examples
+from dengine_sm.conformance._harness.case import Case, Chunks
+from dengine_sm.conformance._harness.findings import Finding, failure_text
+from dengine_sm.conformance._harness.fork_server import ForkServer, Process
+from dengine_sm.conformance._harness.skips import not_bound, not_tested
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._key_value.workload import key_value_workload
+from dengine_sm.conformance._scale.large_states import Growth, find_growth
+from dengine_sm.conformance.workload import Workload
+from dengine_sm.contract import Survives
+from dengine_sm.kv import Configure, KeyValueStateMachine, Limits, MemoryEngine, decode_command
+
+T = TypeVar("T")
+
+_WAITS_MS = st.sampled_from([0, 0, 0, 1, 9, 10, 1000, 3_600_000])
+_MOST_FINDINGS = 10
+_SMALL_BYTES = 4096
+_SLOW_READ_S = 0.002
+
+
+class Trial:
+    """One run of a check.
+
+    Args:
+        subject: the state machine.
+        profile: how hard to try: `quick`, `standard` or `deep`.
+        root: an empty directory.
+        seed: chooses histories and instants.
+        server: returns the fork server that has called a function.
+    """
+
+    def __init__(
+        self,
+        subject: Subject,
+        profile: str,
+        root: Path,
+        seed: int | str = 0,
+        server: Callable[..., ForkServer] = ForkServer,
+    ) -> None:
+        self.subject = subject
+        self.workload = subject.workload or key_value_workload()
+        self.is_key_value = subject.workload is None
+        self.profile = profile
+        self.rng = random.Random(seed)  # noqa: S311 - no secret
+        self.shrinking_s = 2.0
+        """Time to look for a shorter history, for each finding."""
+        self.findings: dict[str, Finding] = {}
+        self.reproduce = ""
+        """Command that repeats the check."""
+        self.properties: list[tuple[str, object]] = []
+        """What pytest reports with the test."""
+        self.seed = seed
+        self._root = root
+        self._numbers = itertools.count(1)
+        self._server = server
+        self._processes: list[Process] = []
+        self._states: set[Path] = set()
+
+    def effort(self, quick: int, standard: int, deep: int) -> int:
+        """Return the number for the profile."""
+        return {"quick": quick, "standard": standard, "deep": deep}[self.profile]
+
+    def if_fast(self, count: int) -> int:
+        """Return a number of calls; a fifth of it for a slow machine, to end in time."""
+        return max(count // 5, 1) if self._is_slow else count
+
+    @functools.cached_property
+    def _is_slow(self) -> bool:
+        """Whether even the fastest of some reads takes as long as over a network."""
+        with Case(self, ()) as case:
+            driver = case.open()
+            seconds = min(timeit.repeat(driver.state, number=1, repeat=5))
+            return seconds > _SLOW_READ_S * len(driver.reads)
+        return False  # it does not start, which the check will say
+
+    @functools.cached_property
+    def has_engine(self) -> bool:
+        """Whether the machine has a storage engine to test; an application's default is none."""
+        with Case(self, ()) as case:
+            engine = engine_of(case.open(start=False).machine)
+            return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
+        return False  # it cannot be constructed, which the check will say
+
+    @functools.cached_property
+    def is_only_an_engine(self) -> bool:
+        """Whether all but the engine is the library's, so that tests of the engine say the most."""
+        with Case(self, ()) as case:
+            machine = case.open(start=False).machine
+            return type(machine) is KeyValueStateMachine and self.is_key_value and self.has_engine
+        return False  # it cannot be constructed, which the check will say
+
+    def directory(self) -> Path:
+        """Return a new, empty directory."""
+        directory = self._root / str(next(self._numbers))
+        directory.mkdir()
+        return directory
+
+    def state_directory(self, directory: Path | None = None) -> Path:
+        """Return a directory, by default a new one, whose state `discard` will destroy."""
+        directory = directory or self.directory()
+        self._states.add(directory)
+        return directory
+
+    def retire_copy(self, directory: Path) -> None:
+        """Free most of the space of a copied state.
+
+        Its small files stay until `discard`: they may name tables that the original still uses.
+        """
+        for path in list(directory.rglob("*")):
+            if path.is_file() and path.stat().st_size > _SMALL_BYTES:
+                path.unlink()
+
+    def discard(self) -> None:
+        """Destroy every state, also what it has on a database server, and remove all files."""
+        while self._states:
+            with suppress(Exception):  # the machine may be broken, or its files damaged
+                machine = self.subject.create(self._states.pop())
+                if destroy := getattr(machine, "destroy_state", None):
+                    destroy()
+        for path in self._root.iterdir():
+            shutil.rmtree(path, ignore_errors=True)
+
+    @property
+    def load(self) -> Callable[[], Subject]:
+        """Returns the subject in another process; the check is skipped if that is impossible."""
+        if self.subject.load is None:
+            not_tested(
+                "another process cannot call open_state_machine",
+                "put the class at module level, and let the fixture ask for no other fixtures",
+            )
+        return self.subject.load
+
+    def spawn(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
+        """Run `function(subject, *args)` in another process, which ends with the check.
+
+        Each argument that is a path is the directory of a state.
+        """
+        self._states.update(one for one in args if isinstance(one, Path))
+        process = self._server(self.load).start(function, *args)
+        self._processes.append(process)
+        return process
+
+    def end_processes(self) -> None:
+        """Kill what still runs."""
+        for process in self._processes:
+            process.kill()
+
+    @contextmanager
+    def case(self, chunks: Chunks | Case = ()) -> Iterator[Case]:
+        """Yield one history, and keep what is found; given a case, its log is used again."""
+        with Case(self, chunks if isinstance(chunks, Case) else self.with_settings(chunks)) as case:
+            yield case
+        for finding in case.findings:
+            self.findings.setdefault(finding.what, finding)
+
+    def sample(self, entries: int) -> Chunks:
+        """Return a long history of random commands."""
+        chunks = []
+        for chunk in itertools.cycle(_sample(self.workload, self.seed)):
+            chunks.append(chunk[:entries])
+            entries -= len(chunk)
+            if entries <= 0:
+                break
+        return chunks
+
+    def large_sample(self, entries: int) -> Chunks:
+        """Return a history that leaves as many items as it has entries, if the state can grow."""
+        if self.growth is None:
+            return self.sample(entries)
+        commands = self.growth.commands(entries)
+        chunks = (commands[at : at + 100] for at in range(0, entries, 100))
+        return at_once(self.growth.earlier, *chunks)
+
+    @functools.cached_property
+    def commands(self) -> list[bytes]:
+        """Some hundred commands of the workload."""
+        drawn = [command for chunk in _sample(self.workload, self.seed) for command, _ in chunk]
+        if self.is_key_value or self.logs_effects:
+            return drawn
+        return drawn + _varied(self.workload, self.seed)
+
+    @functools.cached_property
+    def examples(self) -> list[Example]:
+        """The fields of those commands."""
+        return find_examples(self)
+
+    @functools.cached_property
+    def growth(self) -> Growth | None:
+        """How to build a large state; None if no way is known."""
+        return find_growth(self)
+
+    def explore(
+        self, run: Callable[[Case], None], commands: SearchStrategy[bytes] | None = None
+    ) -> None:
+        """Run a function over random histories; keep the shortest for each kind of finding."""
+        commands = self.workload.commands if commands is None else commands
+        while len(self.findings) < _MOST_FINDINGS and (finding := self._search(run, commands)):
+            self.findings[finding.what] = finding
+
+    def _search(
+        self, run: Callable[[Case], None], commands: SearchStrategy[bytes]
+    ) -> Finding | None:
+        """Return something that was not found yet, with the shortest history that shows it."""
+        shortest: Finding | None = None
+        end_s = math.inf
+
+        def attempt(chunks: Chunks) -> None:
+            nonlocal shortest, end_s
+            if time.monotonic() > end_s:
+                raise _ShortEnoughError
+            with Case(self, self.with_settings(chunks)) as case:
+                run(case)
+            self.discard()
+            for finding in case.findings:
+                if finding.what not in self.findings and (
+                    shortest is None or finding.what == shortest.what
+                ):
+                    shortest = finding
+                    end_s = min(end_s, time.monotonic() + self.shrinking_s)
+                    raise _FoundError
+
+        count = self.if_fast(self.effort(10, 40 if self.is_only_an_engine else 80, 2000))
+        with suppress(_FoundError):
+            for chunks in _drawn(commands, count, self.seed):
+                attempt(chunks)
+        if shortest:  # hypothesis draws the same histories again, and shrinks this one
+            end_s = math.inf
+            with suppress(_FoundError, _ShortEnoughError, Flaky):
+                for_each(_histories(commands), count, self.seed, attempt)
+        return shortest
+
+    def with_settings(self, chunks: Chunks) -> Chunks:
+        """Return a history that begins as a node's log does."""
+        return [*self._settings, *chunks]
+
+    @property
+    def limits(self) -> Limits:
+        """Return what a key-value machine accepts."""
+        for chunk in self._settings:
+            match decode_command(chunk[0][0]):
+                case Configure() as limits:
+                    return Limits(*attrs.astuple(limits))
+        return Limits()
+
+    @functools.cached_property
+    def logs_effects(self) -> bool:
+        """Whether the machine evaluates commands, and logs what they change."""
+        with Case(self, ()) as case:
+            return callable(getattr(case.open(start=False).machine, "open_evaluator", None))
+        return False  # it cannot be constructed, which the check will say
+
+    @functools.cached_property
+    def _settings(self) -> Chunks:
+        """The command that a node commits first, if the machine asks for one."""
+        with Case(self, ()) as case:
+            machine = case.open().machine
+            command = machine.settings_command("") if hasattr(machine, "settings_command") else None
+            return [] if command is None else [[(command, 0)]]
+        return []  # it does not start, which the check will say
+
+
+def _histories(commands: SearchStrategy[bytes]) -> SearchStrategy[Chunks]:
+    entries = st.tuples(commands, _WAITS_MS)
+    return st.lists(st.lists(entries, min_size=1, max_size=12), min_size=1, max_size=12)
+
+
+def for_each(
+    strategy: SearchStrategy[T], count: int, seed: int | str, function: Callable[[T], None]
+) -> None:
+    """Call a function with random values; if it raises, again with simpler ones."""
+    settings = hypothesis.settings(
+        max_examples=count,
+        database=None,
+        deadline=None,
+        phases=[Phase.generate, Phase.shrink],
+        suppress_health_check=list(HealthCheck),
+    )
+
+    @hypothesis.seed(seed)
+    @settings
+    @hypothesis.given(strategy)
+    def run(value: T) -> None:
+        function(value)
+
+    run()
+
+
+@functools.lru_cache(maxsize=16)
+def _drawn(commands: SearchStrategy[bytes], count: int, seed: int | str) -> list[Chunks]:
+    """Draw histories, once for all checks: hypothesis takes its time."""
+    drawn: list[Chunks] = []
+    for_each(_histories(commands), count, seed, drawn.append)
+    return drawn
+
+
+def _sample(workload: Workload, seed: int | str) -> Chunks:
+    return [chunk for history in _drawn(workload.commands, 20, seed) for chunk in history]
+
+
+@functools.lru_cache(maxsize=8)
+def _varied(workload: Workload, seed: int | str) -> list[bytes]:
+    """Draw single commands: within one history, hypothesis repeats a few kinds."""
+    drawn: list[bytes] = []
+    for_each(workload.commands, 200, seed, drawn.append)
+    return drawn
+
+
+class _FoundError(Exception):
+    """Ends an example that shows something new; hypothesis looks for a shorter one."""
+
+
+class _ShortEnoughError(BaseException):
+    """Ends the search for a shorter example: hypothesis catches no `BaseException`."""
+
+
+def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]:
+    """Make a method the check of a clause, which fails with everything that it found.
+
+    Args:
+        clause: its id, or a promise of its own.
+        needs: what the state must survive for the clause to bind the machine.
+    """
+
+    def decorate(function: Callable[[Any, Trial], None]) -> Callable[..., None]:
+        @functools.wraps(function)
+        def test(self: Any, trial: Trial) -> None:
+            order = list(Survives)
+            if order.index(trial.subject.survives) < order.index(needs):
+                not_bound(f"the state is declared to survive {trial.subject.survives.value}")
+            try:
+                function(self, trial)
+            except pytest.skip.Exception:
+                if not trial.findings:
+                    raise
+            finally:
+                trial.end_processes()
+                trial.discard()
+            if trial.findings:
+                findings = [attrs.asdict(finding) for finding in trial.findings.values()]
+                trial.properties.append(("findings", findings))
+                text = failure_text(clause, trial.findings.values(), trial.reproduce)
+                pytest.fail(text, pytrace=False)
+
+        test.clause = clause  # type: ignore[attr-defined]  # read by the fixture `trial`
+        return test
+
+    return decorate

@@ -1,0 +1,1 @@
+"""The workload and the reference model for key-value machines."""

@@ -1,0 +1,114 @@
+"""The check of STORE-11: two logs on the same servers, one's name a prefix of the other's."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from dengine_sm.conformance._log_store.records import Written, compare_records
+from dengine_sm.conformance._log_store.rest import chunks_of
+from dengine_sm.conformance._log_store.trial import (
+    Connection,
+    StoreTrial,
+    Violation,
+    expect,
+    place_of,
+    require,
+    until,
+)
+from dengine_sm.errors import DEngineError
+from dengine_sm.log.store import Member, Place
+
+
+class _Log:
+    """A log, and what it must have. Both logs use the same keys and names of nodes."""
+
+    def __init__(self, trial: StoreTrial, connection: Connection) -> None:
+        self.trial, self.connection, self.name = trial, connection, connection.name
+        self.start, self.manifest, self.version = Place(), b"", 0
+        self.written: Written = {}
+        self.blobs: list[tuple[Any, bytes]] = []
+        self.calls: dict[int, tuple[int, str, bytes, Place]] = {}
+
+    async def fill(self, keys: list[int]) -> None:
+        connection, data = self.connection, self.name.encode()
+        self.calls = {}
+        for key in keys:
+            call = key, "log", b"%s %d" % (data, key), self.start
+            position = await connection.call("append", *call)
+            holds = position not in self.written
+            require("position for a key that another log has", holds, "an unused one", position)
+            self.calls[position], self.written[position] = call, call[1:3]
+        for number in range(3):
+            chunks = [data, b"%d" % number]
+            reference = await connection.write_blob(partial(chunks_of, chunks))
+            self.blobs.append((reference, b"".join(chunks)))
+        self.manifest = b"%s %d" % (data, len(self.written))
+        version = (await connection.call("read_manifest"))[1]
+        await connection.call("swap_manifest", self.manifest, version)
+        self.version = (await connection.call("read_manifest"))[1]
+
+    async def trim(self) -> None:
+        last = (await self.connection.read_to(max(self.written), self.start))[-1]
+        await self.connection.call("trim", last.position)
+        await self.connection.call("trim_blobs", self.blobs[-1][0])
+        self.start, self.written, self.blobs, self.calls = place_of(last), {}, self.blobs[-1:], {}
+
+    async def compare(self, when: str) -> None:
+        """Look through a new connection, which has nothing in a cache."""
+        try:
+            other = await self.connection.another()
+            expect(f"the identity {when}", self.connection.identity, other.identity)
+            for position, call in [*self.calls.items()][:1]:
+                expect(f"a repeated append {when}", position, await other.call("append", *call))
+            end = max([await other.call("tail", self.start), *self.written])
+            compare_records(when, self.written, await other.read_to(end, self.start))
+            for reference, data in self.blobs:
+                expect(f"a blob {when}", data, await other.read_blob(reference))
+            manifest = (*await other.call("read_manifest"),)
+            expect(f"the manifest {when}", (self.manifest, self.version), manifest)
+            await other.close()
+        except DEngineError as exc:
+            raise Violation(f"a log {when}", "no error", f"{type(exc).__name__}: {exc}") from exc
+
+    async def announce(self) -> None:
+        await self.connection.call("announce", Member("node", self.name, 0, 1))
+
+    async def addresses(self) -> list[str]:
+        return [one.address for one in await self.connection.call("members")]
+
+
+async def neighbours(trial: StoreTrial) -> None:
+    """STORE-11: each log is made, filled, trimmed and closed beside the other."""
+    # With a digit more, "name" + "12" is also "name1" + "2".
+    stem, keys = trial.new_stem(), [trial.key() for _ in range(36)]
+    long = _Log(trial, *await trial.new_log(1, trial.new_name(stem + "1")))
+    await long.fill(keys[:12])
+    short = _Log(trial, *await trial.new_log(1, trial.new_name(stem)))
+    await short.fill(keys[:24])
+    await long.compare("after another log was made and filled")
+    await short.compare("beside an older log")
+    await short.trim()
+    await long.compare("after another log was trimmed")
+    await short.fill(keys[24:])  # its manifest has had the same versions
+    await long.compare("after another log was filled again")
+    await long.fill(keys[12:])
+    await long.fill([trial.key() for _ in range(12)])  # its trims reach past the other's records
+    await long.trim()
+    await short.compare("after another log was filled and trimmed")
+    await _members(trial, long, short)
+    await long.connection.close()
+    await short.compare("after another log was closed")
+
+
+async def _members(trial: StoreTrial, one: _Log, other: _Log) -> None:
+    async def see_themselves() -> bool:
+        await one.announce()
+        await other.announce()
+        seen = [await one.addresses(), await other.addresses()]
+        for log, addresses in zip((one, other), seen, strict=True):
+            foreign = [address for address in addresses if address != log.name]
+            expect("addresses of another log's nodes in members", [], foreign)
+        return all(seen)
+
+    await until(trial, "a node in members whose name another log has, too", see_themselves)

@@ -1,0 +1,336 @@
+"""The checks of records: STORE-1 to STORE-6."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import zip_longest
+
+from dengine_sm.conformance._log_store.trial import (
+    Connection,
+    StoreTrial,
+    Violation,
+    cancelled,
+    expect,
+    own,
+    place_of,
+    require,
+    together,
+    until,
+)
+from dengine_sm.errors import DataLossError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import Place, Record
+
+_PAUSES_S = (0, 0.0001, 0.0003, 0.001, 0.003, 0.01)
+_FAR = 1000
+"""More barriers than a store adds during a check."""
+_ALIKE_KEYS = (2, 10, 2**31 + 2, 2**32 + 2, 2**53, 2**53 + 1, 2**62 + 2, 2**63 - 2, 2**63 - 3)
+"""Keys that 32 bits or a float would confuse."""
+_ODD_DATA = (
+    b"007",
+    b"null",
+    b" a \r\n",
+    b"a\0\0",
+    b"\\x00'%",
+    b"\xc3",
+    b"\x1f\x8b\x08",
+    b"{}",
+    b"=",
+)
+"""Data that looks like a number, text to trim or escape, or an encoding."""
+
+Written = dict[int, tuple[str, bytes]]
+"""Kind and data, by the position that `append` returned."""
+
+
+async def write_record(
+    writer: Connection, written: Written, data: bytes, kind: str = "log"
+) -> None:
+    """Append with a new key, and note the record."""
+    position, last = await writer.append(data, kind), writer.place.position
+    holds = position > last and position not in written
+    require("position of a new record", holds, f"an unused one after {last}", position)
+    written[position] = kind, data
+
+
+async def _fill(writers: Sequence[Connection], written: Written, count: int) -> None:
+    """Append from all connections at once."""
+
+    async def write(writer: Connection, start: int) -> None:
+        for number in range(start, start + count):
+            await write_record(writer, written, f"{writer.label} {number}".encode())
+
+    await together(write(writer, len(written)) for writer in writers)
+
+
+def compare_records(what: str, written: Written, records: Sequence[Record]) -> None:
+    """Expect exactly the records that were written, and barriers."""
+    observed = {one.position: (one.kind, one.data) for one in own(records)}
+    for position in sorted({*written, *observed}):
+        one, other = written.get(position), observed.get(position)
+        if one != other:
+            raise Violation(f"record {position} {what}", _described(one), _described(other))
+
+
+def _described(record: tuple[str, bytes] | None) -> str:
+    if record is None:
+        return "no such record"
+    kind, data = record
+    size = f"{len(data)} bytes" if isinstance(data, bytes) else "no bytes"
+    return f"{kind!r} with {size}: {data!r}"
+
+
+def _same(what: str, expected: Sequence[Record], observed: Sequence[Record]) -> None:
+    for one, other in zip_longest(expected, observed):
+        expect(what, one, other)
+
+
+async def order(trial: StoreTrial) -> None:
+    """STORE-1: concurrent writers and readers, then unusual records, then reads from anywhere."""
+    first, second, *writers = await trial.new_log(6)
+    written: Written = {}
+
+    async def follow(reader: Connection, is_impatient: bool) -> list[Record]:
+        seen: list[Record] = []
+        while all(one.data != b"end" for one in seen):
+            after = place_of(seen[-1]) if seen else Place()
+            if is_impatient:
+                await cancelled(reader.read(after), trial.random.choice(_PAUSES_S))
+            seen += await until(trial, "the next record", partial(reader.read, after))
+        return seen
+
+    async def write() -> list[Record]:
+        await _fill(writers, written, 15 * trial.scale)
+        await write_record(writers[0], written, b"end")
+        return []
+
+    *followed, _ = await together([follow(first, False), follow(second, True), write()])
+    for key, kind, data in (1, "mark", b""), (2**63 - 1, "state", bytes(range(256))):
+        written[await first.call("append", key, kind, data, first.place)] = kind, data
+    for key, data in zip(_ALIKE_KEYS, _ODD_DATA, strict=True):
+        position = await first.call("append", key, "log", data, first.place)
+        require(f"position for the new key {key}", position not in written, "unused", position)
+        written[position] = "log", data
+    largest = int(min(first.store.max_record_bytes, first.store.max_bytes / 4))
+    await write_record(first, written, trial.random.randbytes(largest))
+    await write_record(second, written, b"\0")
+    records = await (await first.another()).read_to(max(written), Place())
+    compare_records("as it was appended", written, records)
+    for seen in followed:
+        _same("a record, as two readers see it", records[: len(seen)], seen)
+    for one in records:
+        holds = isinstance(one.tag, int) and 1 <= one.tag < 2**63
+        require(f"tag of record {one.position}", holds, "a number in [1, 2**63)", one.tag)
+        holds = isinstance(one.stored_ms, int) and 10**12 < one.stored_ms < 10**13
+        require(f"stored_ms of record {one.position}", holds, "Unix milliseconds", one.stored_ms)
+    for start in trial.random.sample(range(1, len(followed[0]) - 3), 3):
+        for after in place_of(records[start - 1]), Place(start):
+            observed = await second.read_to(start + 3, after)
+            _same(f"a record after {after}", records[start : start + 3], observed)
+    observed = await second.read_to(records[-1].position, place_of(records[-2]))
+    _same("a record, as its writer sees it", records[-1:], observed)
+    expect("records after the last", [], own(await second.read(place_of(records[-1]))))
+
+
+async def idempotence(trial: StoreTrial) -> None:
+    """STORE-2: appends that are repeated at once, late, concurrently, and after a cancellation."""
+    first, *others = connections = await trial.new_log(3)
+    written: Written = {}
+    calls: dict[int, tuple[int, str, bytes, Place]] = {}
+
+    async def repeat(when: str, connection: Connection, position: int) -> None:
+        observed = await connection.call("append", *calls[position])
+        expect(f"position from an append that is repeated {when}", position, observed)
+
+    for number in range(12 * trial.scale):
+        call = trial.key(), "log", b"equal data", first.place
+        if number % 2:
+            await cancelled(first.call("append", *call), _PAUSES_S[number // 2 % len(_PAUSES_S)])
+            await write_record(first, written, b"after a cancelled call")
+        racing = connections if number % 3 == 2 else [first]
+        position, *more = await together(one.call("append", *call) for one in racing)
+        expect("positions from concurrent appends of one key", [position] * len(more), more)
+        require("position for a new key", position not in written, "an unused one", position)
+        calls[position], written[position] = call, call[1:3]
+        await repeat("at once", first, position)
+        await first.read_to(position, first.place)
+    await _fill(others, written, 10)
+    for position in calls:
+        await repeat("after later ones", trial.random.choice(connections), position)
+    compare_records("after repeated appends", written, await first.read_all())
+    await first.call("trim", max(written) - 1)
+    with suppress(PurgedError):
+        await repeat("after its record was trimmed", first, min(calls))
+    later = await first.read_to(await first.tail(), first.place)
+    expect("records from an append that is repeated after a trim", [], own(later))
+
+
+async def durability(trial: StoreTrial) -> None:
+    """STORE-3: the servers are killed during appends, if the subject can; all nodes reconnect."""
+    first, reader, *writers = connections = await trial.new_log(4)
+    written: Written = {}
+
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b"blob"
+
+    for turn in range(min(trial.scale, 3)):
+        await _fill(writers, written, 5)
+        seen = await reader.read_to(max(written), Place())
+        blob, manifest = await first.write_blob(chunks), b"manifest %d" % turn
+        await first.call("swap_manifest", manifest, (await first.call("read_manifest"))[1])
+        call = trial.key(), "log", b"sent twice", first.place
+        written[position := await first.call("append", *call)] = call[1:3]
+        if trial.subject.restart is None:
+            trial.not_tested(
+                "a crash, since the servers were not killed",
+                "inherit from LogStoreTests, and override its fixture restart_servers",
+            )
+        else:
+            await _restart_during_appends(trial.subject.restart, writers, written)
+        await together(one.close() for one in connections)
+        identity = first.identity
+        first, reader, *writers = connections = [await first.another() for _ in connections]
+        expect("identity after a restart", identity, first.identity)
+        records = await reader.read_all()
+        compare_records("after a restart", written, records)
+        _same("a record that was read before a restart", seen, records[: len(seen)])
+        expect("an append repeated after a restart", position, await first.call("append", *call))
+        expect("a blob after a restart", b"blob", await reader.read_blob(blob))
+        expect("the manifest after a restart", manifest, (await reader.call("read_manifest"))[0])
+
+
+async def _restart_during_appends(
+    hook: Callable[[], object], writers: Sequence[Connection], written: Written
+) -> None:
+    async def restart(count: int) -> None:
+        while len(written) < count:  # noqa: ASYNC110 - the others are then in the middle of a call
+            await asyncio.sleep(0)
+        # Not in a thread: a server that is set to end with its parent would end with that thread.
+        if inspect.isawaitable(restarting := hook()):
+            await restarting
+
+    await together([_fill(writers, written, 10), restart(len(written) + 3)])
+
+
+async def tail(trial: StoreTrial) -> None:
+    """STORE-4: `tail` is compared with the highest position that any call had returned."""
+    reader, idle, *writers = await trial.new_log(5)
+    highest, is_done = 0, False
+
+    async def ask(connection: Connection) -> None:
+        nonlocal highest
+        least, observed = max(highest, reader.place.position), await connection.tail()
+        require("tail", observed >= least, f"at least {least}, which a call had returned", observed)
+        highest = max(highest, observed)
+
+    async def write(writer: Connection, asking: Connection, count: int) -> None:
+        nonlocal highest
+        for _ in range(count):
+            position = await writer.append(b"data")
+            highest = max(highest, position)
+            await ask(asking)
+
+    async def write_all() -> None:
+        nonlocal is_done
+        pairs = zip(writers, [*writers[1:], idle], strict=True)
+        await together(write(*pair, 15 * trial.scale) for pair in pairs)
+        is_done = True
+        await idle.append(b"wakes the reader")
+
+    async def follow() -> None:
+        while not is_done:
+            await reader.read(reader.place)
+            await ask(idle)
+
+    await ask(idle)
+    await write(writers[0], idle, 5)
+    await together([write_all(), follow()])
+    await ask(await idle.another())
+    await reader.read_to(highest, reader.place)  # nor may it be past the end
+
+
+async def places(trial: StoreTrial) -> None:
+    """STORE-5: places past the end and with wrong tags, as a node has them after a loss."""
+    (first,) = await trial.new_log(1)
+    await _refused(first, Place(_FAR, 7), "past the end of an empty log")
+    written: Written = {}
+    await _fill([first], written, 5)
+    records = await first.read_all()
+    middle, last = records[2], records[-1]
+    wrong = {
+        "with another tag at the end": Place(last.position, last.tag % 1000 + 1),
+        "with another tag in the middle": Place(middle.position, middle.tag % 1000 + 1),
+        "past the end": Place(last.position + _FAR, last.tag),
+        "past the end, without a tag": Place(last.position + _FAR),
+    }
+    for what, place in wrong.items():
+        await _refused(first, place, what)
+    for place in Place(), place_of(middle), place_of(last), Place(last.position):
+        await first.call("tail", place)
+    for place in wrong.values():
+        other = await first.another()
+        with suppress(DataLossError):  # `append` may leave this to `read`
+            written[await other.call("append", trial.key(), "log", b"", place)] = "log", b""
+        await other.close()
+    compare_records("after appends at wrong places", written, await first.read_all())
+
+
+async def _refused(connection: Connection, place: Place, what: str) -> None:
+    for method in "read", "tail":
+        other = await connection.another()  # a store may stay broken after a loss
+        try:
+            observed = await other.call(method, place)
+        except DataLossError:
+            await other.close()
+        else:
+            raise Violation(f"{method} of a place {what}", "DataLossError", observed)
+
+
+async def trimming(trial: StoreTrial) -> None:
+    """STORE-6: trims of nothing, of a part during appends, and of the whole log."""
+    first, reader, *writers = await trial.new_log(4)
+    written: Written = {}
+    await _fill(writers, written, 10 * trial.scale)
+    await first.call("trim", 0)
+    records = await reader.read_all()
+    compare_records("after trim(0)", written, records)
+    has_deleted = False
+    for share in 0.2, 0.5, 1:
+        kept = records[int(len(records) * share) - 1]
+        for one in writers:
+            one.place = place_of(records[-1])
+        await together([first.call("trim", kept.position), _fill(writers, written, 2)])
+        await first.call("trim", 1)
+        later = {at: one for at, one in written.items() if at > kept.position}
+        observed = await (await first.another()).read_to(max(written), place_of(kept))
+        compare_records(f"after trim({kept.position})", later, observed)
+        for after in Place(), place_of(records[kept.position - 2]):
+            has_deleted |= await is_trimmed(await first.another(), after, records)
+    await reader.read_to(end := await reader.tail(), reader.place)
+    await first.call("trim", end)
+    other = await first.another()
+    for after in Place(), place_of(records[0]), reader.place:
+        position = await other.call("tail", after)
+        require("tail of a log that is all trimmed", position >= end, f"at least {end}", position)
+    other.place, written = reader.place, {}
+    await write_record(other, written, b"after all was trimmed")
+    compare_records(
+        "after all was trimmed", written, await reader.read_to(max(written), reader.place)
+    )
+    if not has_deleted:
+        trial.not_tested("reads of trimmed records", "let trim delete some records of a short log")
+
+
+async def is_trimmed(reader: Connection, after: Place, records: Sequence[Record]) -> bool:
+    """Tell whether the record after a place is trimmed; if not, it must be unchanged."""
+    await reader.call("tail", after)
+    try:
+        observed = await reader.read_to(after.position + 1, after)
+    except PurgedError:
+        return True
+    expect("a record that trim has left", records[after.position], observed[0])
+    return False

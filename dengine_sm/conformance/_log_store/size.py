@@ -1,0 +1,151 @@
+"""The check SIZE: the clauses beyond the pages, batches and windows of a store."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from functools import partial
+
+from dengine_sm.conformance._log_store.records import (
+    Written,
+    compare_records,
+    is_trimmed,
+    write_record,
+)
+from dengine_sm.conformance._log_store.rest import chunks_of, digest
+from dengine_sm.conformance._log_store.trial import (
+    Connection,
+    StoreTrial,
+    expect,
+    place_of,
+    require,
+    together,
+    until,
+)
+from dengine_sm.log.store import Place, Record
+
+_LEAST = 1300
+"""Records, and chunks of a blob; more than 1,024 are left between two trims."""
+_RECORD_BYTES = 1024
+"""More than a store needs for a small record."""
+
+
+class _Effort:
+    """How many to write: `_LEAST`, and those of the profile as far as they fit into its time."""
+
+    def __init__(self, trial: StoreTrial, what: str, room_bytes: float) -> None:
+        self._trial, self._what, self._count = trial, what, 0
+        self._most = int(min(max(_LEAST, 1030 * trial.scale), room_bytes / _RECORD_BYTES))
+        self._end_s = time.monotonic() + min(trial.scale, 30)
+
+    def take(self) -> bool:
+        self._count += 1
+        is_in_time = self._count <= _LEAST or time.monotonic() < self._end_s
+        if self._count <= self._most and is_in_time:
+            return True
+        if self._most < _LEAST:
+            self._trial.not_tested(f"more than {self._most} {self._what}", "raise max_bytes")
+        return False
+
+
+async def size(trial: StoreTrial) -> None:
+    """SIZE: thousands of records and chunks, and a backlog of megabytes."""
+    first, reader, *writers = await trial.new_log(6)
+    await _records(trial, first, reader, writers)
+    await _backlog(trial, first, reader)
+    await _blobs(trial, first, reader)
+
+
+async def _records(
+    trial: StoreTrial, first: Connection, reader: Connection, writers: list[Connection]
+) -> None:
+    written: Written = {}
+    effort = _Effort(trial, "records", first.store.max_bytes / 2)
+    calls: dict[int, tuple[int, str, bytes, Place]] = {}
+    followed: list[Record] = []
+
+    async def append_from_the_start() -> None:
+        call = trial.key(), "log", b"sent twice", Place()
+        position = await first.call("append", *call)
+        calls[position], written[position] = call, call[1:3]
+
+    async def write(writer: Connection) -> None:
+        while effort.take():
+            writer.place = reader.place
+            await write_record(writer, written, b"%s %d" % (writer.label.encode(), len(written)))
+
+    async def write_all() -> None:
+        await append_from_the_start()
+        await together(map(write, writers))
+        await append_from_the_start()  # a search for its duplicate has a long way
+        await write_record(writers[0], written, b"end")
+
+    async def follow() -> None:
+        while all(one.data != b"end" for one in followed[-20:]):
+            followed.extend(await until(trial, "a record", partial(reader.read, reader.place)))
+
+    await together([write_all(), follow()])
+    for connection in first, writers[0]:
+        for position, call in calls.items():
+            what = f"position from an append that is repeated in a log of {len(written)} records"
+            expect(what, position, await connection.call("append", *call))
+    compare_records("for a reader that follows", written, followed)
+    late = await first.another()
+    end = await late.tail()
+    require("tail of a long log", end >= max(written), f"at least {max(written)}", end)
+    records = await late.read_to(end, Place())
+    compare_records("for a reader that catches up", written, records)
+    for kept in records[len(records) // 14], records[-len(records) // 14]:
+        await first.call("trim", kept.position)
+        later = {at: one for at, one in written.items() if at > kept.position}
+        observed = await late.read_to(end, place_of(kept))
+        compare_records(f"after trim({kept.position})", later, observed)
+    # A trim that stops early must not leave a hole, which a reader would skip or wait in.
+    for at in range(0, kept.position, max(kept.position // 8, 1)):
+        other = await first.another()
+        await is_trimmed(other, place_of(records[at - 1]) if at else Place(), records)
+        await other.close()
+    await reader.read_to(end, reader.place)
+
+
+async def _backlog(trial: StoreTrial, writer: Connection, reader: Connection) -> None:
+    """Read more bytes than fit into one answer of most servers."""
+    store, start = writer.store, reader.place
+    total = int(min((5 if trial.scale == 1 else 20) << 20, store.max_bytes / 4))
+    data = trial.random.randbytes(min(store.max_record_bytes, total // 10))
+    written: Written = {}
+    for number in range(total // len(data)):
+        writer.place = Place(max(written)) if written else start
+        await write_record(writer, written, data[number:])
+    compare_records("of a backlog", written, await reader.read_to(max(written), start))
+    await writer.call("trim", max(written))
+
+
+async def _blobs(trial: StoreTrial, writer: Connection, reader: Connection) -> None:
+    effort = _Effort(trial, "chunks", writer.store.max_bytes / 4)
+    chunks: list[bytes] = []
+
+    async def many() -> AsyncIterator[bytes]:
+        for chunk in chunks:  # of an attempt that failed
+            yield chunk
+        while effort.take():
+            chunks.append(trial.random.randbytes(16))
+            yield chunks[-1]
+
+    # With the time of a whole check for the call: each chunk may wait for a sync.
+    with trial.patience(4):
+        large = await writer.write_blob(many)
+        observed = await reader.read_blob(large)
+    expect(f"a blob of {len(chunks)} chunks", digest(b"".join(chunks)), digest(observed))
+    # Their numbers get one more digit. Equal chunks must not share what a trim deletes.
+    small = [[b"equal", b"equal", b"%d" % number] for number in range(11 * min(trial.scale, 10))]
+    references = [await writer.write_blob(partial(chunks_of, one)) for one in small]
+    await writer.call("swap_manifest", b"kept", (await writer.call("read_manifest"))[1])
+    await writer.call("trim_blobs", references[1])
+    for reference, one in zip(references[1:], small[1:], strict=True):
+        expect(
+            "one of many blobs after trim_blobs", b"".join(one), await reader.read_blob(reference)
+        )
+    for reference in large, references[0]:
+        observed = await reader.read_blob(reference)
+        expect("a blob after a trim of many chunks", digest(None), digest(observed))

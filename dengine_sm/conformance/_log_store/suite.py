@@ -1,0 +1,105 @@
+"""A test class with all checks of a store."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+
+from dengine_sm.conformance._harness.findings import failure_text
+from dengine_sm.conformance._harness.reproducing import reproduce, seed_of
+from dengine_sm.conformance._harness.skips import partly_tested
+from dengine_sm.conformance._log_store import isolation, records, rest, size, waiting
+from dengine_sm.conformance._log_store.subject import StoreSubject, shown_options
+from dengine_sm.conformance._log_store.trial import StoreTrial
+from dengine_sm.log.store import LogStore
+
+CHECKS: Mapping[str, Callable[[StoreTrial], Awaitable[None]]] = {
+    "STORE-1": records.order,
+    "STORE-2": records.idempotence,
+    "STORE-3": records.durability,
+    "STORE-4": records.tail,
+    "STORE-5": records.places,
+    "STORE-6": records.trimming,
+    "STORE-7": rest.snapshots,
+    "STORE-8": rest.identity,
+    "STORE-9": rest.members,
+    "STORE-10": waiting.waiting,
+    "STORE-11": isolation.neighbours,
+    "SIZE": size.size,
+    "NODES": rest.nodes,
+}
+
+
+class LogStoreTests:
+    """Checks every promise of a `LogStore`. A subclass overrides `create_store`.
+
+    class TestMyStore(LogStoreTests):
+        @pytest.fixture
+        def create_store(self, tmp_path):
+            return lambda name: MyStore(tmp_path / name)
+    """
+
+    @pytest.fixture
+    def create_store(self) -> Callable[[str], LogStore]:
+        """Return a function that constructs a store for the log of a name, without opening it.
+
+        A name has 18 or 19 lower-case letters and digits. Stores of one name share a log, which
+        does not exist at first. Keep all logs on the same servers. The kit deletes no log.
+        """
+        pytest.fail(
+            "override the fixture create_store: it returns a function that takes the name of a "
+            "log and returns a store",
+            pytrace=False,
+        )
+
+    @pytest.fixture
+    def restart_servers(self) -> Callable[[], object] | None:
+        """Return a function that kills all servers and starts them again, for STORE-3; optional.
+
+        It is called during appends, in the event loop, and may be `async def`.
+        """
+        return None
+
+    @pytest.fixture
+    def store_subject(
+        self, create_store: Callable[[str], LogStore], restart_servers: Callable[[], object] | None
+    ) -> StoreSubject:
+        """Return the store under test."""
+        return StoreSubject(create_store, restart_servers)
+
+    @pytest.mark.parametrize("clause", CHECKS, ids=lambda one: one.lower().replace("-", "_"))
+    def test_clause(
+        self,
+        clause: str,
+        store_subject: StoreSubject,
+        request: pytest.FixtureRequest,
+        tmp_path: Path,
+    ) -> None:
+        """Run the check of a clause."""
+        option = request.config.getoption
+        profile, seed = option("--conformance-profile"), seed_of(request) or 0
+        trial = StoreTrial(store_subject, profile, tmp_path / "nodes", seed)
+        target = []
+        if name := option("--commit-log"):
+            options = shown_options(option("--commit-log-option"))
+            target = ["--log", name, *(f"--option={key}={one}" for key, one in options.items())]
+        command = reproduce(request, target)
+        properties = request.node.user_properties
+        properties += [("clause", clause), ("reproduce", command), ("scratch_logs", trial.names)]
+        findings = trial.run(CHECKS[clause])
+        properties.append(("findings", [attrs.asdict(one) for one in findings]))
+        if findings:
+            pytest.fail(failure_text(clause, findings, command), pytrace=False)
+        for what, remedy in trial.gaps.items():
+            partly_tested(properties, what, remedy)
+        properties.append(("note", "; ".join(f"except {what}" for what in trial.gaps)))
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Refuse to replace the checks: they would pass unseen."""
+        super().__init_subclass__(**kwargs)
+        if "test_clause" in vars(cls):
+            raise TypeError(f"{cls.__qualname__} replaces test_clause; deselect a known failure")

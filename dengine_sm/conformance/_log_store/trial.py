@@ -1,0 +1,350 @@
+"""What the check of a store works with: scratch logs, and connections to them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+from collections import deque
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Sequence,
+)
+from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn, TypeVar
+
+from dengine_sm._base.codec import decode, encode
+from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._log_store.subject import StoreSubject
+from dengine_sm.errors import ConfigError, DataLossError, DEngineError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.patience import PAUSE_S
+from dengine_sm.log.store import Identity, LogStore, Place, Record, StoreUnavailableError
+from dengine_sm.node.preflight import check_store
+
+T = TypeVar("T")
+
+_SCALES = {"quick": 1, "standard": 10, "deep": 100}
+_HISTORY = 12
+
+
+class Violation(Exception):  # noqa: N818 - the store's, not an error of the kit
+    """Ends a check with what was looked at, what was expected, and what was observed."""
+
+
+def expect(what: str, expected: object, observed: object) -> None:
+    """End the check unless two values are equal."""
+    if expected != observed:
+        raise Violation(what, expected, observed)
+
+
+def require(what: str, holds: bool, expected: str, observed: object) -> None:
+    """End the check unless a condition holds."""
+    if not holds:
+        raise Violation(what, expected, observed)
+
+
+def place_of(record: Record) -> Place:
+    """Return the place of a node that has read a record."""
+    return Place(record.position, record.tag)
+
+
+async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run calls concurrently; the first error ends the others."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(call) for call in calls]
+    except ExceptionGroup as errors:
+        first = errors.exceptions[0]
+        raise first from first.__cause__
+    return [task.result() for task in tasks]
+
+
+async def cancelled(call: Awaitable[object], after_s: float) -> None:
+    """Cancel a call, unless it returns first."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(after_s):
+            await call
+
+
+class StoreTrial:
+    """One run of one check.
+
+    Args:
+        subject: the store.
+        profile: how hard to try.
+        directory: for the data of nodes.
+        seed: of keys, data and pauses.
+    """
+
+    timeout_s = 30.0
+    """For one call with its repetitions, or one wait."""
+    busy_share = 0.6
+    """Of a core; a read that uses more while it waits is spinning."""
+
+    def __init__(self, subject: StoreSubject, profile: str, directory: Path, seed: Any = 0) -> None:
+        self.subject, self.scale, self.directory = subject, _SCALES[profile], directory
+        self.random = random.Random(seed)  # noqa: S311 - test data
+        self.refusal_s = 1.0 * self.scale
+        """For how long a call that must fail is watched: a store may first wait for its servers."""
+        self.names: list[str] = []
+        """Of the scratch logs that may have been made."""
+        self.gaps: dict[str, str] = {}
+        """What a check that passed could not see, with the remedies."""
+        self.history: deque[str] = deque(maxlen=_HISTORY)
+        self.cleanup = AsyncExitStack()
+        self._connections = 0
+
+    def run(self, check: Callable[[StoreTrial], Awaitable[None]]) -> list[Finding]:
+        """Run a check, and return what it found, without secrets."""
+        try:
+            asyncio.run(self._run(check))
+        except Violation as exc:
+            fields = exc.args
+        except Exception as exc:
+            fields = "a call", "no error", describe_error(exc)
+        else:
+            return []
+        hide = self.subject.redacted
+        what, expected, observed = (
+            shown(hide(one if isinstance(one, str) else repr(one))) for one in fields
+        )
+        return [Finding(what, expected, observed, [*map(hide, self.history)])]
+
+    async def _run(self, check: Callable[[StoreTrial], Awaitable[None]]) -> None:
+        try:
+            await check(self)
+        except BaseException:
+            with suppress(Exception):  # there is a finding already
+                await self.cleanup.aclose()
+            raise
+        await self.cleanup.aclose()
+
+    def not_tested(self, what: str, remedy: str) -> None:
+        """Note what the check could not see, and what the author must do to have it tested."""
+        self.gaps[what] = remedy
+
+    @contextmanager
+    def patience(self, factor: int) -> Iterator[None]:
+        """Allow calls more time."""
+        usual_s, self.timeout_s = self.timeout_s, self.timeout_s * factor
+        try:
+            yield
+        finally:
+            self.timeout_s = usual_s
+
+    def new_stem(self) -> str:
+        """Return a name that is one character shorter than usual, and begins no log's name."""
+        return _random_name()[:-1]
+
+    def new_name(self, name: str = "") -> str:
+        """Note the name of a scratch log; by default a new one, which any server accepts."""
+        self.names.append(name or _random_name())
+        return self.names[-1]
+
+    def connection(self, name: str) -> Connection:
+        """Return a connection that is not open; it is closed after the check."""
+        self._connections += 1
+        store = self.subject.create(name)
+        check_store(store)
+        self.cleanup.push_async_callback((made := Connection(self, store, name)).close)
+        made.label = f"store{self._connections}"
+        return made
+
+    async def new_log(self, count: int, name: str = "") -> list[Connection]:
+        """Make a scratch log by opening some connections at once; refuse one that is not new."""
+        name = name or self.new_name()
+        connections = [self.connection(name) for _ in range(count)]
+        await together(one.open() for one in connections)
+        if sign := await connections[0].sign_of_use():
+            self.refuse(f"{connections[0].store.name} is not new: it has {sign}")
+        return connections
+
+    def refuse(self, why: str) -> NoReturn:
+        """Stop before a log that may be in use gets damaged."""
+        observed = f"{why}; the kit wrote nothing to it"
+        raise Violation("a scratch log", "a new log for each scratch name", observed)
+
+    def key(self) -> int:
+        """Return a new key for `append`."""
+        return self.random.randrange(2, 2**63 - 1)
+
+
+class Connection:
+    """Calls a store as `SharedLog` does: again and again while it is unavailable."""
+
+    def __init__(self, trial: StoreTrial, store: LogStore, name: str) -> None:
+        self.store, self.name, self.label, self._trial = store, name, "", trial
+        self.identity = Identity("", 0)
+        self.place = Place()
+        """Of the record that was read last."""
+
+    async def _ask(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
+        what, cause, outcome = f"{self.label}.{what}", "no answer", "was cancelled"
+        try:
+            async with asyncio.timeout(self._trial.timeout_s) as limit:
+                while True:
+                    try:
+                        result = await call()
+                    except StoreUnavailableError as exc:
+                        cause = describe_error(exc)
+                        await asyncio.sleep(PAUSE_S)
+                    else:
+                        outcome = f"-> {_brief(result)}"
+                        return result
+        except Exception as exc:
+            if not limit.expired():
+                outcome = f"raised {type(exc).__name__}"
+                raise
+            raise Violation(what, f"an answer within {self._trial.timeout_s:g} s", cause) from None
+        finally:
+            if not what.endswith(".close()"):
+                self._trial.history.append(f"{what} {outcome}")
+
+    async def call(self, method: str, *arguments: Any) -> Any:
+        """Call a method of the store."""
+        what = f"{method}({', '.join(map(_brief, arguments))})"
+        return await self._ask(what, partial(getattr(self.store, method), *arguments))
+
+    async def open(self, identity: str = "") -> Connection:
+        """Open the store, and check its attributes."""
+
+        async def attempt() -> Identity:
+            try:
+                return await self.store.open(identity)
+            except DEngineError:
+                await self.store.close()
+                raise
+
+        self.identity = await self._ask(f"open({identity!r})", attempt)
+        check_store(self.store, is_open=True)
+        return self
+
+    async def close(self) -> None:
+        """Close the store."""
+        await self.call("close")
+
+    async def another(self) -> Connection:
+        """Open one more connection to this log."""
+        return await self._trial.connection(self.name).open(self.identity.text)
+
+    async def sign_of_use(self) -> str:
+        """Return what shows that the log is not new; empty if it is."""
+        if (await self.call("read_manifest"))[0]:
+            return "a manifest"
+        if await self.call("members"):
+            return "nodes"
+        try:
+            return "records" if own(await self.read_all()) else ""
+        except PurgedError:
+            return "trimmed records"
+
+    async def append(self, data: bytes, kind: str = "log") -> int:
+        """Append a record with a new key."""
+        position: int = await self.call("append", self._trial.key(), kind, data, self.place)
+        return position
+
+    async def tail(self) -> int:
+        """Ask for the end of the log."""
+        position: int = await self.call("tail", self.place)
+        return position
+
+    async def read(self, after: Place) -> Sequence[Record]:
+        """Read once, and check the positions."""
+        records: Sequence[Record] = await self.call("read", after)
+        for expected, record in enumerate(records, after.position + 1):
+            expect(f"position of the record after {expected - 1}", expected, record.position)
+        if records:
+            self.place = place_of(records[-1])
+        return records
+
+    async def read_to(self, position: int, after: Place) -> list[Record]:
+        """Return the records after a place, up to and including a position."""
+        found: list[Record] = []
+        while after.position < position:
+            what = f"record {after.position + 1} of {position}"
+            found += await until(self._trial, what, partial(self.read, after))
+            after = place_of(found[-1])
+        return [one for one in found if one.position <= position]
+
+    async def read_all(self) -> list[Record]:
+        """Return the whole log."""
+        return await self.read_to(await self.tail(), Place())
+
+    async def write_blob(self, chunks: Callable[[], AsyncIterator[bytes]]) -> Any:
+        """Write a blob, and return its reference as another node gets it."""
+        reference = await self._ask("write_blob(...)", lambda: self.store.write_blob(chunks()))
+        return decode(encode(reference))
+
+    async def read_blob(self, reference: Any) -> bytes | None:
+        """Return a blob; None if it was trimmed."""
+
+        async def read() -> bytes:
+            async with aclosing(self.store.read_blob(reference)) as chunks:
+                return b"".join([chunk async for chunk in chunks])
+
+        try:
+            return await self._ask(f"read_blob({reference!r})", read)
+        except PurgedError:
+            return None
+
+
+def own(records: Iterable[Record]) -> list[Record]:
+    """Leave out the barriers that a store may add."""
+    return [one for one in records if one.kind != "barrier"]
+
+
+async def until(trial: StoreTrial, what: str, call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until it returns something true."""
+    clock = asyncio.get_running_loop().time
+    deadline_s = clock() + trial.timeout_s
+    while not (result := await call()):
+        require(what, clock() < deadline_s, f"it within {trial.timeout_s:g} s", "nothing")
+        await asyncio.sleep(0.005)
+    return result
+
+
+def probe(subject: StoreSubject) -> list[str]:
+    """Make two scratch logs and write nothing; return their names.
+
+    Raises:
+        ConfigError: the servers refuse, a log is not new, or both names select one log.
+    """
+
+    async def check(trial: StoreTrial) -> None:
+        with suppress(DataLossError):  # a fault of the store, for the checks to report
+            (first,), (second,) = await trial.new_log(1), await trial.new_log(1)
+            if first.identity == second.identity:
+                trial.refuse(f"two scratch names select {first.store.name}")
+
+    trial = StoreTrial(subject, "quick", Path())
+    for finding in trial.run(check):
+        problem = f"{finding.what}: expected {finding.expected}, observed: {finding.observed}"
+        raise ConfigError(f"cannot test this log: {problem}")
+    return trial.names
+
+
+def _random_name() -> str:
+    return f"scratch{secrets.token_hex(6)}"
+
+
+def _brief(value: Any) -> str:
+    if isinstance(value, bytes) and len(value) > 20:
+        return f"<{len(value)} bytes>"
+    if isinstance(value, Place):
+        return f"Place{(*value,)}"
+    if isinstance(value, Sequence) and value and isinstance(value[0], Record):
+        return f"records {value[0].position} to {value[-1].position}"
+    return repr(value) if isinstance(value, int | bytes | Identity | None) else _kind(value)
+
+
+def _kind(value: Any) -> str:
+    """Return a short value in full; cutting a long one could leave half of a secret."""
+    return text if len(text := repr(value)) <= 100 else f"<{type(value).__name__}>"

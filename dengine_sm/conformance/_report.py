@@ -1,0 +1,162 @@
+"""The result of a run over an installed backend or log: in the terminal, as JSON and as a page."""
+
+from __future__ import annotations
+
+import json
+import platform
+from datetime import UTC, datetime
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dengine_sm.config import parse_options
+from dengine_sm.conformance._application.discovery import machine_tests_of, names_a_class
+from dengine_sm.conformance._application.suite import PROMISES
+from dengine_sm.conformance._harness.findings import CLAUSES, STORE_CLAUSES
+from dengine_sm.conformance._harness.skips import NOT_BOUND, NOT_TESTED, TO_TEST
+from dengine_sm.conformance._log_store.subject import shown_options
+from dengine_sm.contract import CONTRACT_VERSION, Survives
+from dengine_sm.errors import ConfigError
+from dengine_sm.plugins import GROUP, Backend, LogBackend, Plug, find, installed, structure_options
+
+OUTCOMES = {
+    "failed": "failed",
+    "skipped": "not tested",
+    "not bound": "does not apply",
+    "passed": "passed",
+}
+"""Of a clause: its name in JSON, and in the terminal and the page."""
+
+
+class Reporter:
+    """Collects the outcome of each clause; registered with pytest for one run."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+        if name := config.getoption("--commit-log"):
+            self._promises = dict(STORE_CLAUSES)
+            facts: dict[str, Any] = {
+                "log": name,
+                "distribution": _distribution(LogBackend, name),
+                "options": shown_options(config.getoption("--commit-log-option")),
+                "scratch_logs": [*config.getoption("--commit-log-made")],
+            }
+        else:
+            name = config.getoption("--state-machine")
+            options = parse_options(config.getoption("--state-machine-option"))
+            distribution, survives = _origin(name, options)
+            self._promises = {**(PROMISES if machine_tests_of(name) else {}), **CLAUSES}
+            facts = {
+                "backend": name,
+                "distribution": distribution,
+                "options": options,
+                "survives": survives.value,
+                "contract_version": CONTRACT_VERSION,
+            }
+        self._name = name
+        self._never_succeeded: list[dict[str, Any]] = []
+        self._apply_rates: list[dict[str, int]] = []
+        self._clauses: dict[str, dict[str, Any]] = {}
+        self._facts = facts | {
+            "profile": config.getoption("--conformance-profile"),
+            "date": datetime.now(UTC).isoformat(timespec="seconds"),
+            "platform": f"Python {platform.python_version()}, {platform.platform()}",
+        }
+
+    def pytest_report_header(self) -> str:
+        """Say what is checked."""
+        if "log" in self._facts:
+            return "log: {log} ({distribution}); profile {profile}".format_map(self._facts)
+        origin = " ({distribution})" if self._facts["distribution"] else ""
+        rest = ", survives {survives}; contract {contract_version}, profile {profile}"
+        return ("state machine: {backend}" + origin + rest).format_map(self._facts)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """Note the outcome of a check."""
+        properties: dict[str, Any] = dict(report.user_properties)
+        clause = str(properties.get("clause", ""))
+        clause = next((name for name in PROMISES if PROMISES[name] == clause), clause)
+        if clause not in self._promises or (report.when != "call" and report.outcome == "passed"):
+            return
+        self._never_succeeded = properties.get("never_succeeded", self._never_succeeded)
+        self._apply_rates = properties.get("apply_rates", self._apply_rates)
+        if "log" in self._facts:
+            self._facts["scratch_logs"] += properties.get("scratch_logs", [])
+        reason = properties.get("note", "")
+        if report.outcome == "skipped" and isinstance(report.longrepr, tuple):
+            reason = report.longrepr[2].removeprefix("Skipped: ")
+        is_bound = not reason.startswith(NOT_BOUND)
+        reason = reason.removeprefix(NOT_BOUND).removeprefix(NOT_TESTED)
+        untested = [value for name, value in report.user_properties if name == "not_tested"]
+        if report.outcome == "skipped" and is_bound:
+            what, _, remedy = reason.partition(TO_TEST)
+            untested.append({"what": what, "remedy": remedy})
+        self._clauses[clause] = {
+            "clause": clause,
+            "promise": self._promises[clause],
+            "outcome": report.outcome if is_bound else "not bound",
+            "seconds": round(report.duration, 2),
+            "reason": reason,
+            "not_tested": untested,
+            "findings": properties.get("findings", []),
+            "reproduce": properties.get("reproduce", ""),
+        }
+
+    def result(self) -> dict[str, Any]:
+        """Return the JSON document."""
+        clauses = [self._clauses[clause] for clause in self._promises if clause in self._clauses]
+        outcomes = {clause["outcome"] for clause in clauses}
+        is_whole = len(clauses) == len(self._promises) and "skipped" not in outcomes
+        verdict = "failed" if "failed" in outcomes else "passed" if is_whole else "incomplete"
+        found = {"verdict": verdict, "clauses": clauses, "never_succeeded": self._never_succeeded}
+        return self._facts | found | {"apply_rates": self._apply_rates}
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        """List the clauses by outcome, and write the files that were asked for."""
+        result = self.result()
+        write = terminalreporter.write_line
+        terminalreporter.section(f"{self._name}: {result['verdict']}")
+        for outcome, label in OUTCOMES.items():
+            by_reason: dict[str, list[str]] = {}
+            for clause in result["clauses"]:
+                if clause["outcome"] == outcome:
+                    by_reason.setdefault(clause["reason"], []).append(clause["clause"])
+            for reason, clauses in by_reason.items():
+                write(f"{label:>14}  {' '.join(clauses)}{f': {reason}' if reason else ''}")
+        if names := result.get("scratch_logs"):
+            write(f"left on the servers, for you to delete: {' '.join(names)}")
+        if path := self._config.getoption("--conformance-json"):
+            Path(path).write_text(json.dumps(result, indent=2) + "\n")
+        if path := self._config.getoption("--conformance-report"):
+            Path(path).write_text(page(result))
+
+
+def _origin(name: str, options: dict[str, Any]) -> tuple[str, Survives]:
+    """Return the distribution of a backend and what its state survives; check the options."""
+    if names_a_class(name):
+        if options:
+            raise ConfigError(f"{name!r} takes no options, observed {', '.join(options)}")
+        return "", Survives.NOTHING
+    backend = find(Backend, name)
+    structure_options(backend, options)
+    return _distribution(Backend, name), backend.survives
+
+
+def _distribution(kind: type[Plug], name: str) -> str:
+    points = [*entry_points(group=GROUP, name=name)]
+    if len(points) == 1:  # no other plugin is imported
+        return f"{dist.name} {dist.version}" if (dist := points[0].dist) else ""
+    # A backend and a log may have one name, and a backend of contract 1 has no entry point.
+    return next((one.distribution for one in installed(kind) if one.name == name and one.plug), "")
+
+
+def page(result: dict[str, Any]) -> str:
+    """Return the result as one HTML page that needs nothing else."""
+    import jinja2
+
+    environment = jinja2.Environment(
+        loader=jinja2.PackageLoader("dengine_sm.conformance"), autoescape=True, trim_blocks=True
+    )
+    return environment.get_template("report.html.j2").render(result, labels=OUTCOMES)

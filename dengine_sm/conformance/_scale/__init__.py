@@ -1,0 +1,1 @@
+"""Checks with large states and large chunks."""

@@ -1,0 +1,126 @@
+"""Commands that build a large state: the workload's, or ones that the kit derives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import attrs
+
+from dengine_sm.conformance._fuzz.example_commands import at_once
+from dengine_sm.conformance._fuzz.mutations import Field
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.kv import Put, encode_command
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._harness.trial import Trial
+
+REMEDY = "give Workload.grow, or Workload.is_bounded if the state cannot grow"
+
+PROBES = 12
+_MOST_FIELDS = 150
+_FIRST = 1000
+"""Added to numbers, which then differ from those of the workload and are equally long."""
+
+
+@attrs.frozen
+class Growth:
+    """A way to add any number of items."""
+
+    command: Callable[[int, str], bytes]
+    """As `Workload.grow`."""
+    earlier: Sequence[bytes] = ()
+    """Commands that must come first."""
+    key: Callable[[int], bytes] | None = None
+    """Returns the key under which `get` finds an item, if that is known."""
+
+    def commands(self, count: int, text: str = "") -> list[bytes]:
+        """Return the commands for a number of items."""
+        return [self.command(number, text) for number in range(count)]
+
+
+def find_growth(trial: Trial) -> Growth | None:
+    """Return how the state grows; by default, by new values in a field of a command."""
+    if trial.is_key_value:
+        return Growth(_put, key=_key)
+    if trial.workload.grow:
+        return Growth(trial.workload.grow)
+    best, most = None, PROBES
+    for growth in _candidates(trial):
+        items, size = measure(trial, growth)
+        if items >= PROBES:
+            return _with_key(trial, growth)
+        if size > most:  # `len()` may count something else, such as lists that get longer
+            best, most = growth, size
+    return best
+
+
+def other_growths(trial: Trial, first: Growth) -> Iterator[Growth]:
+    """Yield ways to fill other tables: they add items although the known ways used their names."""
+    known = [*first.earlier, *first.commands(2 * PROBES)]
+    for growth in _candidates(trial):
+        commands = growth.commands(2 * PROBES)
+        if commands[0] in known:
+            continue
+        items, size = measure(trial, attrs.evolve(growth, earlier=[*growth.earlier, *known]))
+        if items >= PROBES or size >= PROBES * len(_key(0)):
+            yield growth
+            known += commands
+
+
+def _candidates(trial: Trial) -> list[Growth]:
+    if trial.is_key_value or trial.workload.is_bounded or trial.logs_effects:
+        return []
+    examples = [one for one in trial.examples if one.is_accepted and _takes_names(one.field)]
+    return [Growth(partial(_renamed, one.field), one.earlier) for one in examples[:_MOST_FIELDS]]
+
+
+def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
+    """Return what a dozen commands add to `len()` and to a snapshot's bytes; 0 if one fails."""
+    with Case(trial, ()) as outer:  # turns an error of `grow` into no growth, too
+        commands = growth.commands(2 * PROBES, text)
+        # The first dozen may replace a value by a longer one, which is no growth.
+        chunks = at_once([*growth.earlier, *commands[:PROBES]], commands[PROBES:])
+        *first, second = Case(trial, trial.with_settings(chunks)).chunks
+        driver, sizes = outer.open(), []
+        for part in (first, [second]):
+            results = [result for chunk in part for result in driver.apply(chunk)]
+            driver.snapshot(directory := trial.directory() / "snapshot")
+            size = sum(path.stat().st_size for path in directory.iterdir())
+            sizes.append((driver.machine.len(), size))
+        if all(result.succeeded for result in results):
+            return sizes[1][0] - sizes[0][0], sizes[1][1] - sizes[0][1]
+    return 0, 0
+
+
+def _with_key(trial: Trial, growth: Growth) -> Growth:
+    chunks = trial.with_settings(at_once(growth.earlier, growth.commands(1)))
+    with Case(trial, chunks) as case:  # `get` may raise for a key that it does not know
+        driver = case.open()
+        driver.apply_all(case.chunks)
+        if driver.machine.get(_key(0)) is not None and driver.machine.get(_key(1)) is None:
+            return attrs.evolve(growth, key=_key)
+    return growth
+
+
+def _takes_names(field: Field) -> bool:
+    if field.form == "raw":
+        return len(field.value) > 1
+    return type(field.value) in (str, bytes, int)
+
+
+def _key(number: int) -> bytes:
+    return b"k%d" % (_FIRST + number)
+
+
+def _put(number: int, text: str) -> bytes:
+    return encode_command(Put(_key(number), text.encode() or b"%d" % number * 25))
+
+
+def _renamed(field: Field, number: int, text: str) -> bytes:
+    is_number = isinstance(field.value, int) or (field.form == "word" and field.value.isdigit())
+    if is_number or field.form == "raw":
+        return field.holding(_FIRST + number)
+    name = _key(number) + text.encode()
+    return field.holding(name.decode() if isinstance(field.value, str) else name)

@@ -1,0 +1,198 @@
+"""Faults that begin at thousands of items, of chunks, or of entries in one chunk."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._fuzz.example_commands import at_once
+from dengine_sm.conformance._harness.case import Case, Chunks
+from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.replicas import Replicas, expect_same
+from dengine_sm.conformance._harness.skips import partly_tested
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._scale.large_states import REMEDY, Growth, other_growths
+from dengine_sm.contract import ApplyResult, Entry
+from dengine_sm.entries import EntryBlock
+
+_USUAL = 100
+"""Entries in a chunk."""
+
+
+def _count(trial: Trial) -> int:
+    """Return a number of entries beyond the usual sizes of pages, batches and caches."""
+    is_ours = trial.is_key_value or trial.logs_effects
+    return trial.effort(1300 if is_ours else 2600, 12_000, 70_000)
+
+
+def _history(trial: Trial) -> Chunks:
+    """Return a history whose last chunk is very long, and builds a large state if it can."""
+    if growth := trial.growth:
+        return at_once(growth.earlier, growth.commands(_count(trial)))
+    if not trial.workload.is_bounded and not trial.logs_effects:
+        partly_tested(trial.properties, "a large state", REMEDY)
+    return at_once(trial.rng.choices(trial.commands, k=_count(trial)))
+
+
+def _cut(case: Case, size: int, singles: int = 0) -> list[EntryBlock]:
+    """Return the log with its last chunk cut into single entries, then into chunks of a size."""
+    entries = list(case.chunks[-1])
+    parts = [[entry] for entry in entries[:singles]]
+    parts += [entries[at : at + size] for at in range(singles, len(entries), size)]
+    return [*case.chunks[:-1], *map(EntryBlock.of, parts)]
+
+
+def _many_chunks(case: Case) -> list[EntryBlock]:
+    singles = case.trial.effort(1100, 2600, 70_000)
+    # An engine gets as many writes in a test of its own.
+    return _cut(case, 500, case.trial.if_fast(singles) if case.trial.has_engine else singles)
+
+
+def _item_reads(trial: Trial) -> dict[str, Callable[[Any], Any]]:
+    """Return reads of the added items, which those of the workload do not know."""
+    if trial.growth is None or trial.growth.key is None or trial.is_key_value:  # it has scans
+        return {}
+    step = 1 if trial.if_fast(5) == 5 else 37
+    keys = map(trial.growth.key, range(0, _count(trial), step))
+    return {f"get({key!r})": partial(_get, key) for key in keys}
+
+
+def _get(key: bytes, machine: Any) -> Any:
+    return machine.get(key)
+
+
+def _state(trial: Trial, driver: Driver) -> dict[str, Any]:
+    driver.note("a read")
+    reads = _item_reads(trial)
+    return driver.state() | {name: read(driver.machine) for name, read in reads.items()}
+
+
+def cut_a_long_log(trial: Trial) -> None:
+    """Apply a long log in usual chunks, as one, and in very many; report the apply rate."""
+    with trial.case(_history(trial)) as case:
+        usual = case.open()
+        results, lengths = _apply_timed(case, usual)
+        if trial.is_only_an_engine:  # it has had larger and more writes, compared with a dict
+            return
+        state = _state(trial, usual)
+        if trial.workload.model and not trial.logs_effects:
+            case.expect_state("a large state", usual, case.id_at(len(case.log)))
+            case.expect_results(case.log, results)
+        if trial.growth and not trial.is_key_value and not trial.logs_effects:
+            _expect_all_items(case, trial.growth, lengths, state)
+        _expect_whole_scan(case, usual)
+        for name, chunks in (("one long chunk", case.chunks), ("many chunks", _many_chunks(case))):
+            case.history = []
+            driver = case.open()
+            observed = [result for chunk in chunks for result in driver.apply(chunk)]
+            case.expect(f"number of results of {name}", len(results), len(observed))
+            pairs = (pair for pair in zip(results, observed, strict=False) if pair[0] != pair[1])
+            case.expect(f"result of an entry in {name}", *next(pairs, (None, None)))
+            case.expect(f"last_applied() after {name}", usual.last_applied(), driver.last_applied())
+            expect_same(case, f"the state after {name}", state, _state(trial, driver))
+
+
+def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[int]]:
+    """Return all results, and `len()` after each usual chunk of the long part."""
+    chunks, first = _cut(case, _USUAL), len(case.chunks) - 1
+    results = [result for chunk in chunks[:first] for result in driver.apply(chunk)]
+    lengths, rates = [], []
+    for chunk in chunks[first:]:
+        driver.note_chunk(chunk)
+        began = time.perf_counter()
+        results += driver.run(driver.machine.apply_chunk(chunk))
+        rates.append(len(chunk) / (time.perf_counter() - began))
+        lengths.append(driver.machine.len())
+    measured = [  # the median of three chunks
+        {"items": lengths[at], "entries_per_s": round(sorted(rates[at - 1 : at + 2])[1])}
+        for at in (1, len(rates) - 2)
+    ]
+    case.trial.properties.append(("apply_rates", measured))
+    return results, lengths
+
+
+def _expect_all_items(
+    case: Case, growth: Growth, lengths: Sequence[int], state: Mapping[str, Any]
+) -> None:
+    """Expect `len()` to go on rising as it began, and `get` to find what it counts."""
+    trial, step = case.trial, lengths[1] - lengths[0]
+    expected = lengths[0] + step * (len(lengths) - 1)
+    missing = [name for name in _item_reads(trial) if state[name] is None]
+    counts_items = step > 0 and step % _USUAL == 0
+    if counts_items and (trial.workload.grow or lengths[-1] == expected or not missing):
+        case.expect("items of a large state that get() does not find", [], missing)
+        if trial.workload.grow or growth.key:
+            case.expect("len() of a large state", expected, lengths[-1])
+            return
+    if lengths[-1] == lengths[-2] >= _USUAL // 4:  # a cache or a queue may have a capacity
+        what = f"a state of more than {lengths[-1]} items, where len() stopped rising"
+        partly_tested(trial.properties, what, REMEDY)
+
+
+def _expect_whole_scan(case: Case, driver: Driver) -> None:
+    if not hasattr(driver.machine, "scan_prefix"):
+        return
+    driver.note("scan_prefix(b'')")
+    whole = driver.machine.scan_prefix(b"").entries
+    for at in range(len(whole), 0, -700):
+        rest = driver.machine.scan_prefix(b"", start_after=whole[at - 1][0], limit=1100).entries
+        case.expect("a page of a large scan", list(whole[at : at + 1100]), list(rest))
+
+
+def renew_a_large_state(trial: Trial) -> None:
+    """For each table: fill it, install a snapshot and restart, then add to it and change it."""
+    if trial.logs_effects and not trial.growth:
+        return
+    _renew(trial, _history(trial), _item_reads(trial))
+    others = other_growths(trial, trial.growth) if trial.growth else ()
+    for growth in islice(others, trial.effort(4, 8, 32)):
+        if not trial.findings:
+            # Fewer items: the "table" may be one value, which each command rewrites.
+            commands = growth.commands(trial.effort(1100, 2600, 12_000))
+            _renew(trial, at_once(growth.earlier, commands), {})
+
+
+def _renew(trial: Trial, history: Chunks, reads: Mapping[str, Callable[[Any], Any]]) -> None:
+    with trial.case(history) as case:
+        replicas = Replicas(case, reads)
+        for chunk in _cut(case, 500):
+            replicas.apply(chunk)
+        replicas.renew()
+        if not trial.logs_effects:
+            # A repeated command shows whether its item is known, even if no read does.
+            again = [entry.data for entry in case.log[:: -len(case.log) // 200]]
+            replicas.propose(*again)
+            replicas.compare()
+            replicas.propose(*trial.rng.choices(trial.commands, k=60))
+            replicas.compare()
+
+
+def kill_after_many_chunks(trial: Trial) -> None:
+    """Flush a large state that very many chunks have built, kill the process, and start."""
+    with trial.case(_history(trial)) as case:
+        directory = trial.directory()
+        process = trial.spawn(_apply_and_flush, directory, _many_chunks(case))
+        steady = case.open()
+        steady.apply_all(_cut(case, 500))
+        case.history = [f"apply_chunk() of {len(case.log)} entries in many chunks, then flush()"]
+        next(process)
+        process.kill()
+        process.wait()
+        case.history.append("the process is killed")
+        driver = case.open(directory)
+        case.expect("last_applied() of a large state", steady.last_applied(), driver.last_applied())
+        expect_same(case, "a large state", _state(trial, steady), _state(trial, driver))
+
+
+def _apply_and_flush(
+    subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
+) -> Iterator[None]:
+    driver = subject.open(directory)
+    driver.apply_all(chunks)
+    driver.flush()
+    yield

@@ -1,0 +1,126 @@
+"""The kit's main door: a test class with all checks."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+
+from dengine_sm._base.deprecation import loaded
+from dengine_sm.conformance._checks.apply import ApplyChecks
+from dengine_sm.conformance._checks.crash import CrashChecks
+from dengine_sm.conformance._checks.determinism import DeterminismChecks
+from dengine_sm.conformance._checks.read import ReadChecks
+from dengine_sm.conformance._checks.snapshot import SnapshotChecks
+from dengine_sm.conformance._checks.start import StartChecks
+from dengine_sm.conformance._harness.reproducing import reproduce, seed_of
+from dengine_sm.conformance._harness.subject import Subject, subject_of_class
+from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance.workload import Workload
+from dengine_sm.contract import StateMachine, Survives
+
+_SCRATCH_BYTES = 2 << 30
+
+
+class Fixtures:
+    """What checks work with."""
+
+    survives: ClassVar[Survives] = Survives.NOTHING
+    """What the stored state survives, as the backend declares it."""
+    workload: ClassVar[Workload | None] = None
+    """Commands of a machine that is not key-value."""
+
+    @pytest.fixture
+    def open_state_machine(self) -> Callable[[Path], StateMachine]:
+        """Return a function that constructs the machine on a directory, without starting it."""
+        pytest.fail(
+            "override the fixture open_state_machine: it returns a function that takes a directory "
+            "and returns a state machine",
+            pytrace=False,
+        )
+
+    @pytest.fixture
+    def subject(self, open_state_machine: Callable[[Path], StateMachine]) -> Subject:
+        """Return the state machine under test."""
+        return subject_of_class(type(self), open_state_machine)
+
+    def _adapted(self, request: pytest.FixtureRequest, subject: Subject) -> Subject:
+        return subject
+
+    @pytest.fixture
+    def trial(
+        self, request: pytest.FixtureRequest, subject: Subject, conformance_server: Any
+    ) -> Iterator[Trial]:
+        """Return what a check works with."""
+        subject = self._adapted(request, subject)
+        if subject.load:
+            conformance_server(subject.load)  # gets ready while the first checks do without
+        option = request.config.getoption
+        seed = seed_of(request) or 0
+        profile = option("--conformance-profile")
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir=_scratch(profile)) as root:
+            trial = Trial(subject, profile, Path(root), seed, conformance_server)
+            trial.reproduce = _reproduce(request)
+            trial.properties = request.node.user_properties
+            trial.properties += [
+                ("clause", request.function.clause),
+                ("reproduce", trial.reproduce),
+            ]
+            yield trial
+
+
+class StateMachineTests(  # pytest runs the tests of the last class first
+    DeterminismChecks, ReadChecks, SnapshotChecks, CrashChecks, ApplyChecks, StartChecks, Fixtures
+):
+    """Checks every promise of a state machine. A subclass overrides one fixture.
+
+    class TestMyMachine(StateMachineTests):
+        survives = Survives.KILL
+
+        @pytest.fixture
+        def open_state_machine(self):
+            return lambda directory: MyMachine(directory)
+    """
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Refuse to replace a check: it would pass unseen."""
+        super().__init_subclass__(**kwargs)
+        replaced = [check.__name__ for check in CHECKS.values() if check.__name__ in vars(cls)]
+        if replaced:
+            raise TypeError(
+                f"{cls.__qualname__} replaces {', '.join(replaced)}; mark a known failure with "
+                "pytest.mark.xfail in pytest_collection_modifyitems, or deselect it"
+            )
+
+
+CHECKS: Mapping[str, Callable[[Any, Trial], None]] = {
+    check.clause: check
+    for name in dir(StateMachineTests)
+    if hasattr(check := getattr(StateMachineTests, name), "clause")
+}
+"""The check of each clause."""
+
+
+def _scratch(profile: str) -> str | None:
+    """Return a place in memory if it has room, where syncs take no time; None: the usual place.
+
+    Whether a machine syncs what it must is seen by following its calls.
+    """
+    in_memory = "/dev/shm"  # noqa: S108 - a new directory is made there
+    if "TMPDIR" in os.environ or profile == "deep" or not os.access(in_memory, os.W_OK):
+        return None
+    return in_memory if shutil.disk_usage(in_memory).free > _SCRATCH_BYTES else None
+
+
+def _reproduce(request: pytest.FixtureRequest) -> str:
+    name = request.config.getoption("--state-machine")
+    options = [f"--option={one}" for one in request.config.getoption("--state-machine-option")]
+    return reproduce(request, [name, *options] if name else [])
+
+
+loaded(__name__)
