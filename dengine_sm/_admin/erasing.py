@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 
 from dengine_sm.application import Application
-from dengine_sm.application.internal import erasing
+from dengine_sm.application._internal import erasing
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, Put, encode_command

@@ -18,7 +18,7 @@ from typing import Any
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect
 from dengine_sm.application._containers.layout import CONVERTING, NODES, SCHEMA
-from dengine_sm.application._model import migration, offers, schema
+from dengine_sm.application._model import migration, schema, schema_agreement
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Operation
@@ -26,7 +26,7 @@ from dengine_sm.application._model.timers import ROUNDS_DOWN
 from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Progress
-from dengine_sm.application._runtime.evaluation import Answer, Evaluation, logger
+from dengine_sm.application._runtime.executor import Answer, Evaluation, logger
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.application.failures import ConversionFailed, place_of
 from dengine_sm.entries import EntryBlock
@@ -109,7 +109,7 @@ class Replay(Evaluation):
 
     def _hear(self, node: str, version: int, oldest: int = 0) -> None:
         """Go to the newest version that all live nodes have."""
-        nodes = offers.hear(self.rows, node, self.elapsed_ms, {version: b""}, oldest)
+        nodes = schema_agreement.hear(self.rows, node, self.elapsed_ms, {version: b""}, oldest)
         common = min(max(one[1]) for one in nodes.values())
         if common > self._version():
             self.create(common)

@@ -23,17 +23,50 @@ _MOVES = {
     ("_compat.", "_compat."): "tables>old constructors>arguments",
     ("_compat.", "cli."): "flags resume",
     ("_compat.", "kv."): "puts>puts",
+    ("application.", "application."): "internal machine",
     ("application.", "application._containers."): (
-        "layout containers _loans _tree _indexes _selection _table"
+        "layout containers _loans>identity_map _tree>btree _indexes _selection _table"
     ),
-    ("application.", "application._model."): "operations definition schema scope timers _tasks",
+    ("application.", "application._inspect."): "_browse",
+    ("application.", "application._json."): (
+        "_json_reading>reading _json_writing>writing _json_schema>schema"
+    ),
+    ("application.", "application._model."): "operations definition schema scope timers",
     ("application.", "application._runtime."): (
-        "calls evaluation evaluator effects state host watchdog _idempotency _attempts _runner "
-        "_browse"
+        "calls evaluation>executor evaluator>commit_loop effects state host>state_machine "
+        "watchdog _idempotency"
     ),
+    ("application.", "application._tasks."): "_attempts>workers _runner>scheduler",
     ("application.", "application._types."): (
-        "scalars records _shapes _hints _kinds _structures _order _json_reading _json_writing "
-        "_json_schema _pydantic>models _type>base"
+        "scalars records _shapes _hints _kinds _structures _order>sort_keys "
+        "_pydantic>pydantic_support _type>base"
+    ),
+    ("application._containers.", "application._containers."): (
+        "loans>identity_map snapshots>undo tree>btree"
+    ),
+    ("application._model.", "application._model."): (
+        "offers>schema_agreement unstored>attribute_check"
+    ),
+    ("application._runtime.", "application._deploy."): (
+        "rehearsal>dry_run deployer>coordinator plan"
+    ),
+    ("application._runtime.", "application._inspect."): (
+        "flat>tabular stored>schema_reader browse history differences>diff"
+    ),
+    ("application._runtime.", "application._runtime."): (
+        "host>state_machine evaluator>commit_loop evaluation>executor notes>commit_metadata "
+        "earlier>format1 erasing>purge reading>queries watching>read_set"
+    ),
+    ("application._runtime.", "application._tasks."): (
+        "runner>scheduler attempts>workers crashes>crash_loop jobs>admin"
+    ),
+    ("application._types.", "application._json."): (
+        "json_reading>reading json_rules>pydantic_rules json_schema>schema json_text>text "
+        "json_writing>writing exclusions"
+    ),
+    ("application._types.", "application._types."): (
+        "keeping>unknown_fields origins>record_origins order>sort_keys sorting>stored_sort_keys "
+        "exchange>wire_compat models>pydantic_support"
     ),
     ("client.", "_base."): "_loop>bridge",
     ("conformance.", "conformance."): "_stores>_log_store suite report checks stores>_log_store",

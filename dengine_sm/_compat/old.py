@@ -168,7 +168,7 @@ NAMES: dict[str, tuple[Kept, Removed]] = {
 }
 BORROWED = {
     "_base.structuring": "_base.settings Retired retired",  # for the plugins of 0.2.0
-    "application.machine": "application CommandFailed Query Rejected command query",
+    "application._machine": "application CommandFailed Query Rejected command query",
     "application.values": "application._types.values *",
 }
 """Names that a module passed on from another, which is given first. They do not warn."""

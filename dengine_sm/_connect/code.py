@@ -15,7 +15,7 @@ import attrs
 from dengine_sm._base.platform import boot_time_ns
 from dengine_sm._connect.where import Directory
 from dengine_sm.application import Machine
-from dengine_sm.application.internal import offer_of
+from dengine_sm.application._internal import offer_of
 
 _MAIN = ("__main__", "__mp_main__")
 REASONS = ("", "older", "pending")

@@ -20,8 +20,7 @@ from dengine_sm._connect.forwarded import Forwarded, NotLocalError
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.where import Directory, Where, resolve
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
-from dengine_sm.application.failures import InvalidCallError
-from dengine_sm.application.internal import (
+from dengine_sm.application._internal import (
     CURRENT,
     ReadableState,
     ReadSet,
@@ -29,6 +28,7 @@ from dengine_sm.application.internal import (
     decimals,
     own_method,
 )
+from dengine_sm.application.failures import InvalidCallError
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ConfigError

@@ -30,8 +30,8 @@ from dengine_sm._connect.replica import PastReplica, Replica, TooLargeError
 from dengine_sm._connect.tailed import TailedState
 from dengine_sm._connect.where import Directory
 from dengine_sm.application import Machine
+from dengine_sm.application._internal import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
-from dengine_sm.application.internal import ReadableState
 from dengine_sm.errors import (
     ClientError,
     ConfigError,

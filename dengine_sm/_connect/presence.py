@@ -18,7 +18,7 @@ from typing import Any
 from dengine_sm._base.forks import uninherited
 from dengine_sm._base.platform import lock
 from dengine_sm.application import Machine
-from dengine_sm.application.internal import Declarations, declarations_of, offer_of
+from dengine_sm.application._internal import Declarations, declarations_of, offer_of
 from dengine_sm.files import storage_errors
 
 _PREFIX = "process-"

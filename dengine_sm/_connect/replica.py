@@ -21,7 +21,7 @@ from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.moments import Moment
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application import Application, Machine
-from dengine_sm.application.internal import ReadableState
+from dengine_sm.application._internal import ReadableState
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.log.contract import PurgedError

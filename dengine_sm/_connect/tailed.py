@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from dengine_sm.application import Machine
-from dengine_sm.application.internal import Changes, Limits, PatchedView, ReadableState, effects
+from dengine_sm.application._internal import Changes, Limits, PatchedView, ReadableState, effects
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError

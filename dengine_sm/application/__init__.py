@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from dengine_sm.application._containers.selection import Index, Page, Selection
 from dengine_sm.application._containers.table import IndexNotReady, Table, UniqueViolation, table
+from dengine_sm.application._machine import Machine, Part, Timer
 from dengine_sm.application._model.operations import (
     Command,
     Operation,
@@ -36,11 +37,10 @@ from dengine_sm.application._model.tasks import (
     run_tasks,
     task,
 )
-from dengine_sm.application._runtime.host import Application
 from dengine_sm.application._runtime.idempotency import IdempotencyKeyReused
+from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.application._types.hints import StoredAs
 from dengine_sm.application.failures import CommandFailed, Rejected, SchemaError, UnreadableResult
-from dengine_sm.application.machine import Machine, Part, Timer
 
 __all__ = [
     "Application",

@@ -23,10 +23,10 @@ import attrs
 
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.deprecation import adapter
-from dengine_sm.application._types.exchange import fitted
 from dengine_sm.application._types.hints import stored_name
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec, type_of
+from dengine_sm.application._types.wire_compat import fitted
 from dengine_sm.errors import ClientError, ConfigError, DEngineError, NotRunningError
 
 _TRACEBACK_CHARACTERS = 8000

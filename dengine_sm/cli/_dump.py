@@ -16,7 +16,7 @@ from urllib.parse import quote
 from dengine_sm._admin.past import Stretch
 from dengine_sm._admin.past_rows import rows_at
 from dengine_sm.application import Application, Machine
-from dengine_sm.application.internal import browse, stored
+from dengine_sm.application._internal import browse, stored
 from dengine_sm.cli.output import _progress
 from dengine_sm.errors import ClientError, ConfigError, SnapshotError
 from dengine_sm.rpc import unix

@@ -164,7 +164,7 @@ def _of_application(
     stretch: Stretch, scratch: Path, filters: _Filters, report: Callable[[int], object]
 ) -> Iterator[Found]:
     from dengine_sm._admin.past_rows import rows_along
-    from dengine_sm.application.internal import History
+    from dengine_sm.application._internal import History
 
     if filters.key is not None and filters.field is None:
         raise click.UsageError("--key: expected --field as well")

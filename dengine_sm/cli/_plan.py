@@ -22,7 +22,7 @@ from dengine_sm.cli.target import Ask, config_options, json_option, machine_opti
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dengine_sm.application.internal import Plan
+    from dengine_sm.application._internal import Plan
 
 _SHOWN_PROBLEMS = 20
 
@@ -85,7 +85,7 @@ def plan(
 
 def _plan_of(file: Path, machine: Any, scratch: Path, options: dict[str, Any]) -> Plan:
     from dengine_sm._admin.past import InBackup, stretch_of
-    from dengine_sm.application.internal import Limits, plan_of
+    from dengine_sm.application._internal import Limits, plan_of
     from dengine_sm.cli._dump import rows_of
 
     stretch = stretch_of(InBackup(file, scratch), None, None)

@@ -14,7 +14,7 @@ from dengine_sm._admin import past, past_rows
 from dengine_sm._admin.rewinding import restore_stretch
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.moments import Moment, shown
-from dengine_sm.application.internal import jobs
+from dengine_sm.application._internal import jobs
 from dengine_sm.cli._past import Past
 from dengine_sm.cli.output import _progress
 from dengine_sm.errors import ConfigError

@@ -16,7 +16,7 @@ import attrs
 
 from dengine_sm._admin.past import Stretch
 from dengine_sm._base.moments import shown
-from dengine_sm.application.internal import flat, stored
+from dengine_sm.application._internal import flat, stored
 from dengine_sm.cli._dump import is_key_value, machine_of, rows_of
 from dengine_sm.cli.load import keys_of
 from dengine_sm.cli.output import _progress

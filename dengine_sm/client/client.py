@@ -20,8 +20,8 @@ from dengine_sm._base.deprecation import loaded, old_parameters
 from dengine_sm._base.moments import shown
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Command, Part, Query, require, result_of
+from dengine_sm.application._internal import close_sessions
 from dengine_sm.application.failures import as_wrong_call
-from dengine_sm.application.internal import close_sessions
 from dengine_sm.client.batches import Batcher
 from dengine_sm.client.coordination import Election, Lease, Lock
 from dengine_sm.client.servers import Response, Servers

@@ -26,7 +26,7 @@ from dengine_sm.application import (
     Operation,
     Rejected,
 )
-from dengine_sm.application.internal import Parsed, browse
+from dengine_sm.application._internal import Parsed, browse
 from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.etcd.space import Space, is_disk_full

@@ -22,7 +22,7 @@ from dengine_sm.api import cluster_pb2 as cluster_pb
 from dengine_sm.api import encode_long
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import CommandFailed, Query, Rejected
-from dengine_sm.application.internal import Parsed, ReadSet
+from dengine_sm.application._internal import Parsed, ReadSet
 from dengine_sm.application.text import describe, message_of, parse_arguments, shown_result, to_json
 from dengine_sm.contract import ApplyResult, LogId, ReadConsistency, ScanResult, SnapshotMetadata
 from dengine_sm.errors import (

@@ -18,13 +18,13 @@ from support.site import run, site, version_2
 
 from dengine_sm import CommandFailed, ManualClock, UniqueViolation
 from dengine_sm.application import SchemaError, Task
+from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._containers.layout import SCHEMA
-from dengine_sm.application._containers.tree import Tree
+from dengine_sm.application._deploy.coordinator import Deployer
 from dengine_sm.application._model.migration import Target, declarations_of
-from dengine_sm.application._runtime.deployer import Deployer
-from dengine_sm.application._runtime.runner import TaskRunner
-from dengine_sm.application._types.order import joined, parse, sort_key
-from dengine_sm.application._types.sorting import sortable_at
+from dengine_sm.application._tasks.scheduler import TaskRunner
+from dengine_sm.application._types.sort_keys import joined, parse, sort_key
+from dengine_sm.application._types.stored_sort_keys import sortable_at
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.application.values import call_codec, type_of
 

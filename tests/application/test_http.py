@@ -22,8 +22,8 @@ from support.shell import Shell
 
 from dengine_sm import NodeBuilder
 from dengine_sm._base.codec import encode
+from dengine_sm.application._inspect import browse
 from dengine_sm.application._model.tasks import TASK_REPORT
-from dengine_sm.application._runtime import browse
 from dengine_sm.cli import main
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import ProposalOutcomeUnknown

@@ -26,8 +26,8 @@ from dengine_sm import (
     task,
 )
 from dengine_sm.application import pending_tasks
-from dengine_sm.application._runtime import jobs, runner
-from dengine_sm.application._runtime.crashes import TaskNote
+from dengine_sm.application._tasks import admin, scheduler
+from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.cli import main
 
 broken = set()
@@ -35,8 +35,8 @@ broken = set()
 
 @pytest.fixture(autouse=True)
 def fresh(monkeypatch):
-    monkeypatch.setattr(runner, "_POLL_S", 0.01)
-    monkeypatch.setattr(jobs, "_PAGE_ITEMS", 2)
+    monkeypatch.setattr(scheduler, "_POLL_S", 0.01)
+    monkeypatch.setattr(admin, "_PAGE_ITEMS", 2)
     broken.update(["limited", "hopeless", "interrupted"])
 
 
@@ -100,7 +100,7 @@ async def test_a_task_fails_for_good_at_its_limit_or_by_an_exception(tmp_path):
 
         assert (await node.describe_machine())["tasks"]["failed"] == 2
         with pytest.raises(TypeError, match="only nodes"):
-            await node.propose(jobs.order("timers", "cancel", ["1"]))
+            await node.propose(admin.order("timers", "cancel", ["1"]))
 
 
 @pytest.mark.parametrize("attempts", [0, True, 1.5])

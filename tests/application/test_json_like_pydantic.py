@@ -28,9 +28,9 @@ from pydantic import (
 from pydantic.alias_generators import to_camel
 
 from dengine_sm import Page
+from dengine_sm.application._json.reading import from_sent_json, from_text
+from dengine_sm.application._json.text import HTTP
 from dengine_sm.application._types import records
-from dengine_sm.application._types.json_reading import from_sent_json, from_text
-from dengine_sm.application._types.json_text import HTTP
 from dengine_sm.application._types.values import call_codec
 from dengine_sm.application.text import from_json, json_of, json_schema, to_json
 from dengine_sm.application.values import type_of

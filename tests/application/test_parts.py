@@ -26,7 +26,7 @@ from dengine_sm import (
     table,
 )
 from dengine_sm._connect.where import resolve
-from dengine_sm.application.internal import offer_of
+from dengine_sm.application._internal import offer_of
 from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient
 

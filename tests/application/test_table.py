@@ -16,8 +16,8 @@ from support.nodes import BACKENDS
 from dengine_sm import Machine, Page, Rejected, Table, UniqueViolation, command, query, table
 from dengine_sm._base.codec import decode
 from dengine_sm.application import SchemaError
-from dengine_sm.application._containers import layout, tree
-from dengine_sm.application._types.order import sort_key
+from dengine_sm.application._containers import btree, layout
+from dengine_sm.application._types.sort_keys import sort_key
 from dengine_sm.storage.overlay import Overlay
 
 
@@ -90,7 +90,7 @@ def test_a_table_agrees_with_a_sorted_dict(changes, start, stop):
     shop, model = Shop(), {}
     empty = {*shop.__scope__.commit()}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(tree, "_PAGE_BYTES", 0)
+        patch.setattr(btree, "_PAGE_BYTES", 0)
         for key, order in changes:
             others = {(one.show, one.seat) for at, one in model.items() if at != key}
             if order is None:
@@ -314,15 +314,15 @@ def test_appending_gives_the_rows_of_the_encoder_and_leaves_cached_pages_alone(s
     rows, earlier = {}, []
     entries = [b"", *(bytes([number]) * size for number in range(256))]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(tree, "_PAGE_BYTES", 1000)
+        patch.setattr(btree, "_PAGE_BYTES", 1000)
         for entry in entries:
-            tree.Tree(b"t", rows.get, rows, Exception).add(entry)
+            btree.Tree(b"t", rows.get, rows, Exception).add(entry)
             earlier.append({**rows})
     for entry in entries:
-        tree.Tree(b"t", rows.get, rows, Exception).remove(entry)
+        btree.Tree(b"t", rows.get, rows, Exception).remove(entry)
 
     for count, state in enumerate(earlier, 1):
         assert all(map(decode, state.values()))
         assert entries[:count] == [
-            *tree.Tree(b"t", state.get, {}, Exception).walk(b"", b"\xff" * 301)
+            *btree.Tree(b"t", state.get, {}, Exception).walk(b"", b"\xff" * 301)
         ]

@@ -25,7 +25,7 @@ from dengine_sm import (
 from dengine_sm._base.codec import encode
 from dengine_sm.application import PendingTask, cancel_task, pending_tasks, run_tasks
 from dengine_sm.application._model.tasks import TASK_REPORT
-from dengine_sm.application._runtime import runner
+from dengine_sm.application._tasks import scheduler
 
 attempts = []
 released = threading.Event()
@@ -33,7 +33,7 @@ released = threading.Event()
 
 @pytest.fixture(autouse=True)
 def fresh(monkeypatch):
-    monkeypatch.setattr(runner, "_POLL_S", 0.01)
+    monkeypatch.setattr(scheduler, "_POLL_S", 0.01)
     attempts.clear()
     released.clear()
     yield
@@ -133,7 +133,7 @@ async def test_a_task_cannot_stop_the_node_and_can_be_cancelled(tmp_path, text, 
 
 
 async def test_an_unfinished_task_runs_again_after_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr(runner, "_FINISH_S", 0)
+    monkeypatch.setattr(scheduler, "_FINISH_S", 0)
     async with node_of(Mail, tmp_path) as node:
         id = await node.execute(Mail.post, "wait")
         while not attempts:

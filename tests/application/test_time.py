@@ -9,7 +9,7 @@ import pytest
 from support.applications import application_of, builder
 
 from dengine_sm import Machine, ManualClock, command, query
-from dengine_sm.application._runtime import evaluation
+from dengine_sm.application._runtime import executor
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 MS, SECOND, DAY = timedelta(milliseconds=1), timedelta(seconds=1), timedelta(days=1)
@@ -79,7 +79,7 @@ async def test_no_timer_runs_early(start, clock):
 
 
 async def test_all_due_timers_run_before_a_call_in_several_effects(start, clock, monkeypatch):
-    monkeypatch.setattr(evaluation, "_BATCH_S", 0.001)
+    monkeypatch.setattr(executor, "_BATCH_S", 0.001)
     async with start() as node:
         await node.execute(Alarms.at, START + DAY, 500)
         before = node.last_applied.index

@@ -29,7 +29,7 @@ from dengine_sm import (
 )
 from dengine_sm._base.codec import encode
 from dengine_sm.application import SchemaError, result_of
-from dengine_sm.application._model import migration, offers
+from dengine_sm.application._model import migration, schema_agreement
 from dengine_sm.application._model.scope import first_rows
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.errors import (
@@ -99,8 +99,8 @@ async def described(node: Node, name: str) -> Any:
 async def test_a_new_version_is_in_force_at_once_and_converts_across_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr("dengine_sm.application._runtime.evaluation._UPKEEP_ITEMS", 3)
-    monkeypatch.setattr("dengine_sm.application._runtime.evaluator._UPKEEP_S", 3600)
+    monkeypatch.setattr("dengine_sm.application._runtime.executor._UPKEEP_ITEMS", 3)
+    monkeypatch.setattr("dengine_sm.application._runtime.commit_loop._UPKEEP_S", 3600)
     rng, stock = random.Random(seed), dict[str, Any]((str(n), n) for n in range(150))
     async with node_of(Stock, tmp_path) as node:
         await asyncio.gather(*(node.execute(Stock.put, *item) for item in stock.items()))
@@ -311,7 +311,7 @@ def test_only_a_node_that_is_silent_while_others_speak_is_passed_over() -> None:
         (31, "b", Stock),
         *((minute, "a", NewStock) for minute in range(31, 36)),
     ]:
-        offers.announce(rows, offers.offer_of(machine), node, minute * 60_000)
-        versions.append(offers.agreed(rows, offers.offer_of(machine)))
+        schema_agreement.announce(rows, schema_agreement.offer_of(machine), node, minute * 60_000)
+        versions.append(schema_agreement.agreed(rows, schema_agreement.offer_of(machine)))
 
     assert versions == [1, 1, 1, 1, 1, 1, 1, 1, 2]

@@ -17,7 +17,7 @@ from support.shell import Shell
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig, load_config, plugins
 from dengine_sm._base.structuring import structure
-from dengine_sm.application._types.json_reading import duration as _duration
+from dengine_sm.application._json.reading import duration as _duration
 from dengine_sm.cli import main, service
 from dengine_sm.cli.output import open_with_progress
 from dengine_sm.client import BlockingClient, Client

@@ -18,7 +18,7 @@ from support.shell import Shell
 from support.site import site, version_2
 
 from dengine_sm import NodeBuilder, connect
-from dengine_sm.application._runtime import flat
+from dengine_sm.application._inspect import tabular
 from dengine_sm.cli import main
 from dengine_sm.config import load_config
 from dengine_sm.kv import Delete, Put, encode_command
@@ -272,7 +272,7 @@ def test_a_failed_export_leaves_the_earlier_one(monkeypatch):
         text=True,
         check=False,
     )
-    monkeypatch.setattr(flat, "_scalar", interrupt)
+    monkeypatch.setattr(tabular, "_scalar", interrupt)
     export(code=130)
 
     assert (full.returncode, "error: out.sqlite: cannot write" in full.stderr) == (4, True)

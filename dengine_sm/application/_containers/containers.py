@@ -32,8 +32,8 @@ from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.btree import entries_in_leaf
 from dengine_sm.application._containers.layout import GARBAGE, GENERATION, ITEMS, PLAIN, Column
-from dengine_sm.application._containers.tree import entries_in_leaf
 from dengine_sm.application._types.enums import twins
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError

@@ -13,7 +13,7 @@ import attrs
 
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.enums import SortValues
-from dengine_sm.application._types.order import (
+from dengine_sm.application._types.sort_keys import (
     SORTABLE,
     Member,
     Parsed,
@@ -22,7 +22,7 @@ from dengine_sm.application._types.order import (
     parse,
     sort_key,
 )
-from dengine_sm.application._types.sorting import SEVERAL, Tuples, key_of, sortable_at
+from dengine_sm.application._types.stored_sort_keys import SEVERAL, Tuples, key_of, sortable_at
 from dengine_sm.application._types.values import Document, OneOf, Shape, Structure, Type
 
 Fields: TypeAlias = str | tuple[str, ...] | list[str]

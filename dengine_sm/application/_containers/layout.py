@@ -22,9 +22,9 @@ from typing import Any
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._types.base import Contents, NewerDataError, NotInForceError
-from dengine_sm.application._types.keeping import kept, kept_items
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import Shape
+from dengine_sm.application._types.unknown_fields import kept, kept_items
 from dengine_sm.storage.rows import Rows
 
 PART = b"\x00p"

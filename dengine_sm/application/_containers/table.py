@@ -18,6 +18,7 @@ from typing import Any, TypeVar, cast
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._containers.containers import (
     COPIES,
     Changes,
@@ -27,11 +28,10 @@ from dengine_sm.application._containers.containers import (
     borrowing,
     leave_to_collect,
 )
+from dengine_sm.application._containers.identity_map import Loan, Loans
 from dengine_sm.application._containers.indexes import Declared, Fields, Keys, Order
 from dengine_sm.application._containers.layout import PLAIN, Column
-from dengine_sm.application._containers.loans import Loan, Loans
 from dengine_sm.application._containers.selection import END, Index, Selection
-from dengine_sm.application._containers.tree import Tree
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import Rejected
 from dengine_sm.storage.overlay import Overlay

@@ -10,9 +10,9 @@ import attrs
 
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
+from dengine_sm.application._containers.identity_map import LendingDict, LendingList, Loans
 from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.layout import SCHEMA, Cache, Column, field_key
-from dengine_sm.application._containers.loans import LendingDict, LendingList, Loans
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import Field, MachineClass

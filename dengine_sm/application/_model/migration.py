@@ -22,7 +22,7 @@ from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, fields_by_stored_name
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.shapes import has_mark, unfolded
-from dengine_sm.application._types.sorting import Tuples, shapes_at
+from dengine_sm.application._types.stored_sort_keys import Tuples, shapes_at
 from dengine_sm.application._types.values import Change, Merge
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.storage.overlay import Overlay

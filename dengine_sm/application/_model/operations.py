@@ -25,9 +25,9 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, get_type
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._model import decimals
 from dengine_sm.application._types import records
-from dengine_sm.application._types.exchange import without_defaults
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Structure, Type, call_codec, type_of
+from dengine_sm.application._types.wire_compat import without_defaults
 from dengine_sm.application.failures import (
     Rejected,
     UnreadableResult,

@@ -10,12 +10,12 @@ from typing import Any
 
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect, copied
-from dengine_sm.application._containers.loans import Loan, Loans
+from dengine_sm.application._containers.identity_map import Loan, Loans
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
 from dengine_sm.application._model.timers import Timers
-from dengine_sm.application._types.origins import ORIGINS, Origins
+from dengine_sm.application._types.record_origins import ORIGINS, Origins
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage.overlay import Overlay

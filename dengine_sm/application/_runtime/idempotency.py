@@ -14,7 +14,7 @@ from dengine_sm.application._containers.layout import IDEMPOTENCY_KEYS
 from dengine_sm.application._containers.table import IndexNotReady
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._runtime.calls import Call, caller_of
-from dengine_sm.application._types.exchange import essence, without_zones
+from dengine_sm.application._types.wire_compat import essence, without_zones
 from dengine_sm.application.failures import Rejected, answer_of
 from dengine_sm.storage.overlay import Overlay
 

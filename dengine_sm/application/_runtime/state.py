@@ -21,17 +21,17 @@ from dengine_sm.application._containers.layout import (
     SCHEMA,
     USERS,
 )
+from dengine_sm.application._deploy.dry_run import Report
 from dengine_sm.application._model import wall_clock
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._runtime.calls import Call
+from dengine_sm.application._runtime.commit_metadata import Notes, outcomes_of
 from dengine_sm.application._runtime.effects import Effect, Progress
-from dengine_sm.application._runtime.evaluation import Answer, Evaluation
-from dengine_sm.application._runtime.notes import Notes, outcomes_of
-from dengine_sm.application._runtime.reading import ReadableState
-from dengine_sm.application._runtime.rehearsal import Report
+from dengine_sm.application._runtime.executor import Answer, Evaluation
+from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage.engine import View

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm.application._types import widening
-from dengine_sm.application._types.origins import traced
+from dengine_sm.application._types.record_origins import traced
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import BARE, Shape, folded, text_of, unfolded
 

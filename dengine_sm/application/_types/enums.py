@@ -16,8 +16,8 @@ from operator import itemgetter, or_
 from typing import Any, TypeAlias
 
 from dengine_sm.application._types.base import Type
-from dengine_sm.application._types.order import Member
 from dengine_sm.application._types.shapes import Shape
+from dengine_sm.application._types.sort_keys import Member
 
 SortValues: TypeAlias = dict[str, dict[str, Any]]
 """What each member sorts as, by the names of class and member; a list holds another name."""

@@ -12,9 +12,9 @@ from typing import Any, get_args, get_origin
 
 import attrs
 
-from dengine_sm.application._types import models
+from dengine_sm.application._json.pydantic_rules import is_pydantic
+from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.hints import hints_of, unqualified
-from dengine_sm.application._types.json_rules import is_pydantic
 from dengine_sm.application._types.scalars import SCALARS
 
 _LEAVES = frozenset(SCALARS)
@@ -178,7 +178,7 @@ def _validator_of(cls: type) -> Callable[[Any], None] | None:
         return _validate_items
     if has_fields(cls):
         return _validate_record
-    return _validate_model if models.is_model(cls) else None
+    return _validate_model if pydantic_support.is_model(cls) else None
 
 
 def _validate_items(items: Any) -> None:
@@ -193,7 +193,9 @@ def _validate_record(record: Any) -> None:
     if any(getattr(one, "converter", None) for one in fields):
         attrs.validate(record)  # converters need not accept their own results
     elif is_pydantic(cls):
-        models.check_fields(cls, _copied({one.name: fields[one] for one in fields if one.init}))
+        pydantic_support.check_fields(
+            cls, _copied({one.name: fields[one] for one in fields if one.init})
+        )
     else:
         given = {name: item for one, item in fields.items() if (name := _argument(cls, one))}
         may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
@@ -201,11 +203,11 @@ def _validate_record(record: Any) -> None:
 
 
 def _validate_model(model: Any) -> None:
-    given = models.attributes_of(model)
+    given = pydantic_support.attributes_of(model)
     if not _LEAVES.issuperset(map(type, given.values())):
         _validate_items(given.values())
         given = _copied(given)
-    models.validate_again(model, given)
+    pydantic_support.validate_again(model, given)
 
 
 def _copied(values: dict[str, Any]) -> dict[str, Any]:

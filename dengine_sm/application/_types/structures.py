@@ -8,7 +8,7 @@ from copy import deepcopy
 from functools import cached_property
 from typing import Any, get_origin
 
-from dengine_sm.application._types import models, records
+from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import (
     Change,
     Codecs,
@@ -354,26 +354,28 @@ class Model(Structure):
 
     def _read(self, names: Mapping[str, Any]) -> dict[str, Any]:
         cls = self.cls
-        annotations = models.annotations_of(cls, names)
-        self.name = models.origin_of(cls).__name__
-        self.classes |= {models.origin_of(cls)}
+        annotations = pydantic_support.annotations_of(cls, names)
+        self.name = pydantic_support.origin_of(cls).__name__
+        self.classes |= {pydantic_support.origin_of(cls)}
         self.is_root: bool = cls.__pydantic_root_model__
         private = cls.__private_attributes__
         self._is_mutable = bool(private) or not cls.model_config.get("frozen")
-        self._has_own_eq = models.has_own_eq(cls)
-        self.optional = frozenset(name for name in private if not models.has_default(private[name]))
+        self._has_own_eq = pydantic_support.has_own_eq(cls)
+        self.optional = frozenset(
+            name for name in private if not pydantic_support.has_default(private[name])
+        )
         return annotations
 
     def construct(self, values: dict[str, Any]) -> Any:
         """Validate fields by their names."""
-        return models.validated(self.cls, values)
+        return pydantic_support.validated(self.cls, values)
 
     def default_of(self, name: str) -> Any:
         """Return the default of an attribute."""
-        if name == models.EXTRA:
+        if name == pydantic_support.EXTRA:
             return {}
         if not self._is_field(name):
-            return models.private_default(self.cls.__private_attributes__[name])
+            return pydantic_support.private_default(self.cls.__private_attributes__[name])
         if not self.is_required(name):
             with suppress(ValueError):  # its factory takes the other fields
                 return self.cls.__pydantic_fields__[name].get_default(call_default_factory=True)
@@ -387,10 +389,10 @@ class Model(Structure):
         return name in self.cls.__pydantic_fields__
 
     def _extras(self, names: Mapping[str, Any]) -> dict[str, Any]:
-        return models.extras_of(self.cls)
+        return pydantic_support.extras_of(self.cls)
 
     def _contents(self) -> Contents | None:
-        return models.contents_of if models.has_only_fields(self.cls) else None
+        return pydantic_support.contents_of if pydantic_support.has_only_fields(self.cls) else None
 
     def _described(self, seen: Graph) -> Shape:
         return super()._described(seen) | {"unset": True}
@@ -398,11 +400,11 @@ class Model(Structure):
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
         cls, check, fields = self.cls, checker(self.cls, *self.classes), self.fields.keys()
         codecs, keeps_unset = self._codecs(shape, made), "unset" in shape
-        keys, names, build = self.keys, {*fields}, models.builder_of(cls)
+        keys, names, build = self.keys, {*fields}, pydantic_support.builder_of(cls)
         encoders = [(name, keys[name], codec.encode) for name, codec in codecs.items()]
         decoders = [(name, keys[name], codec.decode) for name, codec in codecs.items()]
         # The usual case needs no search for fields that are missing, unknown or not in force.
-        is_usual = models.has_only_fields(cls) and not shape.keys() & _UNUSUAL
+        is_usual = pydantic_support.has_only_fields(cls) and not shape.keys() & _UNUSUAL
         usual_keys, with_unset = shape["fields"].keys(), {*shape["fields"], UNSET}
 
         def encode(value: Any) -> Any:
@@ -414,7 +416,7 @@ class Model(Structure):
             ):
                 data = {key: one(own[name]) for name, key, one in encoders}
             else:
-                data = self._encoded(models.attributes_of(check(value)), codecs, shape)
+                data = self._encoded(pydantic_support.attributes_of(check(value)), codecs, shape)
             if keeps_unset and (unset := names.difference(value.__pydantic_fields_set__)):
                 data[UNSET] = sorted(map(keys.__getitem__, unset))
             return data
@@ -533,7 +535,7 @@ def structure_for(cls: type) -> type[Structure] | None:
     """Return the kind of a class with named fields."""
     if records.has_fields(cls):
         return Record
-    if models.is_model(cls):
+    if pydantic_support.is_model(cls):
         return Model
     if issubclass(cls, tuple) and hasattr(cls, "_fields"):
         return NamedItems

@@ -14,7 +14,7 @@ from functools import lru_cache
 from types import NoneType, UnionType
 from typing import Any, Literal, Protocol, TypeVar, Union, get_args, get_origin
 
-from dengine_sm.application._types import models
+from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.base import (
     MAX_NESTING,
     Change,
@@ -92,7 +92,7 @@ class _Reader:
         self._variants = Counter[Any]()
 
     def read(self, hint: Any) -> Type:
-        hint = models.dereferenced(unqualified(hint)[0], self._model)
+        hint = pydantic_support.dereferenced(unqualified(hint)[0], self._model)
         origin, parts = get_origin(hint) or hint or NoneType, get_args(hint)
         if is_alias(hint):
             return self._once(hint, lambda: self.read(unaliased(hint, self.names)))
@@ -121,7 +121,7 @@ class _Reader:
         )
 
     def _of_class(self, cls: type, hint: Any) -> Type | None:
-        cls = models.stand_in(cls) or cls
+        cls = pydantic_support.stand_in(cls) or cls
         if cls in SCALARS:
             return Scalar(cls, SCALARS[cls])
         if issubclass(cls, Enum):
@@ -132,7 +132,7 @@ class _Reader:
             return Choice("flag" if issubclass(cls, Flag) else "enum", cls.__name__, members, cls)
         if kind := structure_for(cls):
             return self._once(hint, lambda: self._structure(kind(hint, self.names)))
-        if codec := models.text_codec(cls):
+        if codec := pydantic_support.text_codec(cls):
             return Scalar(cls, codec, *([str] if issubclass(cls, str) else []))
         return None
 
@@ -141,7 +141,11 @@ class _Reader:
         for known, type_ in self._known:
             if known == hint:
                 return type_
-        origin = models.origin_of(hint) if models.is_model(hint) else get_origin(hint) or hint
+        origin = (
+            pydantic_support.origin_of(hint)
+            if pydantic_support.is_model(hint)
+            else get_origin(hint) or hint
+        )
         self._variants[origin] += 1
         if self._variants[origin] > _MOST_VARIANTS:
             raise TypeError(f"{origin.__name__} cannot be stored: its definition has no end")

@@ -17,7 +17,7 @@ from hypothesis import reject
 from hypothesis import strategies as st
 
 from dengine_sm.application import Machine, Operation
-from dengine_sm.application.internal import (
+from dengine_sm.application._internal import (
     JSON,
     Model,
     Record,

@@ -14,8 +14,7 @@ from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_any, decode_prefix
 from dengine_sm.application import Machine, Table
-from dengine_sm.application.failures import ConversionFailed, SchemaError
-from dengine_sm.application.internal import (
+from dengine_sm.application._internal import (
     Answer,
     Binding,
     Changes,
@@ -32,6 +31,7 @@ from dengine_sm.application.internal import (
     migration,
     notes_of,
 )
+from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.conformance._faults.nondeterminism import Tripwire
 from dengine_sm.conformance._harness.findings import differ
 from dengine_sm.contract import Entry

@@ -20,7 +20,7 @@ from hypothesis.errors import Unsatisfiable
 from hypothesis.strategies import SearchStrategy
 
 from dengine_sm.application import CommandFailed, Machine, Operation, Rejected, result_of
-from dengine_sm.application.internal import (
+from dengine_sm.application._internal import (
     compared,
     has_fields,
     is_model,

@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from dengine_sm import contract
-from dengine_sm.application.internal import models, records
+from dengine_sm.application._internal import models, records
 from dengine_sm.log import store
 from dengine_sm.storage import engine
 

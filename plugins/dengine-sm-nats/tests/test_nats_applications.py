@@ -18,8 +18,9 @@ from support.site import site
 
 from dengine_sm import Machine, NodeBuilder, Rejected, UniqueViolation, command, every, query
 from dengine_sm.application import SchemaError
-from dengine_sm.application._model import offers
-from dengine_sm.application._runtime import deployer, evaluator
+from dengine_sm.application._deploy import coordinator
+from dengine_sm.application._model import schema_agreement
+from dengine_sm.application._runtime import commit_loop
 from dengine_sm.client import Client
 from dengine_sm.config import StateMachineSection
 from dengine_sm.errors import CommitLogError, NotRunningError, ProposalOutcomeUnknown
@@ -171,13 +172,13 @@ async def test_a_slow_command_keeps_its_turn_among_quick_ones(start):
     slow, quick = await start("slow"), await start("quick")
 
     async with writing(quick), asyncio.timeout(60):
-        await slow.execute(Notes.add, "slow", 1.5 * evaluator._SILENT_TURN_S)
+        await slow.execute(Notes.add, "slow", 1.5 * commit_loop._SILENT_TURN_S)
 
     assert (await quick.query(Notes.all)).count("slow") == 1
 
 
 async def test_a_command_that_outlasts_the_longest_turn_fails_alone(start, monkeypatch):
-    monkeypatch.setattr(evaluator, "_LONGEST_TURN_S", 0.3)
+    monkeypatch.setattr(commit_loop, "_LONGEST_TURN_S", 0.3)
     slow, quick = await start("slow"), await start("quick")
 
     async with writing(quick):
@@ -290,7 +291,7 @@ async def test_a_new_version_takes_force_when_all_nodes_have_it(start):
 
 
 async def test_a_deploy_that_meets_a_late_duplicate_is_tried_again(start, monkeypatch):
-    monkeypatch.setattr(deployer, "ANNOUNCE_MS", 50)
+    monkeypatch.setattr(coordinator, "ANNOUNCE_MS", 50)
     old, new = site(), site(("table()", "table(unique=['name'])"))
     await start("a", old)
     last = await start("b", old)
@@ -305,7 +306,7 @@ async def test_a_deploy_that_meets_a_late_duplicate_is_tried_again(start, monkey
 
     with pytest.raises(SchemaError, match="an index cannot be built"):
         await start("b", new)
-    monkeypatch.setattr(offers, "_SILENT_MS", -1)  # the last node has not come back
+    monkeypatch.setattr(schema_agreement, "_SILENT_MS", -1)  # the last node has not come back
     await until(lambda: status_has("deploy_error"))
     await node.execute(new.do, "del self.users[2]")
     await until(is_deployed)
@@ -318,7 +319,9 @@ async def test_a_deploy_that_meets_a_late_duplicate_is_tried_again(start, monkey
 async def test_clients_leave_a_node_that_lacks_the_version_in_force(start, monkeypatch):
     old, newer = await start("old"), Second
     async with NodeServer(old, listen="127.0.0.1:0") as first:
-        monkeypatch.setattr(offers, "_SILENT_MS", -1)  # as if the old node had been frozen
+        monkeypatch.setattr(
+            schema_agreement, "_SILENT_MS", -1
+        )  # as if the old node had been frozen
         new = await start("new", newer)
         await old.wait_ready()
 
@@ -333,8 +336,8 @@ async def test_clients_leave_a_node_that_lacks_the_version_in_force(start, monke
 
 
 async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
-    monkeypatch.setattr(evaluator, "_LONGEST_TURN_S", 0.5)
-    monkeypatch.setattr(evaluator, "_SILENT_TURN_S", 60.0)  # or a slow machine tries it twice
+    monkeypatch.setattr(commit_loop, "_LONGEST_TURN_S", 0.5)
+    monkeypatch.setattr(commit_loop, "_SILENT_TURN_S", 60.0)  # or a slow machine tries it twice
     stuck = await start("stuck")
 
     async def is_parked():
@@ -367,7 +370,7 @@ async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
 
 
 async def test_timers_that_outlast_a_turn_only_together_are_not_parked(start, monkeypatch):
-    monkeypatch.setattr(evaluator, "_LONGEST_TURN_S", 2.0)
+    monkeypatch.setattr(commit_loop, "_LONGEST_TURN_S", 2.0)
     node = await start("node")
 
     await node.execute(Notes.add_soon, 50, 0.05)

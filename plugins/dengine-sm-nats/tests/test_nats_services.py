@@ -21,7 +21,7 @@ from dengine_sm import (
 )
 from dengine_sm.application import IndexNotReady, pending_tasks
 from dengine_sm.application._model import tasks
-from dengine_sm.application._runtime import runner
+from dengine_sm.application._tasks import scheduler
 
 attempts = []
 released = threading.Event()
@@ -68,8 +68,8 @@ def node_of(server, tmp_path):
 
 
 async def test_one_node_runs_a_task_and_another_takes_over(node_of, monkeypatch):
-    monkeypatch.setattr(runner, "_FINISH_S", 0)
-    for module in (runner, tasks):
+    monkeypatch.setattr(scheduler, "_FINISH_S", 0)
+    for module in (scheduler, tasks):
         monkeypatch.setattr(module, "LEASE_MS", 2000)
     async with asyncio.timeout(60), node_of("a", Post) as first:
         id = await first.once("key").execute(Post.add, "Oslo")

@@ -11,10 +11,10 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from dengine_sm.application._runtime import stored
-from dengine_sm.application._types.json_text import dumps
-from dengine_sm.application._types.json_writing import stored_json_of
-from dengine_sm.application._types.models import EXTRA
+from dengine_sm.application._inspect import schema_reader
+from dengine_sm.application._json.text import dumps
+from dengine_sm.application._json.writing import stored_json_of
+from dengine_sm.application._types.pydantic_support import EXTRA
 from dengine_sm.application._types.shapes import Shape, member_in
 from dengine_sm.application._types.widening import kind_of, widened
 
@@ -39,16 +39,20 @@ class Flat:
     size: int | None
 
 
-def flattened(field: stored.StoredField, notes: list[str], *, reveals: bool) -> Flat:
+def flattened(field: schema_reader.StoredField, notes: list[str], *, reveals: bool) -> Flat:
     """Return a field with a column for each field of its records; `notes` gets any exception."""
     shape, key_shape = field.shape, field.key_shape
     head = [("key", _class_of(key_shape))] if key_shape else []
-    fields = stored.fields_of(shape) if "fields" in shape and not stored.is_root(shape) else {}
+    fields = (
+        schema_reader.fields_of(shape)
+        if "fields" in shape and not schema_reader.is_root(shape)
+        else {}
+    )
     if len(head) + len(fields) > _MOST_COLUMNS:
         notes.append(f"{field.name}: has too many fields for SQLite; 'value' has them as JSON")
         fields = {}
     # A shape has its fields in alphabetical order, the data in that of the class.
-    first = [stored.filled(one, data) for _, one, data in islice(field.items(), 1) if fields]
+    first = [schema_reader.filled(one, data) for _, one, data in islice(field.items(), 1) if fields]
     names = [name for name in dict.fromkeys(chain(*first, fields)) if name in fields]
 
     def rows() -> Iterator[list[Any]]:
@@ -58,7 +62,7 @@ def flattened(field: stored.StoredField, notes: list[str], *, reveals: bool) -> 
                 known = present
                 parts = [present["fields"][name] for name in names] or [present]
                 cells = [_cell(one, reveals) for one in parts]
-            values = map(stored.filled(present, data).get, names) if names else [data]
+            values = map(schema_reader.filled(present, data).get, names) if names else [data]
             row = [None if key is None else key_cell(key)] if key_cell else []
             row += [None if v is None else cell(v) for cell, v in zip(cells, values, strict=True)]
             yield row
@@ -82,11 +86,11 @@ def _is_scalar(shape: Shape) -> bool:
 
 
 def _cell(shape: Shape, reveals: bool) -> Cell:
-    if stored.is_root(shape) and _is_scalar(shape["fields"]["root"]):
+    if schema_reader.is_root(shape) and _is_scalar(shape["fields"]["root"]):
         cell = _cell(shape["fields"]["root"], reveals)
         return lambda data: None if data["root"] is None else cell(data["root"])
     if not _is_scalar(shape):
-        return lambda data: dumps(stored.json_in(shape, data, reveals=reveals))
+        return lambda data: dumps(schema_reader.json_in(shape, data, reveals=reveals))
     if shape["kind"] == "union":
         cells = {name: _cell(one, reveals) for name, one in shape["members"].items()}
 
@@ -101,7 +105,7 @@ def _cell(shape: Shape, reveals: bool) -> Cell:
         return lambda data: _scalar(widened(kind, data))
     if kind == "int":
         return _scalar
-    return lambda data: _scalar(stored.scalar_in(shape, data, reveals=reveals))
+    return lambda data: _scalar(schema_reader.scalar_in(shape, data, reveals=reveals))
 
 
 def _scalar(value: Any) -> Any:

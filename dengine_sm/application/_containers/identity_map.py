@@ -15,7 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm.application._containers.containers import COPIES, Changes, StateDict, StateList
 from dengine_sm.application._containers.layout import PLAIN, Column
-from dengine_sm.application._containers.snapshots import Snapshots
+from dengine_sm.application._containers.undo import Snapshots
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -21,11 +21,12 @@ from typing import Any, TypeAlias
 from uuid import UUID
 
 from dengine_sm._base import inputs
-from dengine_sm.application._types import json_rules, models, records
+from dengine_sm.application._json import pydantic_rules
+from dengine_sm.application._json.pydantic_rules import Rules, rules_of
+from dengine_sm.application._json.text import SHELL, LimitError, Limits, dumps, loads
+from dengine_sm.application._json.writing import json_of
+from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import TOO_DEEP, Type, check_nesting
-from dengine_sm.application._types.json_rules import Rules, rules_of
-from dengine_sm.application._types.json_text import SHELL, LimitError, Limits, dumps, loads
-from dengine_sm.application._types.json_writing import json_of
 from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar
 from dengine_sm.application._types.structures import Model, NamedItems, Record, Structure
 from dengine_sm.application._types.values import call_codec
@@ -184,7 +185,7 @@ def _names_of(type_: Structure) -> dict[str, str]:
         fields = [(name, rules.fields[name]) for name in type_.fields if name in rules.fields]
         names = {field.key: name for name, field in fields} | names
         if isinstance(type_, Model):
-            names |= {models.key_of(type_.cls, name): name for name in type_.fields}
+            names |= {pydantic_support.key_of(type_.cls, name): name for name in type_.fields}
         if not rules.has_overlaps:
             names |= {p[0]: name for name, field in fields for p in field.paths if len(p) == 1}
     return names
@@ -280,7 +281,7 @@ class _Reader:
             return _choice(type_, value)
         if self._bytes_encoding != "utf8" and type_.kind == "bytes" and type(value) is str:
             try:
-                return json_rules.decoded_bytes(self._bytes_encoding, value)
+                return pydantic_rules.decoded_bytes(self._bytes_encoding, value)
             except ValueError:
                 raise _MisfitError(f"expected bytes as {self._bytes_encoding}") from None
         try:
@@ -341,7 +342,9 @@ class _Reader:
             return _made(type_.construct, fields)
         if isinstance(type_, Record):
             fields = {name: one for name, one in fields.items() if name in type_.arguments}
-        return _made(lambda given: models.validated(type_.cls, given, named=value), fields)
+        return _made(
+            lambda given: pydantic_support.validated(type_.cls, given, named=value), fields
+        )
 
     def _within_model(self, type_: Type, value: Any) -> Any:
         """Leave an inner model to the outer one, which would run its model validators again."""
@@ -352,19 +355,23 @@ class _Reader:
             return [self._at(f"[{n}]", read, type_.parts[0], one) for n, one in enumerate(value)]
         if isinstance(type_, Collection) and type_.cls is dict:
             return self._dict(type_, value, read)
-        if isinstance(type_, Model) and models.takes_dicts(type_.cls) and type(value) is dict:
+        if (
+            isinstance(type_, Model)
+            and pydantic_support.takes_dicts(type_.cls)
+            and type(value) is dict
+        ):
             rules: Any = rules_of(type_.cls)
             return _made(lambda given: rules.keyed(given, named=value), self._fields(type_, value))
         return self.value(type_, value)
 
     def _fields(self, type_: Structure, value: dict[str, Any]) -> dict[str, Any]:
-        takes_dicts = isinstance(type_, Model) and models.takes_dicts(type_.cls)
+        takes_dicts = isinstance(type_, Model) and pydantic_support.takes_dicts(type_.cls)
         names, rules, reader = _names_of(type_), rules_of(type_.cls), self
         if rules and rules.bytes_encoding != self._bytes_encoding:
             reader = copy(self)
             reader._bytes_encoding = rules.bytes_encoding
         read = reader._within_model if takes_dicts else reader.value
-        extra = type_.attributes.get(models.EXTRA) if isinstance(type_, Model) else None
+        extra = type_.attributes.get(pydantic_support.EXTRA) if isinstance(type_, Model) else None
         if rules and rules.computed:  # a result is sent back
             value = {k: one for k, one in value.items() if k in names or k not in rules.computed}
         if extra is None and (unknown := value.keys() - names.keys()):
@@ -423,9 +430,9 @@ class _LenientReader(_Reader):
     def _by_pydantic(self, type_: Structure, value: Any) -> Any:
         def read(given: Any) -> Any:
             try:
-                found = json_rules.read(type_.hint, dumps(given, ensure_ascii=True))
+                found = pydantic_rules.read(type_.hint, dumps(given, ensure_ascii=True))
             except ValueError as exc:
-                models.raise_if_invalid(type_.cls, exc)
+                pydantic_support.raise_if_invalid(type_.cls, exc)
                 raise
             call_codec(type_).encode(found)
             if self._limits:
@@ -486,8 +493,8 @@ def _check_converted(given: Any, found: Any, limits: Limits) -> None:
 
 def _leaves(value: Any) -> Iterator[Any]:
     parts: Iterable[Any]
-    if models.is_model(type(value)):
-        parts = models.attributes_of(value).values()
+    if pydantic_support.is_model(type(value)):
+        parts = pydantic_support.attributes_of(value).values()
     elif records.has_fields(type(value)):
         parts = records.values_of(value).values()
     elif isinstance(value, dict | list | tuple | set | frozenset):

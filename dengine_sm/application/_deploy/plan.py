@@ -5,12 +5,12 @@ from __future__ import annotations
 import attrs
 
 from dengine_sm.application._containers.layout import SCHEMA
+from dengine_sm.application._deploy.dry_run import Rehearsal, Report
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Outline, Target
 from dengine_sm.application._model.tasks import MissingTaskError, Tasks, stored_call
 from dengine_sm.application._model.timers import Timers
-from dengine_sm.application._runtime.rehearsal import Rehearsal, Report
 from dengine_sm.application._types.values import Change
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.storage.overlay import Overlay

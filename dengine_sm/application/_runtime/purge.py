@@ -16,7 +16,7 @@ from dengine_sm.application._runtime.calls import ERASE
 from dengine_sm.kv.results import SEQUENCE_PASSED
 
 if TYPE_CHECKING:
-    from dengine_sm.application._runtime.evaluation import Evaluation
+    from dengine_sm.application._runtime.executor import Evaluation
 
 FIRST_REQUEST = ERASE + encode([None, 0, 0])
 _ITEMS = 2000

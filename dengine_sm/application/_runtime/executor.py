@@ -34,11 +34,12 @@ from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks
 from dengine_sm.application._model.timers import Backlog, Reader, Scheduled
-from dengine_sm.application._runtime import calls, erasing, jobs
+from dengine_sm.application._runtime import calls, purge
 from dengine_sm.application._runtime.calls import Call
+from dengine_sm.application._runtime.commit_metadata import Run
 from dengine_sm.application._runtime.idempotency import IdempotencyKeys
-from dengine_sm.application._runtime.notes import Run
 from dengine_sm.application._runtime.watchdog import Watchdog
+from dengine_sm.application._tasks import admin
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import ConversionFailed, answer_of, refusal
 from dengine_sm.kv.commands import (
@@ -181,9 +182,9 @@ class Evaluation:
                 Tasks(rows).report(request, self.elapsed_ms)
                 answers.append((True, None))
             elif request.startswith(calls.ERASE):
-                answers.append(erasing.execute(self, request))
+                answers.append(purge.execute(self, request))
             elif request.startswith(calls.ORDER):
-                answers.append(jobs.execute(self.scope, request))
+                answers.append(admin.execute(self.scope, request))
             else:
                 answers.append(self.run_other(request))
             if is_full():

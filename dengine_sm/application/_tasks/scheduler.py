@@ -12,8 +12,8 @@ from typing import Any
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
 from dengine_sm.application._model.tasks import LEASE_MS, TASK_REPORT, Tasks, defined_tasks
-from dengine_sm.application._runtime.attempts import AT_ONCE, Attempts
 from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.application._tasks.workers import AT_ONCE, Attempts
 from dengine_sm.contract import EvaluationHost
 from dengine_sm.errors import DEngineError
 from dengine_sm.storage.overlay import Overlay

@@ -10,9 +10,9 @@ from enum import Enum, Flag
 from math import isfinite
 from typing import Any, TypeAlias
 
-from dengine_sm.application._types import models, records
-from dengine_sm.application._types.json_rules import Rules, rules_of
-from dengine_sm.application._types.json_text import dumps
+from dengine_sm.application._json.pydantic_rules import Rules, rules_of
+from dengine_sm.application._json.text import dumps
+from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.kinds import flag_names
 
 Write: TypeAlias = Callable[[Any], Any]
@@ -101,7 +101,7 @@ def _form(value: Any, write: Write) -> Any:
         return value.isoformat()
     if isinstance(value, timedelta):
         return duration_text(value)
-    return write(_stored(value)) if models.is_model(cls) else str(value)
+    return write(_stored(value)) if pydantic_support.is_model(cls) else str(value)
 
 
 def _order(form: Any) -> tuple[int, Any]:
@@ -122,7 +122,9 @@ def _stored(model: Any) -> Any:
     cls = type(model)
     if cls.__pydantic_root_model__:
         return model.root
-    fields = {models.key_of(cls, name): getattr(model, name) for name in cls.__pydantic_fields__}
+    fields = {
+        pydantic_support.key_of(cls, name): getattr(model, name) for name in cls.__pydantic_fields__
+    }
     extra = {name: item for name, item in (model.model_extra or {}).items() if name not in fields}
     return fields | extra
 

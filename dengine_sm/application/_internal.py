@@ -5,27 +5,29 @@
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.table import items_among
+from dengine_sm.application._deploy.plan import Plan, plan_of
+from dengine_sm.application._inspect import browse, schema_reader, tabular
+from dengine_sm.application._inspect.history import History
 from dengine_sm.application._model import decimals, migration
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.migration import Declarations, declarations_of
-from dengine_sm.application._model.offers import offer_of
 from dengine_sm.application._model.operations import Parsed, own_method
+from dengine_sm.application._model.schema_agreement import offer_of
 from dengine_sm.application._model.scope import OwnRows, Scope
 from dengine_sm.application._model.tasks import CURRENT
 from dengine_sm.application._model.timers import Reader, Scheduled
-from dengine_sm.application._runtime import browse, calls, effects, erasing, flat, jobs, stored
+from dengine_sm.application._runtime import calls, effects, purge
 from dengine_sm.application._runtime.calls import Call, check_key, close_sessions
 from dengine_sm.application._runtime.effects import Effect, notes_of
-from dengine_sm.application._runtime.evaluation import Answer, Evaluation
-from dengine_sm.application._runtime.history import History
-from dengine_sm.application._runtime.host import logger
-from dengine_sm.application._runtime.plan import Plan, plan_of
-from dengine_sm.application._runtime.reading import PatchedView, ReadableState
+from dengine_sm.application._runtime.executor import Answer, Evaluation
+from dengine_sm.application._runtime.queries import PatchedView, ReadableState
+from dengine_sm.application._runtime.read_set import ReadSet
+from dengine_sm.application._runtime.state_machine import logger
 from dengine_sm.application._runtime.watchdog import Watchdog
-from dengine_sm.application._runtime.watching import ReadSet
-from dengine_sm.application._types import models, records
+from dengine_sm.application._tasks import admin
+from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.hints import is_alias, unqualified
-from dengine_sm.application._types.models import is_model
+from dengine_sm.application._types.pydantic_support import is_model
 from dengine_sm.application._types.records import compared, has_fields, is_record, values_of
 from dengine_sm.application._types.structures import structure_for
 from dengine_sm.application._types.values import (

@@ -9,10 +9,10 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+from dengine_sm.application._json.pydantic_rules import is_pydantic
+from dengine_sm.application._json.text import dumps
+from dengine_sm.application._json.writing import json_of
 from dengine_sm.application._types import records
-from dengine_sm.application._types.json_rules import is_pydantic
-from dengine_sm.application._types.json_text import dumps
-from dengine_sm.application._types.json_writing import json_of
 from dengine_sm.application._types.structures import NamedItems, Record, Structure
 from dengine_sm.application._types.values import Collection, OneOf, Type, call_codec
 

@@ -19,11 +19,11 @@ from typing import Literal, NoReturn, Protocol
 
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_daemon
-from dengine_sm.application._model import migration, offers
+from dengine_sm.application._model import migration, schema_agreement
 from dengine_sm.application._model.migration import Declarations, Outline, Target
-from dengine_sm.application._model.offers import ANNOUNCE_MS
+from dengine_sm.application._model.schema_agreement import ANNOUNCE_MS
 from dengine_sm.application._runtime.calls import Call
-from dengine_sm.application._runtime.evaluation import Evaluation
+from dengine_sm.application._runtime.executor import Evaluation
 from dengine_sm.application._runtime.state import ApplicationState, Chore
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.contract import EvaluationHost
@@ -110,7 +110,9 @@ class Deployer:
 
     def _announce(self, evaluation: Evaluation, begin: Chore = None) -> None:
         evaluation.create(evaluation.newest.version)
-        offers.announce(evaluation.rows, self._offer, self._host.node, evaluation.elapsed_ms)
+        schema_agreement.announce(
+            evaluation.rows, self._offer, self._host.node, evaluation.elapsed_ms
+        )
         if begin is not None:
             begin(evaluation)
         if self._sets_schedules:  # with every offer: a node with other code may have come and gone
@@ -203,7 +205,7 @@ class Deployer:
         return bool(migration.unready_indexes(self._state().rows))
 
     def _has_peers(self) -> bool:
-        return bool(self._host.node) and len(offers.live(self._state().rows)) > 1
+        return bool(self._host.node) and len(schema_agreement.live(self._state().rows)) > 1
 
     def _agreed(self) -> Target | None:
         """Return what all live nodes would deploy, if there is anything."""
@@ -212,7 +214,7 @@ class Deployer:
             self._settled, state.rehearsal, state.deploy_error = state.schema_row, None, ""
             state.is_deployed = True
             return None
-        if (version := offers.agreed(state.rows, self._offer)) is None:
+        if (version := schema_agreement.agreed(state.rows, self._offer)) is None:
             return None
         target = self._target(version)
         return target if not self._outline(target).is_empty or self._has_unready() else None
@@ -256,7 +258,7 @@ class Deployer:
 
         def switch(evaluation: Evaluation) -> None:
             # Again: a node with other code may have started during the check.
-            version = offers.agreed(evaluation.rows, self._offer)
+            version = schema_agreement.agreed(evaluation.rows, self._offer)
             if version is not None and version >= target.version:
                 evaluation.deploy(self._state().rehearsed, target)
                 if self._sets_schedules:

@@ -13,7 +13,7 @@ from operator import is_
 from types import MemberDescriptorType
 from typing import Any
 
-from dengine_sm.application._types import models, records
+from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import dict_contents
 
 _UNSET: Any = object()
@@ -102,7 +102,7 @@ def _attribute(value: Any, name: str) -> Any:
 @lru_cache(1024)
 def _slots(cls: type) -> tuple[str, ...] | None:
     """Return the slots of a record or model, and `__dict__`; None for another class."""
-    if not (records.has_fields(cls) or models.is_model(cls)):
+    if not (records.has_fields(cls) or pydantic_support.is_model(cls)):
         return None
     members = chain.from_iterable(vars(base).items() for base in cls.__mro__)
     names = [name for name, one in members if isinstance(one, MemberDescriptorType)]

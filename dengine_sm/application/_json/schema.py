@@ -8,16 +8,16 @@ from copy import deepcopy
 from itertools import chain, count
 from typing import Any, TypeAlias, get_args
 
-from dengine_sm.application._types import models, records
-from dengine_sm.application._types.base import Type
-from dengine_sm.application._types.json_reading import (
+from dengine_sm.application._json.pydantic_rules import Rules, rules_of
+from dengine_sm.application._json.reading import (
     NOT_FINITE,
     choices_of,
     has_rules,
     keys_of,
     may_be_pairs,
 )
-from dengine_sm.application._types.json_rules import Rules, rules_of
+from dengine_sm.application._types import pydantic_support, records
+from dengine_sm.application._types.base import Type
 from dengine_sm.application._types.kinds import Choice, Collection, OneOf, Scalar
 from dengine_sm.application._types.structures import Model, Record, Structure
 
@@ -119,8 +119,11 @@ def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema
         return ({"type": "string"} if {*map(type, choices)} == {str} else {}) | {"enum": choices}
     if not isinstance(type_, Scalar):
         return {}
-    if models.is_url(type_.cls) or models.is_secret(type_.cls):
-        return {"type": "string", "format": "uri" if models.is_url(type_.cls) else "password"}
+    if pydantic_support.is_url(type_.cls) or pydantic_support.is_secret(type_.cls):
+        return {
+            "type": "string",
+            "format": "uri" if pydantic_support.is_url(type_.cls) else "password",
+        }
     return deepcopy(_SCALARS.get(type_.kind, {"type": "string"}))
 
 
@@ -174,7 +177,7 @@ def _structure(type_: Structure, components: dict[str, Any], is_result: bool) ->
     others: Schema | bool = False
     if serialized and serialized.rules.serializes_extras:
         others = serialized.part("additionalProperties")
-    elif extra := type_.attributes.get(models.EXTRA):
+    elif extra := type_.attributes.get(pydantic_support.EXTRA):
         others = json_schema(extra.parts[1], components, is_result=is_result)
     if serialized:
         computed = serialized.rules.computed

@@ -11,18 +11,18 @@ from functools import partial
 from typing import Any
 
 from dengine_sm._base.threads import in_daemon
+from dengine_sm.application._deploy.coordinator import Deployer
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._model.timers import Backlog, code_of, name_in
 from dengine_sm.application._runtime import calls, effects
-from dengine_sm.application._runtime.attempts import report_parked
 from dengine_sm.application._runtime.calls import Call
-from dengine_sm.application._runtime.deployer import Deployer
 from dengine_sm.application._runtime.effects import Effect
-from dengine_sm.application._runtime.evaluation import Answer, Evaluation
-from dengine_sm.application._runtime.runner import TaskRunner
+from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.state import ApplicationState, Chore
 from dengine_sm.application._runtime.watchdog import TimerNote
+from dengine_sm.application._tasks.scheduler import TaskRunner
+from dengine_sm.application._tasks.workers import report_parked
 from dengine_sm.application.failures import SchemaError, outdated
 from dengine_sm.contract import ApplyResult, EvaluationHost, Outcome
 from dengine_sm.errors import (

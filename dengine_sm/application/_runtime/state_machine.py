@@ -13,21 +13,28 @@ from dengine_sm._base.deprecation import adapter
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import length_in
 from dengine_sm.application._containers.layout import CLOCK, NEXT_DUE, OLD_CALLS, SCHEMA, USERS
-from dengine_sm.application._model import decimals, migration, offers, periodic, timers, wall_clock
+from dengine_sm.application._inspect.browse import RecentCalls
+from dengine_sm.application._model import (
+    decimals,
+    migration,
+    periodic,
+    schema_agreement,
+    timers,
+    wall_clock,
+)
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command, Operation, Query, require
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._runtime import calls, effects
-from dengine_sm.application._runtime.browse import RecentCalls
 from dengine_sm.application._runtime.calls import Call
-from dengine_sm.application._runtime.earlier import EarlierLog, EarlierSnapshot
+from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.application._runtime.effects import Applying, Progress
-from dengine_sm.application._runtime.evaluation import SESSION_MS
-from dengine_sm.application._runtime.evaluator import Evaluator
+from dengine_sm.application._runtime.executor import SESSION_MS
+from dengine_sm.application._runtime.format1 import EarlierLog, EarlierSnapshot
+from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.application._runtime.state import ApplicationState, complete_rows
-from dengine_sm.application._runtime.watching import ReadSet
 from dengine_sm.application.failures import SchemaError
 from dengine_sm.contract import ApplyResult, Entry, EvaluationHost, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock, Results
@@ -267,7 +274,9 @@ class Application(MachineOnEngine):
             repeated = periodic.in_force(rows)  # their calls follow the version in force
             if oldest := next((one for n, one in scheduled.items() if n not in repeated), None):
                 in_use.append(decode_prefix(oldest[2])[0])
-            schemas = {k: f"{max(v)}:{v[max(v)].hex()}" for k, v in offers.live(rows).items()}
+            schemas = {
+                k: f"{max(v)}:{v[max(v)].hex()}" for k, v in schema_agreement.live(rows).items()
+            }
             unready = migration.unready_indexes(rows)
             unfinished = {
                 "converting": [name for name in fields if fields[name]["earlier"]],

@@ -11,7 +11,8 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import SCHEMA
-from dengine_sm.application._model import decimals, offers, schema, wall_clock
+from dengine_sm.application._deploy.dry_run import Rehearsal
+from dengine_sm.application._model import decimals, schema, schema_agreement, wall_clock
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
@@ -19,8 +20,7 @@ from dengine_sm.application._model.operations import Operation, Query
 from dengine_sm.application._model.scope import Scope, first_rows
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.effects import Progress
-from dengine_sm.application._runtime.rehearsal import Rehearsal
-from dengine_sm.application._runtime.watching import ReadSet, Recording, has_changed
+from dengine_sm.application._runtime.read_set import ReadSet, Recording, has_changed
 from dengine_sm.application.failures import (
     InvalidCallError,
     Rejected,
@@ -114,7 +114,7 @@ class ReadableState:
     @cached_property
     def offer(self) -> dict[int, bytes]:
         """The fingerprint of each version of this program."""
-        return offers.offer_of(self.newest)
+        return schema_agreement.offer_of(self.newest)
 
     def _rehearsal(self) -> Rehearsal:
         rehearsal = self.rehearsal = self.rehearsal or Rehearsal(self.newest, self.limits)
@@ -135,9 +135,13 @@ class ReadableState:
             view = self.view()
             try:
                 version = (
-                    self.newest.version if self.is_private else offers.agreed(view, self.offer)
+                    self.newest.version
+                    if self.is_private
+                    else schema_agreement.agreed(view, self.offer)
                 )
-                if version is None or (len(offers.live(view)) > 1 and not self.is_private):
+                if version is None or (
+                    len(schema_agreement.live(view)) > 1 and not self.is_private
+                ):
                     return view
                 return PatchedView(view, self.rehearsed(view, Target(version)))
             except BaseException:

@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import Any
 
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.application._inspect import browse
+from dengine_sm.application._inspect.browse import Json
 from dengine_sm.application._model import periodic
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, state_of
 from dengine_sm.application._model.timers import MILLISECOND, Reader, Scheduled, Timers, name_in
-from dengine_sm.application._runtime import browse
-from dengine_sm.application._runtime.browse import Json
 from dengine_sm.application._runtime.calls import ORDER
 from dengine_sm.application._runtime.effects import Effect, Progress
 from dengine_sm.application._types.scalars import EPOCH

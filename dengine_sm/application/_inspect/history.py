@@ -19,14 +19,15 @@ from dengine_sm._base.codec import decode_prefix, split_first
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import CONVERTING, GARBAGE, SCHEMA, field_key
+from dengine_sm.application._inspect import schema_reader
+from dengine_sm.application._inspect.diff import Difference, Side, differences, prefix_of
+from dengine_sm.application._inspect.schema_reader import MASK, StoredField, json_in
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._model.tasks import TASK_REPORT
 from dengine_sm.application._model.timers import Timers
-from dengine_sm.application._runtime import calls, stored
-from dengine_sm.application._runtime.differences import Difference, Side, differences, prefix_of
+from dengine_sm.application._runtime import calls
+from dengine_sm.application._runtime.commit_metadata import SIGNATURE
 from dengine_sm.application._runtime.effects import Effect
-from dengine_sm.application._runtime.notes import SIGNATURE
-from dengine_sm.application._runtime.stored import MASK, StoredField, json_in
 from dengine_sm.application._types.shapes import Shape, member_in, unfolded
 from dengine_sm.errors import ConfigError
 from dengine_sm.storage.overlay import Overlay, Patched
@@ -87,12 +88,12 @@ def _is_key(shape: Shape, data: Any, given: Any) -> bool:
     if (found := json_in(shape, data, reveals=True)) == given:
         return True
     if "fields" in shape and type(given) is list:
-        fields, data = stored.fields_of(shape), stored.filled(shape, data)
+        fields, data = schema_reader.fields_of(shape), schema_reader.filled(shape, data)
         parts = [(one, data.get(name)) for name, one in fields.items()]
     elif "parts" in shape and type(given) is list:
         parts = [*zip(shape["parts"] * len(data), data, strict=False)]
     elif type(found) is str:
-        value = stored.scalar_in(shape, data, reveals=True)
+        value = schema_reader.scalar_in(shape, data, reveals=True)
         readers: Json = {"UUID": UUID, "Decimal": Decimal, "datetime": datetime.fromisoformat}
         with suppress(*_MISFITS):
             return bool(readers[type(value).__name__](str(given)) == value)
@@ -186,7 +187,7 @@ class History:
             raise ConfigError(f"--key: {self._field} has no keys; expected a table, dict or set")
 
     def _fields_in(self, rows: Rows) -> dict[str, StoredField]:
-        fields = stored.fields_in(rows)
+        fields = schema_reader.fields_in(rows)
         for name, field in fields.items():
             self._kinds[name].add(field.kind)
         return fields

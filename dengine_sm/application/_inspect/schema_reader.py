@@ -12,11 +12,11 @@ from dengine_sm._base.codec import decode_prefix
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList
 from dengine_sm.application._containers.table import Table
+from dengine_sm.application._inspect.browse import _line
+from dengine_sm.application._json.text import dumps
+from dengine_sm.application._json.writing import _order, stored_json_of
 from dengine_sm.application._model.schema import container_of
-from dengine_sm.application._runtime.browse import _line
-from dengine_sm.application._types.json_text import dumps
-from dengine_sm.application._types.json_writing import _order, stored_json_of
-from dengine_sm.application._types.models import EXTRA
+from dengine_sm.application._types.pydantic_support import EXTRA
 from dengine_sm.application._types.scalars import SCALARS
 from dengine_sm.application._types.shapes import Shape, member_in, unfolded
 from dengine_sm.application._types.widening import kind_of, widened

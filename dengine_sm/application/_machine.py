@@ -18,11 +18,11 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, ClassVar, NewType, ParamSpec, Self, TypeVar, cast
 
 from dengine_sm.application._containers import layout
-from dengine_sm.application._model import definition, unstored
+from dengine_sm.application._model import attribute_check, definition
 from dengine_sm.application._model.definition import Field
 from dengine_sm.application._model.operations import Command, Operation, of_part, require
 from dengine_sm.application._model.scope import BareScope, Scope
-from dengine_sm.application._runtime.host import Application
+from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.plugins import Backend, hookimpl
 
@@ -122,7 +122,7 @@ class Part:
     def __setattr__(self, name: str, value: Any) -> None:
         field = self.fields.get(name)
         if field is None:
-            raise AttributeError(unstored.no_field(type(self), name))
+            raise AttributeError(attribute_check.no_field(type(self), name))
         if field.container is None:
             self.__scope__.write(name, value)
         elif value is not getattr(self, name):  # it is after `+=` or `|=`, which change it in place
@@ -299,7 +299,7 @@ def _define(cls: type[Part], base: type[Machine], dropped: Iterable[str]) -> Non
             setattr(cls, name, _PlainField(name, field.default))
         else:
             setattr(cls, name, _ContainerField(name, getattr(cls, name, None)))
-    unstored.check(cls, Machine)
+    attribute_check.check(cls, Machine)
 
 
 def _schedule(

@@ -13,9 +13,9 @@ import attrs
 
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.enums import SortValues
-from dengine_sm.application._types.order import Member, Parsed, parse, sort_key
 from dengine_sm.application._types.scalars import SCALARS
 from dengine_sm.application._types.shapes import BARE, Shape, member_in
+from dengine_sm.application._types.sort_keys import Member, Parsed, parse, sort_key
 from dengine_sm.application._types.widening import kind_of, widened
 
 _SCALARS = {cls.__name__: codec for cls, codec in SCALARS.items()}

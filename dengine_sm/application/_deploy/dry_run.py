@@ -24,7 +24,7 @@ from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
 from dengine_sm.application._runtime.effects import Progress
-from dengine_sm.application._types.sorting import key_of, sortable_at
+from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError
 from dengine_sm.application.failures import ConversionFailed, SchemaError, summary_of
 from dengine_sm.errors import CorruptionError

@@ -14,13 +14,13 @@ from typing import Any, TypeAlias
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
 from dengine_sm.application._containers.table import Table
+from dengine_sm.application._json.text import dumps
+from dengine_sm.application._json.writing import json_of, stored_json_of
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, stored_call
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.effects import Progress
-from dengine_sm.application._types.json_text import dumps
-from dengine_sm.application._types.json_writing import json_of, stored_json_of
 from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.application.failures import Rejected
 from dengine_sm.storage.rows import STATE

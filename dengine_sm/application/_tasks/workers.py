@@ -29,7 +29,7 @@ from dengine_sm.application._model.tasks import (
     is_edited,
     stored_call,
 )
-from dengine_sm.application._runtime.crashes import ALONE_AFTER, PARKED_AFTER, TaskNote
+from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
 
 AT_ONCE = 16
 _ERROR_CHARACTERS = 500

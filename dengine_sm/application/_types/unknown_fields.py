@@ -12,7 +12,7 @@ from typing import Any
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._types.base import NewerDataError, NotInForceError
-from dengine_sm.application._types.origins import ORIGIN, ORIGINS
+from dengine_sm.application._types.record_origins import ORIGIN, ORIGINS
 from dengine_sm.application._types.shapes import BARE, Shape, member_in
 from dengine_sm.application._types.structures import UNSET
 

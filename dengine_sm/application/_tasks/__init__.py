@@ -1,0 +1,1 @@
+"""Runs the tasks that commands have stored, and lets operators manage them."""
