@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from dengine_sm._base.settings import Retired, retired
+from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.contract import Survives
 from dengine_sm.kv import KeyValueOptions, MemoryEngine, key_value_backend
 from dengine_sm.log.files import FileLog, FileLogOptions

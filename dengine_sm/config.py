@@ -17,7 +17,7 @@ import attrs
 from attrs.validators import ge, lt, min_len
 
 from dengine_sm._base import inputs
-from dengine_sm._base.settings import Retired, retired
+from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm._base.structuring import HIDDEN, masked, observed_text, structure
 from dengine_sm.errors import ConfigError
 

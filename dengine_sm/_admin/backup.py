@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import attrs
 
-from dengine_sm._admin import bolt, converting
+from dengine_sm._admin import bolt, etcd_import
 from dengine_sm._admin.recover import copy_files, scratch_for
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.deprecation import adapter
@@ -161,7 +161,7 @@ def with_bumped_revision(
     store = SnapshotStore(directory)
     store.open()
     written, format = store.new_directory("converted"), snapshot.metadata.format
-    metadata = converting.bump(snapshot.directory, format, amount, written, is_entry=is_entry)
+    metadata = etcd_import.bump(snapshot.directory, format, amount, written, is_entry=is_entry)
     return store.publish(written, metadata)
 
 
@@ -196,7 +196,7 @@ def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, l
         with open(path, "xb") as file:
             while chunk := backup.read(1 << 20):
                 file.write(chunk)
-        converted = converting.from_etcd(path, directory)
+        converted = etcd_import.from_etcd(path, directory)
         path.unlink()
     return converted
 

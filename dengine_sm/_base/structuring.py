@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import attrs
 
 from dengine_sm._base import inputs
-from dengine_sm._base.settings import remember, translate, warn_operator
+from dengine_sm._base.retired_settings import remember, translate, warn_operator
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:

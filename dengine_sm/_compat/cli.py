@@ -9,7 +9,7 @@ from pathlib import Path
 import attrs
 import click
 
-from dengine_sm._base.settings import warn_operator
+from dengine_sm._base.retired_settings import warn_operator
 from dengine_sm.config import parse_options
 
 

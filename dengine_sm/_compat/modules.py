@@ -14,15 +14,25 @@ from dengine_sm._compat.old import GONE_MODULES
 
 _MOVES = {
     ("", "_base."): (
-        "codec clock platform durations garbage installation structuring _forks _loops _processes "
-        "_signatures _input>inputs"
+        "codec clock platform durations>histogram garbage>gc_freeze installation structuring "
+        "_forks _loops>loop_guard _processes _signatures _input>inputs"
     ),
     ("", "node."): "session>session preflight>preflight _capabilities>capabilities",
+    ("_admin.", "_admin."): "rewinding>point_in_time erasing>purge converting>etcd_import",
+    ("_admin.", "_history."): "past>source past_rows>replay past_sent>wire past_shared>shared_log",
+    ("_base.", "_base."): (
+        "bridge>loop_thread moments>points_in_time durations>histogram garbage>gc_freeze "
+        "loops>loop_guard settings>retired_settings"
+    ),
     ("_compat.", ""): "sections>config",
-    ("_compat.", "_base."): "settings names>deprecation",
+    ("_compat.", "_base."): "settings>retired_settings names>deprecation",
     ("_compat.", "_compat."): "tables>old constructors>arguments",
     ("_compat.", "cli."): "flags resume",
     ("_compat.", "kv."): "puts>puts",
+    ("_connect.", "_connect."): (
+        "bridge>dispatcher code>fingerprint hosting>host lanes>command_socket link>router "
+        "local>local_reads presence>membership tailed>follower_view where>target"
+    ),
     ("application.", "application."): "internal machine",
     ("application.", "application._containers."): (
         "layout containers _loans>identity_map _tree>btree _indexes _selection _table"
@@ -68,7 +78,7 @@ _MOVES = {
         "keeping>unknown_fields origins>record_origins order>sort_keys sorting>stored_sort_keys "
         "exchange>wire_compat models>pydantic_support"
     ),
-    ("client.", "_base."): "_loop>bridge",
+    ("client.", "_base."): "_loop>loop_thread",
     ("conformance.", "conformance."): "_stores>_log_store suite report checks stores>_log_store",
     ("conformance.", "conformance._application."): (
         "applications>discovery arguments sequences rerun history machine>suite"
@@ -103,7 +113,7 @@ _MOVES = {
     ("kv.", "storage."): "engine>engine memory>memory",
     ("log.", "_base."): "worker>threads",
     ("log.", "log."): "_board>board _counting>counting _known>known _patience>patience",
-    ("node.", "_admin."): "backup recover _converting _bolt",
+    ("node.", "_admin."): "backup recover _converting>etcd_import _bolt",
     ("node.", "node."): "_formats>formats",
     ("rpc.", "rpc."): "_unix>unix",
     ("storage.", "storage."): "_snapshot>machine",

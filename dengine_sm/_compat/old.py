@@ -167,7 +167,7 @@ NAMES: dict[str, tuple[Kept, Removed]] = {
     "conformance": (KIT, KIT_REMOVED),
 }
 BORROWED = {
-    "_base.structuring": "_base.settings Retired retired",  # for the plugins of 0.2.0
+    "_base.structuring": "_base.retired_settings Retired retired",  # for the plugins of 0.2.0
     "application._machine": "application CommandFailed Query Rejected command query",
     "application.values": "application._types.values *",
 }

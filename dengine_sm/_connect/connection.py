@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
 
 import attrs
 
-from dengine_sm._base.bridge import is_own_thread
-from dengine_sm._base.moments import At, moment
+from dengine_sm._base.loop_thread import is_own_thread
+from dengine_sm._base.points_in_time import At, moment
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.forwarded import Forwarded, NotLocalError
 from dengine_sm._connect.opener import Opener
-from dengine_sm._connect.where import Directory, Where, resolve
+from dengine_sm._connect.target import Directory, Where, resolve
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application._internal import (
     CURRENT,
@@ -34,8 +34,8 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.bridge import Bridge
-    from dengine_sm._connect.local import LocalReader
+    from dengine_sm._connect.dispatcher import Bridge
+    from dengine_sm._connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
 P = ParamSpec("P")

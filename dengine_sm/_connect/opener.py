@@ -16,13 +16,13 @@ from weakref import WeakSet
 from dengine_sm._base.forks import drop_inherited
 from dengine_sm._base.greenlets import is_patched
 from dengine_sm._base.platform import never_finalize
-from dengine_sm._connect.code import code_of, has_file
-from dengine_sm._connect.where import Directory
+from dengine_sm._connect.fingerprint import code_of, has_file
+from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.bridge import Bridge
-    from dengine_sm._connect.local import LocalReader
+    from dengine_sm._connect.dispatcher import Bridge
+    from dengine_sm._connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
 _FORK_LOCKS: dict[int, threading.Lock] = {}
@@ -80,7 +80,7 @@ class Opener:
         self._notice_fork()
         with self._lock:
             if self._reader is None:
-                from dengine_sm._connect.local import LocalReader
+                from dengine_sm._connect.local_reads import LocalReader
 
                 assert self._directory is not None
                 self._reader = LocalReader(self._machine, self._directory)
@@ -95,10 +95,10 @@ class Opener:
                     _disown_all()
 
     def _open(self) -> Bridge:
-        from dengine_sm._connect.bridge import Bridge
-        from dengine_sm._connect.hosting import Hosting
-        from dengine_sm._connect.link import Link
-        from dengine_sm._connect.local import LocalReader
+        from dengine_sm._connect.dispatcher import Bridge
+        from dengine_sm._connect.host import Hosting
+        from dengine_sm._connect.local_reads import LocalReader
+        from dengine_sm._connect.router import Link
 
         hosting = local = None
         if self._directory and self._code:

@@ -14,12 +14,12 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._admin import past
-from dengine_sm._admin.past_shared import configured_source
-from dengine_sm._base.bridge import run_in_new_loop
 from dengine_sm._base.greenlets import separate_loops
-from dengine_sm._base.moments import Moment
+from dengine_sm._base.loop_thread import run_in_new_loop
+from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.signals import raise_interruption
+from dengine_sm._history import source as past
+from dengine_sm._history.shared_log import configured_source
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.config import NodeConfig

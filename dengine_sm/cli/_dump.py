@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from dengine_sm._admin.past import Stretch
-from dengine_sm._admin.past_rows import rows_at
+from dengine_sm._history.replay import rows_at
+from dengine_sm._history.source import Stretch
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import browse, stored
 from dengine_sm.cli.output import _progress

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._base.moments import Moment
+from dengine_sm._base.points_in_time import Moment
 from dengine_sm.cli._past import Past, moment_option, past_options
 from dengine_sm.cli._types import OutputFile, as_typed
 from dengine_sm.cli.app import example

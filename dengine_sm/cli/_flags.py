@@ -9,7 +9,7 @@ import click
 from click.core import ParameterSource
 
 from dengine_sm._base.deprecation import removal
-from dengine_sm._base.settings import warn_operator
+from dengine_sm._base.retired_settings import warn_operator
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

@@ -15,7 +15,7 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._base.moments import Moment, shown
+from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm.cli._past import Past, moment_option, past_options
 from dengine_sm.cli.app import example
 from dengine_sm.cli.output import _progress
@@ -24,7 +24,7 @@ from dengine_sm.errors import ConfigError
 from dengine_sm.kv import commands as kv
 
 if TYPE_CHECKING:
-    from dengine_sm._admin.past import Stretch
+    from dengine_sm._history.source import Stretch
 
 Json: TypeAlias = dict[str, Any]
 Found: TypeAlias = tuple[int, int, Json]
@@ -116,7 +116,7 @@ def _note(text: str) -> None:
 
 def _before(since: Moment | None) -> Moment:
     """Return the moment whose state the first commit to list has changed."""
-    from dengine_sm._admin.past import OLDEST
+    from dengine_sm._history.source import OLDEST
 
     if since is None:
         return OLDEST
@@ -163,7 +163,7 @@ def _commits(
 def _of_application(
     stretch: Stretch, scratch: Path, filters: _Filters, report: Callable[[int], object]
 ) -> Iterator[Found]:
-    from dengine_sm._admin.past_rows import rows_along
+    from dengine_sm._history.replay import rows_along
     from dengine_sm.application._internal import History
 
     if filters.key is not None and filters.field is None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
-from dengine_sm._base.moments import Moment, moment
+from dengine_sm._base.points_in_time import Moment, moment
 from dengine_sm.cli._types import InputFile
 from dengine_sm.cli.output import _progress
 from dengine_sm.cli.run import load_node_config
@@ -21,7 +21,7 @@ from dengine_sm.cli.target import Ask, node_options
 from dengine_sm.files import storage_errors
 
 if TYPE_CHECKING:
-    from dengine_sm._admin.past import Stretch
+    from dengine_sm._history.source import Stretch
     from dengine_sm.client import Client
 
 
@@ -43,7 +43,8 @@ class Past:
         self, since: Moment | None, until: Moment | None, *, echoes: bool = True
     ) -> Iterator[tuple[Stretch, Path]]:
         """Yield `past.stretch_of`, and a temporary directory; say on stderr what `until` means."""
-        from dengine_sm._admin import past, past_sent, past_shared
+        from dengine_sm._history import shared_log, wire
+        from dengine_sm._history import source as past
 
         with ExitStack() as stack:
             scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
@@ -53,10 +54,10 @@ class Past:
                 with storage_errors(scratch, "write"):
                     self.ask(lambda client: _receive(client, since, until, file.write))
                     file.seek(0)
-                    stretch = past_sent.stretch_in(file, scratch)
+                    stretch = wire.stretch_in(file, scratch)
             elif self.path.suffix.lower() == ".toml":
                 config = load_node_config(self.path, None, None)
-                source = stack.enter_context(past_shared.configured_source(config, scratch))
+                source = stack.enter_context(shared_log.configured_source(config, scratch))
                 stretch = past.stretch_of(source, since, until)
             else:
                 stretch = past.stretch_of(past.source_at(self.path, scratch), since, until)

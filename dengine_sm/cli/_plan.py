@@ -84,7 +84,7 @@ def plan(
 
 
 def _plan_of(file: Path, machine: Any, scratch: Path, options: dict[str, Any]) -> Plan:
-    from dengine_sm._admin.past import InBackup, stretch_of
+    from dengine_sm._history.source import InBackup, stretch_of
     from dengine_sm.application._internal import Limits, plan_of
     from dengine_sm.cli._dump import rows_of
 

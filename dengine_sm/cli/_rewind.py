@@ -10,10 +10,11 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._admin import past, past_rows
-from dengine_sm._admin.rewinding import restore_stretch
+from dengine_sm._admin.point_in_time import restore_stretch
 from dengine_sm._base.inputs import printable
-from dengine_sm._base.moments import Moment, shown
+from dengine_sm._base.points_in_time import Moment, shown
+from dengine_sm._history import replay
+from dengine_sm._history import source as past
 from dengine_sm.application._internal import jobs
 from dengine_sm.cli._past import Past
 from dengine_sm.cli.output import _progress
@@ -47,7 +48,7 @@ def rewind(
             return facts, [], stretch.format
         try:
             restored = past.stretch_of(past.InDirectory(data_dir), None, None)
-            with past_rows.rows_at(restored, scratch, lambda n: progress.advance(task, n)) as rows:
+            with replay.rows_at(restored, scratch, lambda n: progress.advance(task, n)) as rows:
                 pending = jobs.pending_in(rows)
         except ConfigError:
             return facts, ["its timers are not known: an earlier release wrote it"], stretch.format
@@ -57,7 +58,7 @@ def rewind(
 def _without_timers(source: Past, stretch: past.Stretch, ids: Sequence[str]) -> past.Stretch:
     with (
         source.stretch(None, Moment(stretch.last.index), echoes=False) as (same, scratch),
-        past_rows.rows_at(same, scratch) as rows,
+        replay.rows_at(same, scratch) as rows,
     ):
         try:
             return attrs.evolve(stretch, blocks=chain(stretch.blocks, [jobs.cancelling(rows, ids)]))
@@ -70,7 +71,7 @@ def _bumped(stretch: past.Stretch, amount: int, scratch: Path) -> past.Stretch:
 
     if not stretch.format.startswith("kv/"):
         raise ConfigError(f"--bump-revision: expected keys and values, observed {stretch.format!r}")
-    replayed = past_rows.keys_at(stretch, scratch)
+    replayed = replay.keys_at(stretch, scratch)
     snapshot = with_bumped_revision(replayed, amount, scratch / "bumped", is_entry=False)
     return attrs.evolve(stretch, snapshot=snapshot, blocks=iter(()))
 

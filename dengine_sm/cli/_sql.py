@@ -14,8 +14,8 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._admin.past import Stretch
-from dengine_sm._base.moments import shown
+from dengine_sm._base.points_in_time import shown
+from dengine_sm._history.source import Stretch
 from dengine_sm.application._internal import flat, stored
 from dengine_sm.cli._dump import is_key_value, machine_of, rows_of
 from dengine_sm.cli.load import keys_of

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dengine_sm._connect.where import socket_of
+from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli._past import Past, moment_option
 from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed
@@ -25,7 +25,7 @@ from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageL
 from dengine_sm.files import storage_errors, sync_path
 
 if TYPE_CHECKING:
-    from dengine_sm._base.moments import Moment
+    from dengine_sm._base.points_in_time import Moment
     from dengine_sm.config import NodeConfig
     from dengine_sm.contract import SnapshotMetadata
     from dengine_sm.snapshots import ByteStream

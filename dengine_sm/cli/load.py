@@ -26,9 +26,9 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._base.moments import Moment
+from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import structure
-from dengine_sm._connect.where import socket_of
+from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import exit_codes
 from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._past import Past, moment_option, past_options
@@ -43,7 +43,7 @@ from dengine_sm.errors import ClientError, ConfigError, DEngineError, StorageErr
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
 
 if TYPE_CHECKING:
-    from dengine_sm._admin.past import Stretch
+    from dengine_sm._history.source import Stretch
     from dengine_sm.client import Client
 
 _BOOKMARK = b"dengine-sm/load/"
@@ -322,7 +322,7 @@ async def _of_application(client: Client) -> Client | None:
 
 def keys_of(stretch: Stretch, scratch: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
     """Return the keys at the end of a stretch, with their values and times to live."""
-    from dengine_sm._admin.past_rows import keys_at
+    from dengine_sm._history.replay import keys_at
 
     items = read_snapshot(keys_at(stretch, scratch).directory)
     return (item for item in items if not item[0].startswith(_BOOKMARK))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._connect.where import socket_of
+from dengine_sm._connect.target import socket_of
 from dengine_sm.cli._types import InputFile, Seconds, UserPath
 from dengine_sm.cli.app import run_async
 from dengine_sm.errors import ClientError, ConfigError

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
-from dengine_sm._base.loops import settle
+from dengine_sm._base.loop_guard import settle
 
 Q = TypeVar("Q", bound=bytes)
 A = TypeVar("A")

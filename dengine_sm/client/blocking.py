@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from dengine_sm._base.bridge import LoopThread
+from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm.application import Part, Query
 from dengine_sm.client.client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock

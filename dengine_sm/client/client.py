@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from dengine_sm._base import inputs
 from dengine_sm._base.deprecation import loaded, old_parameters
-from dengine_sm._base.moments import shown
+from dengine_sm._base.points_in_time import shown
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Command, Part, Query, require, result_of
 from dengine_sm.application._internal import close_sessions

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 import attrs
 
 from dengine_sm._base.clock import LogClock
-from dengine_sm._base.loops import settle
+from dengine_sm._base.loop_guard import settle
 from dengine_sm.contract import ApplyResult, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DEngineError

@@ -41,7 +41,7 @@ from zlib_ng.zlib_ng import crc32
 
 from dengine_sm._base.clock import LogClock
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._base.durations import Durations
+from dengine_sm._base.histogram import Durations
 from dengine_sm._base.platform import sync, sync_data
 from dengine_sm._base.threads import Worker, in_thread
 from dengine_sm.contract import LogId

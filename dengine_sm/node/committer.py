@@ -12,8 +12,8 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._base.durations import Durations
-from dengine_sm._base.loops import require_loop, running_loop
+from dengine_sm._base.histogram import Durations
+from dengine_sm._base.loop_guard import require_loop, running_loop
 from dengine_sm.contract import ApplyResult, Evaluator
 from dengine_sm.errors import (
     CommitLogError,

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
-from dengine_sm._base.loops import cancel_all, settle
+from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm.contract import ApplyResult, LogId, Outcome
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
 from dengine_sm.files import has_room, is_full_disk

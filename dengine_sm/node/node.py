@@ -19,7 +19,7 @@ import attrs
 
 from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.deprecation import warn
-from dengine_sm._base.loops import cancel_all, require_loop, running_loop
+from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
 from dengine_sm._base.threads import in_thread
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import (

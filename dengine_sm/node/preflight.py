@@ -16,7 +16,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._base.bridge import run_in_new_loop
+from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.signatures import attribute, methods_of, mismatches
 from dengine_sm._base.threads import awaited
 from dengine_sm.contract import (

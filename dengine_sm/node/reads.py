@@ -10,7 +10,7 @@ from functools import partial
 from typing import TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT, LogClock
-from dengine_sm._base.loops import require_loop, running_loop, settle
+from dengine_sm._base.loop_guard import require_loop, running_loop, settle
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import CorruptionError, NotRunningError

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, cast
 
-from dengine_sm._base.loops import cancel_all, settle
+from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._base.threads import in_thread
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import SnapshotMetadata

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from dengine_sm._base.durations import Durations
+from dengine_sm._base.histogram import Durations
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import DEngineError
 

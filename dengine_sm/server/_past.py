@@ -9,13 +9,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from dengine_sm._admin import erasing
-from dengine_sm._admin.past import InDirectory, stretch_of
-from dengine_sm._admin.past_sent import pieces_of
-from dengine_sm._admin.past_shared import configured_source
+from dengine_sm._admin import purge as erasing
 from dengine_sm._base.inputs import printable
-from dengine_sm._base.moments import Moment
+from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.threads import Worker, in_thread
+from dengine_sm._history.shared_log import configured_source
+from dengine_sm._history.source import InDirectory, stretch_of
+from dengine_sm._history.wire import pieces_of
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.log.files import time_at

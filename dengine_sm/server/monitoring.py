@@ -30,7 +30,7 @@ from prometheus_client.core import (
     Metric,
 )
 
-from dengine_sm._base.durations import BOUNDS_S, Durations
+from dengine_sm._base.histogram import BOUNDS_S, Durations
 from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node
 from dengine_sm.rpc import Status

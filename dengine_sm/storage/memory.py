@@ -12,7 +12,7 @@ from weakref import ref
 
 from sortedcontainers import SortedList
 
-from dengine_sm._base.garbage import untracked
+from dengine_sm._base.gc_freeze import untracked
 from dengine_sm.storage.engine import Engine
 from dengine_sm.storage.rows import DATA
 

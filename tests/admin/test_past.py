@@ -17,7 +17,7 @@ from support.applications import Inventory, config_of, program
 from support.site import site
 
 from dengine_sm import ConfigError, ManualClock, NodeBuilder, connect
-from dengine_sm._base.moments import Moment, moment
+from dengine_sm._base.points_in_time import Moment, moment
 from dengine_sm.cli import main
 from dengine_sm.config import HistorySection, ServerSection
 from dengine_sm.kv import Put, encode_command

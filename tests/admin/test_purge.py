@@ -16,7 +16,7 @@ from support.nodes import BACKENDS
 from support.site import site
 
 from dengine_sm import NodeBuilder, connect
-from dengine_sm._admin import erasing
+from dengine_sm._admin import purge
 from dengine_sm.application import IdempotencyKeyReused
 from dengine_sm.config import HistorySection
 from dengine_sm.kv import Delete, Put, encode_command
@@ -152,7 +152,7 @@ async def test_a_key_value_store_forgets_deleted_keys_while_it_is_written(tmp_pa
         await node.propose_many([*map(encode_command, [Put(b"k", b"new"), Delete(marker)])])
         writing = asyncio.create_task(write() if backend == "file" else asyncio.sleep(0))
 
-        await erasing.purge(node)
+        await purge.purge(node)
 
         writing.cancel()
         assert await node.read(b"k") == b"new"

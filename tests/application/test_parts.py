@@ -25,7 +25,7 @@ from dengine_sm import (
     query,
     table,
 )
-from dengine_sm._connect.where import resolve
+from dengine_sm._connect.target import resolve
 from dengine_sm.application._internal import offer_of
 from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient

@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
-from dengine_sm._base import bridge
-from dengine_sm._base.bridge import LoopThread
+from dengine_sm._base import loop_thread
+from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm._base.threads import Worker
 from dengine_sm.errors import ClientError
 
@@ -42,7 +42,7 @@ async def test_each_caller_gets_its_own_result_or_error(run):
 
 
 async def test_a_late_write_is_cancelled_and_in_doubt(run, monkeypatch):
-    monkeypatch.setattr(bridge, "_GRACE_S", 0)
+    monkeypatch.setattr(loop_thread, "_GRACE_S", 0)
     began, ended = threading.Event(), threading.Event()
     with pytest.raises(ClientError, match="no result within") as caught:
         await run(hang(began, ended), 0.2, True)

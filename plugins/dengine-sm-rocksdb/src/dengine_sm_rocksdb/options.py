@@ -7,7 +7,7 @@ from enum import Enum
 import attrs
 from attrs.validators import ge
 
-from dengine_sm._base.settings import Retired, retired
+from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.kv import KeyValueOptions
 
 

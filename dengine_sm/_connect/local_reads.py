@@ -21,14 +21,14 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dengine_sm._base.bridge import too_late
 from dengine_sm._base.clock import PRESENT
+from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
+from dengine_sm._connect.follower_view import TailedState
 from dengine_sm._connect.forwarded import NotLocalError
 from dengine_sm._connect.replica import PastReplica, Replica, TooLargeError
-from dengine_sm._connect.tailed import TailedState
-from dengine_sm._connect.where import Directory
+from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
@@ -48,7 +48,7 @@ from dengine_sm.node.directory import stored_by
 from dengine_sm.node.serving import SharedRows, machine_of, open_shared_rows
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.hosting import Hosting
+    from dengine_sm._connect.host import Hosting
 
 T = TypeVar("T")
 

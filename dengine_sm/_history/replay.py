@@ -10,9 +10,9 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._admin.past import Stretch
-from dengine_sm._base.bridge import run_in_new_loop
+from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.threads import in_thread
+from dengine_sm._history.source import Stretch
 from dengine_sm.application._internal import calls, effects
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.node.builder import backend_source

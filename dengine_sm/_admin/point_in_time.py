@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from dengine_sm._admin.backup import filling
-from dengine_sm._admin.past import Stretch
+from dengine_sm._history.source import Stretch
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import storage_errors

@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.platform import boot_time_ns
-from dengine_sm._connect.where import Directory
+from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import offer_of
 

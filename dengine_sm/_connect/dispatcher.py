@@ -6,11 +6,11 @@ import asyncio
 import time
 from typing import Any
 
-from dengine_sm._base.bridge import LoopThread, too_late
 from dengine_sm._base.codec import encode
-from dengine_sm._connect.lanes import Lane, LaneError
-from dengine_sm._connect.link import FINISH_S, Link
-from dengine_sm._connect.local import LocalReader
+from dengine_sm._base.loop_thread import LoopThread, too_late
+from dengine_sm._connect.command_socket import Lane, LaneError
+from dengine_sm._connect.local_reads import LocalReader
+from dengine_sm._connect.router import FINISH_S, Link
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError
 from dengine_sm.kv.results import SESSION_UNKNOWN

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from dengine_sm._base.greenlets import separate_loops, stay_in
-from dengine_sm._base.loops import running_loop
+from dengine_sm._base.loop_guard import running_loop
 from dengine_sm._base.threads import Worker
 from dengine_sm.errors import ClientError
 

@@ -16,7 +16,7 @@ from typing import Protocol
 import attrs
 
 from dengine_sm._admin.backup import unpack_backup
-from dengine_sm._base.moments import Moment, shown
+from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError

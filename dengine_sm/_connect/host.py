@@ -24,12 +24,12 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._base.loops import cancel_all
+from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
-from dengine_sm._connect.code import CLASS, REASONS, Code
-from dengine_sm._connect.lanes import MOST_BYTES, LaneEnd
-from dengine_sm._connect.presence import Presence
-from dengine_sm._connect.where import Directory
+from dengine_sm._connect.command_socket import MOST_BYTES, LaneEnd
+from dengine_sm._connect.fingerprint import CLASS, REASONS, Code
+from dengine_sm._connect.membership import Presence
+from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 from dengine_sm.config import ServerSection, StateMachineSection
 from dengine_sm.errors import ConfigError, DataLossError, StorageLockedError

@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 
 from dengine_sm._admin.backup import unopened_log
-from dengine_sm._admin.past import Source, source_at
 from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm._history.source import Source, source_at
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock

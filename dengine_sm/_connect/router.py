@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from dengine_sm._base.codec import encode
 from dengine_sm._base.retries import Backoff
 from dengine_sm._connect.forwarded import Forwarded
-from dengine_sm._connect.hosting import Hosting
+from dengine_sm._connect.host import Hosting
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
 from dengine_sm.client.client import (

@@ -14,7 +14,7 @@ import attrs
 
 from dengine_sm._base import inputs
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._base.moments import Moment
+from dengine_sm._base.points_in_time import Moment
 from dengine_sm.config import (
     HistorySection,
     NodeConfig,

@@ -1,0 +1,1 @@
+"""Reads the retained history, which is a snapshot and the log entries after it."""
