@@ -99,8 +99,8 @@ proto:
 	  'grpcio-tools==1.80.0' 'setuptools<81'
 	.venv-proto/bin/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. \
 	  $(wildcard dengine_sm/api/*.proto)
-	.venv-proto/bin/python -m grpc_tools.protoc -Idengine_sm/server/standard \
-	  --descriptor_set_out=dengine_sm/server/standard/standard.binpb \
+	.venv-proto/bin/python -m grpc_tools.protoc -Idengine_sm/server/_standard \
+	  --descriptor_set_out=dengine_sm/server/_standard/standard.binpb \
 	  health.proto reflection.proto
 	.venv-proto/bin/python -m grpc_tools.protoc -Idengine_sm/etcd/proto \
 	  --descriptor_set_out=dengine_sm/etcd/api.binpb \

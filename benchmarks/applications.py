@@ -22,7 +22,7 @@ import psutil
 
 from benchmarks.measure import compare
 from dengine_sm import Machine, Node, NodeBuilder, NodeConfig, command, query
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.config import NodeSection, StateMachineSection
 
 _ALONE, _TOGETHER, _CALLERS = 2000, 30_000, 256

@@ -20,7 +20,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from benchmarks.large import BATCH, node_on, random_put
-from dengine_sm.storage.store import StoredEngine
+from dengine_sm.storage._store import StoredEngine
 
 KEYS = (300_000,)
 BACKENDS = ("lmdb", "sqlite")

@@ -31,7 +31,7 @@ from dengine_sm_postgres._local import LocalServer
 from benchmarks.measure import compare
 from benchmarks.peers import ETCD_LOADS, put_key, rate
 from dengine_sm import NodeConfig
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.config import LogSection, NodeSection, ServerSection, config_to_toml
 from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel

@@ -15,11 +15,11 @@ from typing import Any
 
 from benchmarks.server import server
 from dengine_sm.api import node_pb2 as pb
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.client import Client
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.rpc import Channel, Limits, RpcError, frames
-from dengine_sm.rpc.messages import pack
+from dengine_sm.rpc import Channel, Limits, RpcError, _frames
+from dengine_sm.rpc._messages import pack
 
 SERVICE = "/dengine_sm.v1.NodeService/"
 KEYS = 300_000
@@ -50,15 +50,15 @@ async def stop_reading(target: str) -> None:
     """Ask for everything 20 times on each of 20 connections, and read none of it."""
     fields = {":method": "POST", ":scheme": "http", ":path": SERVICE + "Scan"}
     fields["content-type"] = "application/grpc"
-    headers = frames.header_block((name.encode(), text.encode()) for name, text in fields.items())
+    headers = _frames.header_block((name.encode(), text.encode()) for name, text in fields.items())
     writers = []
     for _ in range(20):
         # With this limit, asyncio stops to read after two bytes.
         _, writer = await asyncio.open_connection(*target.split(":"), limit=1)
-        writer.write(frames.PREFACE + frames.settings({}))
+        writer.write(_frames.PREFACE + _frames.settings({}))
         for number in range(1, 40, 2):
-            writer.write(frames.header_frames(number, headers, 0))
-            writer.write(frames.frame(frames.DATA, frames.END_STREAM, number, pack(EVERYTHING)))
+            writer.write(_frames.header_frames(number, headers, 0))
+            writer.write(_frames.frame(_frames.DATA, _frames.END_STREAM, number, pack(EVERYTHING)))
         writers.append(writer)
     await asyncio.Event().wait()
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from benchmarks.measure import compare
 from dengine_sm import Node, NodeBuilder, NodeConfig
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.config import NodeSection
 from dengine_sm.kv import Put, encode_command
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm import Machine, Node, NodeBuilder, NodeConfig, command
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.config import NodeSection
 
 _RECORDS = 1_000_000

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from benchmarks.measure import compare
 from benchmarks.server import server
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel
 

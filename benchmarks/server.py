@@ -18,7 +18,7 @@ import grpc
 
 from benchmarks.measure import compare
 from dengine_sm.api import client_pb2 as pb
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.client import Client
 from dengine_sm.rpc import Channel
 

@@ -27,7 +27,7 @@ from typing import cast
 import psutil
 
 from benchmarks.measure import compare
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.errors import ConfigError
 
 _ROOT = Path(__file__).parents[1]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.rpc import cpu_seconds
 from benchmarks.server import server
-from dengine_sm.cli.app import run_async
+from dengine_sm.cli._app import run_async
 from dengine_sm.client import Client
 from dengine_sm.kv import Put, encode_command
 

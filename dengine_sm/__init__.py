@@ -66,7 +66,7 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.node import Node, NodeBuilder, NodeStatus
-from dengine_sm.node.session import Once, Session, open_session
+from dengine_sm.node._session import Once, Session, open_session
 from dengine_sm.plugins import Backend, CliCommand, LogBackend, NoOptions, hookimpl
 
 __all__ = [

@@ -30,8 +30,8 @@ from dengine_sm.kv import (
     decode_command,
     encode_command,
 )
-from dengine_sm.kv.commands import Operation
-from dengine_sm.kv.state import end_of_prefix
+from dengine_sm.kv._commands import Operation
+from dengine_sm.kv._state import end_of_prefix
 
 NOT_LOGGED_IN = "expected a token or a password"
 ROOT = "root"

@@ -23,12 +23,12 @@ def test_importing_the_package_loads_nothing_heavy():
     assert python(f"import sys, dengine_sm; print(sorted({heavy!r} & set(sys.modules)))") == "[]"
 
 
-@pytest.mark.parametrize(("old", "new"), MOVED.items())
-def test_an_old_path_gives_the_moved_module_itself(old, new):
-    module = importlib.import_module(old)
+def test_an_old_path_gives_the_moved_module_itself():
+    for old, new in MOVED.items():
+        module = importlib.import_module(old)
 
-    assert module is importlib.import_module(new)
-    assert module.__spec__.name == new
+        assert module is importlib.import_module(new)
+        assert module.__spec__.name == new
 
 
 def test_a_moved_module_is_still_an_attribute_of_its_package():
@@ -47,6 +47,6 @@ def test_an_entry_without_its_data_is_refused(arguments):
 def test_the_lint_finds_private_members_of_other_packages(tmp_path):
     (package := tmp_path / "p").mkdir()
     (package / "a.py").write_text("class A:\n    def _hidden(self): self._hidden()")
-    (package / "b.py").write_text("from p.a import A, _x\nfrom p.a._y import z\nA()._hidden()")
+    (package / "b.py").write_text("from p.a import A, _x\nfrom p.a._y.inner import z\nA()._hidden()")
 
     assert sorted(private_uses(package)) == ["p/b.py:1: _x", "p/b.py:2: _y", "p/b.py:3: _hidden"]

@@ -15,8 +15,8 @@ from dengine_sm._base.installation import installed_entry_points
 from dengine_sm.contract import BaseStateMachine, Survives
 from dengine_sm.errors import ConfigError, PluginError
 from dengine_sm.kv import KeyValueStateMachine
-from dengine_sm.node.builder import backend_source
-from dengine_sm.node.preflight import check_machine, check_structure
+from dengine_sm.node._builder import backend_source
+from dengine_sm.node._preflight import check_machine, check_structure
 from dengine_sm.plugins import Backend, LogBackend, find, installed, structure_options
 
 BACKENDS = """

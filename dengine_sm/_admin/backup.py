@@ -22,13 +22,13 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, is_clutter, remove_directory, storage_errors
+from dengine_sm.log._embedded.writer import check_log, create_log, segment_paths
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.log.files import check_log, create_log, segment_paths
-from dengine_sm.node import formats
-from dengine_sm.node.builder import NodeBuilder
-from dengine_sm.node.directory import DataDirectory, hand_to_owner, reached_in
-from dengine_sm.node.formats import EarlierDirectory, Finding
-from dengine_sm.node.serving import only_follow
+from dengine_sm.node import _formats
+from dengine_sm.node._builder import NodeBuilder
+from dengine_sm.node._directory import DataDirectory, hand_to_owner, reached_in
+from dengine_sm.node._formats import EarlierDirectory, Finding
+from dengine_sm.node._internal import only_follow
 from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import (
     ByteStream,
@@ -82,7 +82,7 @@ def check_backup(backup: ByteStream) -> SnapshotMetadata:
         with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
             return attrs.evolve(_convert_etcd(stream, Path(scratch))[0], format="etcd")
     metadata = verify_archive(stream)
-    formats.check_known(metadata.format)
+    _formats.check_known(metadata.format)
     return metadata
 
 
@@ -148,7 +148,7 @@ def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
     else:
         receive_files(backup, written)
         metadata, losses = describe(written).metadata, []
-        formats.check_known(metadata.format)
+        _formats.check_known(metadata.format)
     for loss in losses:
         logger.warning("%s", loss)
     return store.publish(written, metadata)
@@ -211,8 +211,8 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
     source = NodeBuilder(config).state_machine(machine).source()
     with closing(DataDirectory(config.node.data_dir)) as directory, scratch_for(source) as scratch:
         directory.open_to_read()
-        if not formats.is_first_release(directory.path):
-            formats.refuse_foreign(directory.path)
+        if not _formats.is_first_release(directory.path):
+            _formats.refuse_foreign(directory.path)
         is_member = (directory.log / "NODE").exists() and not segment_paths(directory.log)
         if is_member and not unopened_log(config, directory.log)[0].is_shared:
             raise ConfigError(
@@ -234,9 +234,9 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
 def _copy_directory(directory: DataDirectory, target: Path) -> None:
     folders = [directory.log, directory.state]
     with storage_errors(directory.path, f"copy it to {target}"), ExitStack() as stack:
-        if formats.is_first_release(directory.path):
+        if _formats.is_first_release(directory.path):
             stack.enter_context(adapter(EarlierDirectory).locked(directory.path))
-            names = "snapshots", "state_machine", formats.UPGRADING
+            names = "snapshots", "state_machine", _formats.UPGRADING
             folders += [directory.path / name for name in names]
         else:
             (target / "snapshots").mkdir()
@@ -256,7 +256,7 @@ def verify_directory(data_dir: Path) -> Iterator[Finding]:
         StorageError: a node is running in the directory, or it cannot be read.
     """
     with DirectoryLock(data_dir).held(is_reader=True):
-        is_old = formats.is_first_release(data_dir)
+        is_old = _formats.is_first_release(data_dir)
         findings = adapter(EarlierDirectory).verify(data_dir) if is_old else _verify(data_dir)
         text = "nothing was verified: it has no snapshot, and its log is stored elsewhere"
         yield next(findings, Finding(data_dir, None, f"{data_dir}: {text}"))
@@ -290,13 +290,13 @@ def _verify(data_dir: Path) -> Iterator[Finding]:
 
 def _find_unknown(data_dir: Path) -> Finding | None:
     try:
-        formats.refuse_foreign(data_dir)
-        stored = formats.stored_formats(data_dir)
+        _formats.refuse_foreign(data_dir)
+        stored = _formats.stored_formats(data_dir)
     except (SnapshotError, StorageError) as exc:
         return Finding(exc.path or data_dir, None, str(exc))
     for path, name in stored.items():
         try:
-            formats.check_known(name)
+            _formats.check_known(name)
         except SnapshotError as exc:
             return Finding(path, None, f"{path}: {exc}")
     return None

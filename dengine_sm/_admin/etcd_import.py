@@ -13,7 +13,7 @@ from dengine_sm._admin.bolt import Database, Message
 from dengine_sm._base.codec import encode
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError
-from dengine_sm.kv.state import (
+from dengine_sm.kv._state import (
     ATTACHED,
     DEADLINES,
     HEADER,
@@ -27,7 +27,7 @@ from dengine_sm.kv.state import (
     stored_key,
 )
 from dengine_sm.snapshots import write_block_stream
-from dengine_sm.storage.rows import SNAPSHOT_FILE, STATE, blocks_of, read_rows
+from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, blocks_of, read_rows
 from dengine_sm.users import Permission, User, Users
 
 FORMAT = "kv/3"

@@ -10,13 +10,13 @@ import re
 from pathlib import Path
 
 from dengine_sm.application import Application
-from dengine_sm.application._internal import erasing
+from dengine_sm.application._internal import purge as row_purge
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, Put, encode_command
 from dengine_sm.node import Node
-from dengine_sm.node.host import format_of
-from dengine_sm.node.serving import commit_own, least_history, log_of, machine_of
+from dengine_sm.node._internal import commit_own, least_history, log_of, machine_of
+from dengine_sm.node._lifecycle import format_of
 
 _ROUNDS = 12
 _OWN_KEY = b"\0dengine-sm purge"
@@ -55,7 +55,7 @@ async def purge(node: Node) -> int:
 async def _erase_in_state(node: Node) -> None:
     machine = machine_of(node)
     if isinstance(machine, Application):
-        request: bytes | None = erasing.FIRST_REQUEST
+        request: bytes | None = row_purge.FIRST_REQUEST
         while request is not None:
             result = await commit_own(node, request)
             if not result.succeeded:

@@ -20,17 +20,17 @@ import attrs
 
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
+from dengine_sm._identity import identity_of
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageError
 from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_path
-from dengine_sm.identity import identity_of
-from dengine_sm.log.files import check_log, create_log, read_sound, segment_paths
-from dengine_sm.node.builder import NodeBuilder
-from dengine_sm.node.capabilities import Capabilities
-from dengine_sm.node.directory import DataDirectory, hand_to_owner
-from dengine_sm.node.formats import EarlierDirectory, is_first_release, refuse_foreign
-from dengine_sm.node.host import MachineSource, begin_state, check_formats, snapshot_into
+from dengine_sm.log._embedded.writer import check_log, create_log, read_sound, segment_paths
+from dengine_sm.node._builder import NodeBuilder
+from dengine_sm.node._capabilities import Capabilities
+from dengine_sm.node._directory import DataDirectory, hand_to_owner
+from dengine_sm.node._formats import EarlierDirectory, is_first_release, refuse_foreign
+from dengine_sm.node._lifecycle import MachineSource, begin_state, check_formats, snapshot_into
 from dengine_sm.snapshots import SnapshotStore
 
 

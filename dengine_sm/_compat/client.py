@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from dengine_sm.client import Client
-from dengine_sm.client.servers import until_answered
+from dengine_sm.client._servers import until_answered
 from dengine_sm.errors import ClientError
 
 

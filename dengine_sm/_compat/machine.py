@@ -9,7 +9,7 @@ from typing import Any
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.scope import BareScope, OwnRows
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 
 def run(

@@ -13,11 +13,12 @@ from dengine_sm._base.deprecation import old_names
 from dengine_sm._compat.old import GONE_MODULES
 
 _MOVES = {
+    ("", ""): "identity",
     ("", "_base."): (
         "codec clock platform durations>histogram garbage>gc_freeze installation structuring "
         "_forks _loops>loop_guard _processes _signatures _input>inputs"
     ),
-    ("", "node."): "session>session preflight>preflight _capabilities>capabilities",
+    ("", "node."): "session preflight _capabilities",
     ("_admin.", "_admin."): "rewinding>point_in_time erasing>purge converting>etcd_import",
     ("_admin.", "_history."): "past>source past_rows>replay past_sent>wire past_shared>shared_log",
     ("_base.", "_base."): (
@@ -28,7 +29,7 @@ _MOVES = {
     ("_compat.", "_base."): "settings>retired_settings names>deprecation",
     ("_compat.", "_compat."): "tables>old constructors>arguments",
     ("_compat.", "cli."): "flags resume",
-    ("_compat.", "kv."): "puts>puts",
+    ("_compat.", "kv."): "puts",
     ("_connect.", "_connect."): (
         "bridge>dispatcher code>fingerprint hosting>host lanes>command_socket link>router "
         "local>local_reads presence>membership tailed>follower_view where>target"
@@ -78,7 +79,12 @@ _MOVES = {
         "keeping>unknown_fields origins>record_origins order>sort_keys sorting>stored_sort_keys "
         "exchange>wire_compat models>pydantic_support"
     ),
+    ("cli.", "cli."): (
+        "app backup client config conformance coordination exit_codes load new output plugins run "
+        "service target user _past>_history_options _rewind>_point_in_time"
+    ),
     ("client.", "_base."): "_loop>loop_thread",
+    ("client.", "client."): "batches client servers",
     ("conformance.", "conformance."): "_stores>_log_store suite report checks stores>_log_store",
     ("conformance.", "conformance._application."): (
         "applications>discovery arguments sequences rerun history machine>suite"
@@ -110,13 +116,30 @@ _MOVES = {
         "installed neighbours>isolation records rest size subject suite trial waiting"
     ),
     ("etcd.", "_admin."): "bolt",
-    ("kv.", "storage."): "engine>engine memory>memory",
+    ("etcd.", "etcd."): (
+        "_long>_large_responses access auth errors feed gateway kv recipes services snapshot "
+        "space store watch"
+    ),
+    ("kv.", "kv."): "commands execution machine puts reads renewals results state",
+    ("kv.", "storage."): "engine>engine memory",
     ("log.", "_base."): "worker>threads",
-    ("log.", "log."): "_board>board _counting>counting _known>known _patience>patience",
+    ("log.", "log."): (
+        "_board>_snapshot_manifest _counting>_records _known>_local_metadata _patience>_retry "
+        "patience>_retry board>_snapshot_manifest known>_local_metadata counting>_records"
+    ),
+    ("log.", "log._embedded."): "files>writer tail>reader",
     ("node.", "_admin."): "backup recover _converting>etcd_import _bolt",
-    ("node.", "node."): "_formats>formats",
-    ("rpc.", "rpc."): "_unix>unix",
-    ("storage.", "storage."): "_snapshot>machine",
+    ("node.", "node."): (
+        "builder capabilities committer directory follower>_applier formats host>_lifecycle node "
+        "preflight proposer reads retention serving>_internal session snapshotter status timer"
+    ),
+    ("rpc.", "rpc."): (
+        "call client connection frames limits listener messages server stream unix web"
+    ),
+    ("server.", "server."): "access calls monitoring server _past>_history standard",
+    ("storage.", "storage."): (
+        "_snapshot>_machine checks deadlines descriptors machine memory overlay rows shared store"
+    ),
 }
 """The moves from one package to another. A module that was also renamed is written `old>new`."""
 
@@ -162,5 +185,5 @@ def _submodule(package: str, name: str) -> ModuleType:
 def install() -> None:
     """Come first: the usual finder would load the files of a moved package a second time."""
     sys.meta_path.insert(0, _Finder())
-    for package in ("dengine_sm", "dengine_sm.application", "dengine_sm.kv"):
+    for package in {name.rpartition(".")[0] for name in MOVED} & sys.modules.keys():
         vars(sys.modules[package])["__getattr__"] = partial(_submodule, package)

@@ -204,7 +204,7 @@ MEMBERS: dict[str, tuple[Kept, Removed]] = {
     "application:Machine": (MACHINE, {}),
     "node:NodeStatus": ({"entries": (property(lambda one: one._count()), "use Node.count")}, {}),
     "node:Node": (_NODE, _NODE_REMOVED),
-    "client.client:Client": (_kept("_compat.client", _CLIENT), {}),
+    "client._client:Client": (_kept("_compat.client", _CLIENT), {}),
     "conformance.workload:Workload": (
         {},
         _WORKLOAD | _each({"observe observe_at_once": "use reads"}),

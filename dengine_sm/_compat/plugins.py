@@ -17,7 +17,7 @@ from dengine_sm._compat.factories import create_file
 from dengine_sm.contract import StateMachine, Survives
 from dengine_sm.errors import ConfigError, PluginError
 from dengine_sm.files import make_directory, storage_errors
-from dengine_sm.node.builder import backend_source
+from dengine_sm.node._builder import backend_source
 from dengine_sm.plugins import Backend, NoOptions, find, installed, structure_options
 
 _NO_OPTIONS = NoOptions()

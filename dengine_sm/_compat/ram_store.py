@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dengine_sm._compat.stores import WriteBatch
 from dengine_sm.errors import NotRunningError
-from dengine_sm.storage.memory import MemoryEngine, MemoryView
+from dengine_sm.storage._memory import MemoryEngine, MemoryView
 
 _INTERNAL, _DATA, _COUNT = b"\0", b"\1", b"\2"
 """First bytes of the engine's keys."""

@@ -9,8 +9,8 @@ from typing import Any, Protocol
 import attrs
 
 from dengine_sm._base.deprecation import warn
-from dengine_sm.kv.machine import KeyValueOptions
-from dengine_sm.kv.state import ROW_OVERHEAD_BYTES, USER
+from dengine_sm.kv._machine import KeyValueOptions
+from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage.engine import ExternalEngine
 
 

@@ -19,7 +19,7 @@ from dengine_sm._base.signals import raise_interruption
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError
 from dengine_sm.node import Node
-from dengine_sm.rpc import unix
+from dengine_sm.rpc import _unix
 
 MOST_BYTES = 256 << 20
 """Of a message on the private sockets: as much as a client takes."""
@@ -53,7 +53,7 @@ class Lane:
         """Return False if there is no host, or one of an earlier release."""
         if self._socket is None:
             try:
-                connection = unix.connect(self._path)
+                connection = _unix.connect(self._path)
             except OSError as exc:
                 raise_interruption(exc)
                 return False

@@ -13,7 +13,7 @@ from dengine_sm._connect.local_reads import LocalReader
 from dengine_sm._connect.router import FINISH_S, Link
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError
-from dengine_sm.kv.results import SESSION_UNKNOWN
+from dengine_sm.kv._results import SESSION_UNKNOWN
 
 _LANES = 32
 """Each has a socket and a session; further callers at the same time share the link."""

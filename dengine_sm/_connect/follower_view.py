@@ -12,11 +12,11 @@ from dengine_sm.application._internal import Changes, Limits, PatchedView, Reada
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError
+from dengine_sm.log._embedded.reader import Tail
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.tail import Tail
+from dengine_sm.storage._rows import STATE
+from dengine_sm.storage._store import engine_errors
 from dengine_sm.storage.engine import View
-from dengine_sm.storage.rows import STATE
-from dengine_sm.storage.store import engine_errors
 
 _MOST_ENTRIES = 256
 """A state that is further behind the log is no longer the one that a host writes."""

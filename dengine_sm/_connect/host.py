@@ -35,13 +35,13 @@ from dengine_sm.config import ServerSection, StateMachineSection
 from dengine_sm.errors import ConfigError, DataLossError, StorageLockedError
 from dengine_sm.files import storage_errors
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node.builder import ON
-from dengine_sm.node.directory import DataDirectory, stored_by
-from dengine_sm.node.serving import machine_of, retain, share
-from dengine_sm.rpc import unix
-from dengine_sm.rpc.listener import Listener
+from dengine_sm.node._builder import ON
+from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._internal import machine_of, retain, share
+from dengine_sm.rpc import _unix
+from dengine_sm.rpc._listener import Listener
 from dengine_sm.server import Access, NodeServer
-from dengine_sm.server.server import configured_server
+from dengine_sm.server._server import configured_server
 
 _RETRY_S = 0.05
 _PRECEDENCE_S = 0.5
@@ -226,7 +226,7 @@ class Hosting:
     async def _stand_by(self) -> bool:
         """Return when the host has gone; False if there was none."""
         try:
-            connection = unix.connect(str(self.directory.peers_socket))
+            connection = _unix.connect(str(self.directory.peers_socket))
         except (FileNotFoundError, NotADirectoryError, ConnectionError, BlockingIOError):
             return False
         except OSError:

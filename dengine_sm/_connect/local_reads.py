@@ -41,11 +41,11 @@ from dengine_sm.errors import (
     SnapshotError,
     StorageError,
 )
+from dengine_sm.log._embedded.reader import SyncedEnd
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.tail import SyncedEnd
-from dengine_sm.node.builder import ON
-from dengine_sm.node.directory import stored_by
-from dengine_sm.node.serving import SharedRows, machine_of, open_shared_rows
+from dengine_sm.node._builder import ON
+from dengine_sm.node._directory import stored_by
+from dengine_sm.node._internal import SharedRows, machine_of, open_shared_rows
 
 if TYPE_CHECKING:
     from dengine_sm._connect.host import Hosting

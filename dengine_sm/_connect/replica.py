@@ -24,11 +24,11 @@ from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
+from dengine_sm.log._embedded.reader import Tail
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.tail import Tail
-from dengine_sm.node.formats import stored_formats
+from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot
-from dengine_sm.storage.memory import MemoryEngine
+from dengine_sm.storage._memory import MemoryEngine
 
 _LOADS = 3
 """A host may delete a snapshot or purge the log while they are read."""

@@ -15,7 +15,7 @@ from dengine_sm._connect.forwarded import Forwarded
 from dengine_sm._connect.host import Hosting
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
-from dengine_sm.client.client import (
+from dengine_sm.client._client import (
     SERVICE,
     apply_result,
     execute_encoded,
@@ -23,13 +23,13 @@ from dengine_sm.client.client import (
     reserve_session,
     send_keyed,
 )
-from dengine_sm.client.servers import NOTHING_DONE
+from dengine_sm.client._servers import NOTHING_DONE
 from dengine_sm.client.watch import watch_query
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
-from dengine_sm.server.calls import InvalidRequestError, run_query
-from dengine_sm.server.server import refusal_for
+from dengine_sm.server._calls import InvalidRequestError, run_query
+from dengine_sm.server._server import refusal_for
 
 T = TypeVar("T")
 

@@ -15,10 +15,10 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._history.source import Stretch
 from dengine_sm.application._internal import calls, effects
 from dengine_sm.errors import ConfigError, StorageError
-from dengine_sm.node.builder import backend_source
-from dengine_sm.node.host import snapshot_into
+from dengine_sm.node._builder import backend_source
+from dengine_sm.node._lifecycle import snapshot_into
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
-from dengine_sm.storage.rows import SNAPSHOT_FILE, STATE, read_rows
+from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, read_rows
 
 _OLD_CALLS = (
     "this part of the history has the calls of release 6286cdb, which need the application's "

@@ -15,13 +15,13 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError
-from dengine_sm.log.board import SnapshotBoard
+from dengine_sm.log._local_metadata import Known
+from dengine_sm.log._records import Counting, Position
+from dengine_sm.log._retry import Patience
+from dengine_sm.log._snapshot_manifest import SnapshotBoard
 from dengine_sm.log.contract import Committed, PurgedError
-from dengine_sm.log.counting import Counting, Position
-from dengine_sm.log.known import Known
-from dengine_sm.log.patience import Patience
 from dengine_sm.log.store import LogStore, Place
-from dengine_sm.node.formats import stored_formats
+from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0

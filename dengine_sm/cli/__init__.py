@@ -5,24 +5,35 @@ from __future__ import annotations
 import click
 
 from dengine_sm._base.deprecation import loaded
+from dengine_sm.cli._app import CommandGroup, example
+from dengine_sm.cli._backup import backup, restore, verify
+from dengine_sm.cli._client import (
+    call,
+    cas,
+    defrag,
+    delete,
+    get,
+    put,
+    query,
+    scan,
+    snapshot,
+    status,
+)
 from dengine_sm.cli._cluster import cluster
+from dengine_sm.cli._config import config
+from dengine_sm.cli._conformance import conformance
+from dengine_sm.cli._coordination import elect, lease, lock, watch
+from dengine_sm.cli._exit_codes import MEANINGS
 from dengine_sm.cli._export import export
 from dengine_sm.cli._history import history
 from dengine_sm.cli._jobs import tasks, timers
+from dengine_sm.cli._load import dump, load
+from dengine_sm.cli._new import new
 from dengine_sm.cli._plan import plan
+from dengine_sm.cli._plugins import backends, check
 from dengine_sm.cli._purge import purge
-from dengine_sm.cli.app import CommandGroup, example
-from dengine_sm.cli.backup import backup, restore, verify
-from dengine_sm.cli.client import call, cas, defrag, delete, get, put, query, scan, snapshot, status
-from dengine_sm.cli.config import config
-from dengine_sm.cli.conformance import conformance
-from dengine_sm.cli.coordination import elect, lease, lock, watch
-from dengine_sm.cli.exit_codes import MEANINGS
-from dengine_sm.cli.load import dump, load
-from dengine_sm.cli.new import new
-from dengine_sm.cli.plugins import backends, check
-from dengine_sm.cli.run import record, recover, run
-from dengine_sm.cli.user import user
+from dengine_sm.cli._run import record, recover, run
+from dengine_sm.cli._user import user
 
 __all__ = ["cluster", "main"]
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dengine_sm.cli._app import example, run_async
+from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped, open_backup
+from dengine_sm.cli._output import print_json, print_result
+from dengine_sm.cli._run import load_node_config, machine_of_stopped
+from dengine_sm.cli._target import json_option, machine_option
 from dengine_sm.cli._types import EXISTING_FILE, UserPath, as_typed
-from dengine_sm.cli.app import example, run_async
-from dengine_sm.cli.backup import _bump_option, _warn_of_old_revisions, _write_stopped, open_backup
-from dengine_sm.cli.output import print_json, print_result
-from dengine_sm.cli.run import load_node_config, machine_of_stopped
-from dengine_sm.cli.target import json_option, machine_option
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
 
@@ -221,9 +221,9 @@ def _of_directory(
     import attrs
 
     from dengine_sm.config import LogSection
-    from dengine_sm.log.files import check_log, segment_paths
-    from dengine_sm.node.builder import ON
-    from dengine_sm.node.directory import reached_in, stored_by
+    from dengine_sm.log._embedded.writer import check_log, segment_paths
+    from dengine_sm.node._builder import ON
+    from dengine_sm.node._directory import reached_in, stored_by
     from dengine_sm.snapshots import SnapshotStore
 
     newest = next(iter(SnapshotStore(source / "snapshots").list()), None)

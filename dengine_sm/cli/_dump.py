@@ -16,12 +16,12 @@ from urllib.parse import quote
 from dengine_sm._history.replay import rows_at
 from dengine_sm._history.source import Stretch
 from dengine_sm.application import Application, Machine
-from dengine_sm.application._internal import browse, stored
-from dengine_sm.cli.output import _progress
+from dengine_sm.application._internal import browse, schema_reader
+from dengine_sm.cli._output import _progress
 from dengine_sm.errors import ClientError, ConfigError, SnapshotError
-from dengine_sm.rpc import unix
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.rpc import _unix
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -49,14 +49,14 @@ def lines_of_node(client: Client, prefix: str) -> Iterator[bytes]:
         http.client.HTTPSConnection(target, timeout=servers.timeout_s, context=context)
         if context
         else http.client.HTTPConnection(
-            "localhost" if unix.path_in(target) else target, timeout=servers.timeout_s
+            "localhost" if _unix.path_in(target) else target, timeout=servers.timeout_s
         )
     )
     path = f"/machine/dump?prefix={quote(prefix, errors='replace')}"
     try:
         with closing(connection):
-            if socket_path := unix.path_in(target):
-                connection.sock = unix.connect(socket_path)
+            if socket_path := _unix.path_in(target):
+                connection.sock = _unix.connect(socket_path)
                 connection.sock.settimeout(servers.timeout_s)
             connection.request("GET", path, headers=dict(servers.metadata))
             with connection.getresponse() as response:
@@ -106,8 +106,8 @@ def lines_of(
 ) -> Generator[bytes, None, None]:
     """Yield the dump of an application at the end of a stretch; its class may be None."""
     with rows_of(stretch, scratch, machine) as rows:
-        if machine is None or stored.version_in(rows) is None:
-            yield from stored.dump(rows, machine_of(stretch), stretch.last.index, prefix)
+        if machine is None or schema_reader.version_in(rows) is None:
+            yield from schema_reader.dump(rows, machine_of(stretch), stretch.last.index, prefix)
         else:
             state = Application(machine, scratch / "state").state
             yield from browse.dump(state.scope_on(Overlay(rows)), prefix)

@@ -12,11 +12,11 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment
-from dengine_sm.cli._past import Past, moment_option, past_options
+from dengine_sm.cli._app import example
+from dengine_sm.cli._history_options import Past, moment_option, past_options
+from dengine_sm.cli._output import print_result
+from dengine_sm.cli._target import json_option
 from dengine_sm.cli._types import OutputFile, as_typed
-from dengine_sm.cli.app import example
-from dengine_sm.cli.output import print_result
-from dengine_sm.cli.target import json_option
 from dengine_sm.errors import ConfigError
 from dengine_sm.files import storage_errors, sync_path
 

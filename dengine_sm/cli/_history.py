@@ -16,12 +16,12 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm.cli._past import Past, moment_option, past_options
-from dengine_sm.cli.app import example
-from dengine_sm.cli.output import _progress
-from dengine_sm.cli.target import json_option
+from dengine_sm.cli._app import example
+from dengine_sm.cli._history_options import Past, moment_option, past_options
+from dengine_sm.cli._output import _progress
+from dengine_sm.cli._target import json_option
 from dengine_sm.errors import ConfigError
-from dengine_sm.kv import commands as kv
+from dengine_sm.kv import _commands as kv
 
 if TYPE_CHECKING:
     from dengine_sm._history.source import Stretch

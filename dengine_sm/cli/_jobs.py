@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm.cli.app import example
-from dengine_sm.cli.output import print_result
-from dengine_sm.cli.target import Ask, json_option, node_options
+from dengine_sm.cli._app import example
+from dengine_sm.cli._output import print_result
+from dengine_sm.cli._target import Ask, json_option, node_options
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -41,7 +41,7 @@ def _add_list(group: click.Group, summary: str, *columns: str) -> None:
 
 async def _read(client: Client, kind: str) -> list[dict[str, Any]]:
     from dengine_sm.api.node_pb2 import ListJobsRequest, ListJobsResponse
-    from dengine_sm.client.client import call_service
+    from dengine_sm.client._client import call_service
 
     request, found = ListJobsRequest(kind=kind), []
     while True:
@@ -65,7 +65,7 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
     @json_option
     def change_jobs(ids: tuple[str, ...], as_json: bool, ask: Ask) -> None:
         from dengine_sm.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse
-        from dengine_sm.client.client import call_service
+        from dengine_sm.client._client import call_service
 
         named = [*dict.fromkeys(map(inputs.printable, ids))]
         request = ChangeJobsRequest(kind=group.name, action=action, ids=named)

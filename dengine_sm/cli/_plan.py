@@ -12,13 +12,13 @@ from click.core import ParameterSource
 
 from dengine_sm._base import inputs
 from dengine_sm.application import Machine
-from dengine_sm.cli import exit_codes
+from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._app import example
+from dengine_sm.cli._backup import fetch_backup
+from dengine_sm.cli._output import _progress, print_result
+from dengine_sm.cli._run import import_machine, load_node_config
+from dengine_sm.cli._target import Ask, config_options, json_option, machine_option, node_options
 from dengine_sm.cli._types import InputFile
-from dengine_sm.cli.app import example
-from dengine_sm.cli.backup import fetch_backup
-from dengine_sm.cli.output import _progress, print_result
-from dengine_sm.cli.run import import_machine, load_node_config
-from dengine_sm.cli.target import Ask, config_options, json_option, machine_option, node_options
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def plan(
         found = _plan_of(file, cls, Path(name), options)
     print_result(as_json, _facts(found), "\n".join(map(inputs.printable, _lines(found))))
     if found.problems or (require_rollback and not found.can_roll_back):
-        context.exit(exit_codes.NEGATIVE)
+        context.exit(_exit_codes.NEGATIVE)
 
 
 def _plan_of(file: Path, machine: Any, scratch: Path, options: dict[str, Any]) -> Plan:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 from click.core import ParameterSource
 
-from dengine_sm.cli.app import example
-from dengine_sm.cli.output import _progress, print_result
-from dengine_sm.cli.target import Ask, json_option, node_options
+from dengine_sm.cli._app import example
+from dengine_sm.cli._output import _progress, print_result
+from dengine_sm.cli._target import Ask, json_option, node_options
 
 _OUT_OF_REACH = [
     "backups, exports, restored directories, and what the application has logged",
@@ -34,7 +34,7 @@ def purge(ask: Ask, as_json: bool) -> None:
     there is no --timeout unless you give one. If the purge is interrupted, repeat it.
     """
     from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
-    from dengine_sm.client.client import call_service
+    from dengine_sm.client._client import call_service
 
     is_default = (
         click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT

@@ -16,10 +16,10 @@ import attrs
 
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._history.source import Stretch
-from dengine_sm.application._internal import flat, stored
+from dengine_sm.application._internal import schema_reader, tabular
 from dengine_sm.cli._dump import is_key_value, machine_of, rows_of
-from dengine_sm.cli.load import keys_of
-from dengine_sm.cli.output import _progress
+from dengine_sm.cli._load import keys_of
+from dengine_sm.cli._output import _progress
 from dengine_sm.errors import StorageError
 
 _ABOUT = "_export"
@@ -47,18 +47,20 @@ def write_database(
             columns = [("key", str), ("value", str), ("ttl_ms", int)]
             keys = keys_of(stretch, scratch)
             items = ((_text(key), _text(value), ttl_ms) for key, value, ttl_ms in keys)
-            tables = [flat.Flat("keys", columns, items, None)]
+            tables = [tabular.Flat("keys", columns, items, None)]
         else:
             rows = stack.enter_context(rows_of(stretch, scratch))
-            machine, version = machine_of(stretch), stored.version_in(rows)
-            fields = stored.fields_in(rows).values()
-            tables = [flat.flattened(one, written.notes, reveals=reveals) for one in fields]
+            machine, version = machine_of(stretch), schema_reader.version_in(rows)
+            fields = schema_reader.fields_in(rows).values()
+            tables = [tabular.flattened(one, written.notes, reveals=reveals) for one in fields]
         time_ms = stretch.last.time_ms
         facts = machine, version, stretch.last.index, shown(time_ms, UTC) if time_ms else None
         columns = [("machine", str), ("version", int), ("position", int), ("time", str)]
         try:
             with closing(sqlite3.connect(file, isolation_level=None)) as database:
-                _write(database, file, [flat.Flat(_ABOUT, columns, [facts], 1), *tables], written)
+                _write(
+                    database, file, [tabular.Flat(_ABOUT, columns, [facts], 1), *tables], written
+                )
         except (sqlite3.Error, OverflowError) as exc:  # the latter for text of 2 GiB
             raise StorageError(f"{shown_as}: cannot write: {exc}", path=shown_as) from exc
     del written.tables[_ABOUT]
@@ -72,7 +74,9 @@ def _text(data: bytes) -> str | bytes:
         return data
 
 
-def _write(database: sqlite3.Connection, file: Path, tables: list[flat.Flat], out: Written) -> None:
+def _write(
+    database: sqlite3.Connection, file: Path, tables: list[tabular.Flat], out: Written
+) -> None:
     database.execute("ATTACH ? AS staged", [os.fsencode(file.with_name("staged"))])
     for schema in ("main", "staged"):
         database.executescript(f"PRAGMA {schema}.journal_mode=OFF; PRAGMA {schema}.synchronous=OFF")
@@ -94,7 +98,7 @@ def _write(database: sqlite3.Connection, file: Path, tables: list[flat.Flat], ou
 
 
 def _stage(
-    database: sqlite3.Connection, table: flat.Flat, report: Callable[[int], object]
+    database: sqlite3.Connection, table: tabular.Flat, report: Callable[[int], object]
 ) -> tuple[int, list[set[type]]]:
     """Write rows into columns without types; return their number, and the classes in each column.
 
@@ -124,7 +128,7 @@ def _stage(
     return size, classes
 
 
-def _declarations(table: flat.Flat, classes: list[set[type]], notes: list[str]) -> Iterator[str]:
+def _declarations(table: tabular.Flat, classes: list[set[type]], notes: list[str]) -> Iterator[str]:
     names = _distinct([name for name, _ in table.columns])
     for name, (wanted, usual), found in zip(names, table.columns, classes, strict=True):
         if name != wanted:

@@ -11,12 +11,12 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm.application import Part, Query
-from dengine_sm.client.client import Client
+from dengine_sm.client._client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock
 from dengine_sm.client.watch import Changes
 from dengine_sm.errors import ClientError
 from dengine_sm.kv import Compare
-from dengine_sm.node.session import Once, Session
+from dengine_sm.node._session import Once, Session
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Self
 
 from dengine_sm._base.clock import SystemClock
-from dengine_sm.client.servers import Servers, until_answered
+from dengine_sm.client._servers import Servers, until_answered
 from dengine_sm.client.watch import Changes, key_value, range_of, watch
 from dengine_sm.errors import ClientError, RevisionError
 from dengine_sm.etcd.messages import pb

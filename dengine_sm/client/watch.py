@@ -10,11 +10,11 @@ from typing import Any, Generic, Self, TypeVar
 from dengine_sm._base.retries import Backoff
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application.failures import as_wrong_call
-from dengine_sm.client.servers import Servers, _is_cut_off, new_backoff, pause_after
+from dengine_sm.client._servers import Servers, _is_cut_off, new_backoff, pause_after
 from dengine_sm.errors import ClientError, RevisionError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event, KeyValue
-from dengine_sm.kv.state import end_of_prefix
+from dengine_sm.kv._state import end_of_prefix
 
 T = TypeVar("T")
 

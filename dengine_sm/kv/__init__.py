@@ -20,8 +20,8 @@ Reads and changes that others make come from the node:
 
 from __future__ import annotations
 
-from dengine_sm.identity import state_id
-from dengine_sm.kv.commands import (
+from dengine_sm._identity import state_id
+from dengine_sm.kv._commands import (
     COMMAND_SET,
     Change,
     Command,
@@ -43,13 +43,13 @@ from dengine_sm.kv.commands import (
     decode_command,
     encode_command,
 )
-from dengine_sm.kv.machine import (
+from dengine_sm.kv._machine import (
     KeyValueOptions,
     KeyValueStateMachine,
     key_value_backend,
     read_snapshot,
 )
-from dengine_sm.kv.results import (
+from dengine_sm.kv._results import (
     SEQUENCE_PASSED,
     SESSION_UNKNOWN,
     DeleteAnswer,
@@ -63,8 +63,8 @@ from dengine_sm.kv.results import (
     decode_answer,
     revision_of,
 )
+from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage.engine import Engine, View
-from dengine_sm.storage.memory import MemoryEngine
 
 __all__ = [
     "COMMAND_SET",

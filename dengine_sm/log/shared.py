@@ -31,12 +31,12 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
 )
-from dengine_sm.log.board import Published, SnapshotBoard
+from dengine_sm.log._embedded.writer import check_log, segment_paths
+from dengine_sm.log._local_metadata import Known
+from dengine_sm.log._records import Counting, Position, pack_commands, pack_mark, pack_state
+from dengine_sm.log._retry import PAUSE_S, InDoubtError, Outage, Patience
+from dengine_sm.log._snapshot_manifest import Published, SnapshotBoard
 from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark
-from dengine_sm.log.counting import Counting, Position, pack_commands, pack_mark, pack_state
-from dengine_sm.log.files import check_log, segment_paths
-from dengine_sm.log.known import Known
-from dengine_sm.log.patience import PAUSE_S, InDoubtError, Outage, Patience
 from dengine_sm.log.store import (
     Identity,
     LogStore,

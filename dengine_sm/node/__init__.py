@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dengine_sm.node.builder import NodeBuilder
-from dengine_sm.node.node import Node
-from dengine_sm.node.status import CutOffError, NodeStatistics, NodeStatus
+from dengine_sm.node._builder import NodeBuilder
+from dengine_sm.node._node import Node
+from dengine_sm.node._status import CutOffError, NodeStatistics, NodeStatus
 
 __all__ = ["CutOffError", "Node", "NodeBuilder", "NodeStatistics", "NodeStatus"]

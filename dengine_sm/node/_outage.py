@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from dengine_sm.node.status import CutOffError
+from dengine_sm.node._status import CutOffError
 
 _POLL_S = 0.2
 

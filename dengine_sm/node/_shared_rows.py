@@ -10,12 +10,12 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import destroy_method
 from dengine_sm.errors import StorageError
 from dengine_sm.files import storage_errors
-from dengine_sm.node.builder import ON, with_installed_names
-from dengine_sm.node.directory import DataDirectory, stored_by
-from dengine_sm.node.preflight import check_shared_reader
+from dengine_sm.node._builder import ON, with_installed_names
+from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._preflight import check_shared_reader
 from dengine_sm.plugins import Backend, find, structure_options
+from dengine_sm.storage._shared import CheckedReader
 from dengine_sm.storage.engine import View, shared_reader_method
-from dengine_sm.storage.shared import CheckedReader
 
 
 class SharedRows:

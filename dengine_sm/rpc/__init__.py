@@ -10,12 +10,12 @@ async with Server({"/demo.Greeter/Greet": greet}) as server, Channel(server.addr
 ```
 """
 
-from dengine_sm.rpc.call import Call, Handler, Later, StreamHandler
-from dengine_sm.rpc.client import Channel, ClientCall, NotSentError
-from dengine_sm.rpc.limits import Limits
-from dengine_sm.rpc.messages import RpcError, Status
-from dengine_sm.rpc.server import Server
-from dengine_sm.rpc.web import WebHandler, client_host
+from dengine_sm.rpc._call import Call, Handler, Later, StreamHandler
+from dengine_sm.rpc._client import Channel, ClientCall, NotSentError
+from dengine_sm.rpc._limits import Limits
+from dengine_sm.rpc._messages import RpcError, Status
+from dengine_sm.rpc._server import Server
+from dengine_sm.rpc._web import WebHandler, client_host
 
 __all__ = [
     "Call",

@@ -1,6 +1,6 @@
 """The server of a node."""
 
-from dengine_sm.server.access import Access
-from dengine_sm.server.server import NodeServer
+from dengine_sm.server._access import Access
+from dengine_sm.server._server import NodeServer
 
 __all__ = ["Access", "NodeServer"]

@@ -18,7 +18,7 @@ from dengine_sm.application._internal import browse
 from dengine_sm.errors import NotRunningError
 from dengine_sm.files import storage_errors
 from dengine_sm.node import Node
-from dengine_sm.node.serving import read_machine
+from dengine_sm.node._internal import read_machine
 
 _PIECE_BYTES = 256 << 10
 _POLL_S = 0.05

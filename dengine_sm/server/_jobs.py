@@ -6,20 +6,20 @@ import json
 
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Application, Rejected
-from dengine_sm.application._internal import jobs
+from dengine_sm.application._internal import admin
 from dengine_sm.node import Node
-from dengine_sm.node.serving import commit_own, read_machine
+from dengine_sm.node._internal import commit_own, read_machine
 from dengine_sm.rpc import RpcError, Status
 
 
 async def list_jobs(node: Node, request: node_pb.ListJobsRequest) -> node_pb.ListJobsResponse:
     """Return a page of tasks or timers."""
     node.machine_class  # noqa: B018 - refuses another kind of state machine
-    _require(request.kind, jobs.KINDS)
+    _require(request.kind, admin.KINDS)
 
     def read(application: Application) -> node_pb.ListJobsResponse:
         with application.state.reading() as scope:
-            items, cursor = jobs.page(scope, request.kind, request.after)
+            items, cursor = admin.page(scope, request.kind, request.after)
         return node_pb.ListJobsResponse(items_json=map(json.dumps, items), cursor=cursor)
 
     try:
@@ -31,9 +31,9 @@ async def list_jobs(node: Node, request: node_pb.ListJobsRequest) -> node_pb.Lis
 async def change_jobs(node: Node, request: node_pb.ChangeJobsRequest) -> node_pb.ChangeJobsResponse:
     """Retry or cancel tasks or timers."""
     node.machine_class  # noqa: B018 - as above
-    _require(request.kind, jobs.KINDS)
-    _require(request.action, jobs.ACTIONS)
-    result = await commit_own(node, jobs.order(request.kind, request.action, request.ids))
+    _require(request.kind, admin.KINDS)
+    _require(request.action, admin.ACTIONS)
+    result = await commit_own(node, admin.order(request.kind, request.action, request.ids))
     if not result.succeeded:
         raise RpcError(Status.INVALID_ARGUMENT, (result.value or b"").decode()[:2000])
     return node_pb.ChangeJobsResponse()

@@ -29,15 +29,15 @@ from dengine_sm.application import (
 from dengine_sm.application._internal import Parsed, browse
 from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
-from dengine_sm.etcd.space import Space, is_disk_full
+from dengine_sm.etcd._space import Space, is_disk_full
 from dengine_sm.node import Node
-from dengine_sm.node.serving import read_machine
+from dengine_sm.node._internal import read_machine
 from dengine_sm.rpc import RpcError, Status, WebHandler
-from dengine_sm.rpc.web import Answer, url_query
+from dengine_sm.rpc._web import Answer, url_query
 from dengine_sm.server import _arguments, _dump, _openapi
-from dengine_sm.server.access import ASKS_FOR_LOGIN, Access, right_to_call
-from dengine_sm.server.calls import show_query
-from dengine_sm.server.monitoring import Counts, Traffic
+from dengine_sm.server._access import ASKS_FOR_LOGIN, Access, right_to_call
+from dengine_sm.server._calls import show_query
+from dengine_sm.server._monitoring import Counts, Traffic
 from dengine_sm.users import ROOT, Right
 
 _PREFIX = "/machine/"

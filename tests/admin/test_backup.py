@@ -14,11 +14,11 @@ from support.damage import damages, lay_out, read_tree
 from support.nodes import node_on
 
 from dengine_sm._admin.backup import restore, verify_directory
-from dengine_sm.cli import exit_codes, main
+from dengine_sm.cli import _exit_codes, main
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node import Node
-from dengine_sm.node.directory import stored_by
+from dengine_sm.node._directory import stored_by
 from dengine_sm.snapshots import verify_archive
 
 
@@ -118,7 +118,7 @@ def test_commands(tmp_path: Path, backup: bytes) -> None:
     assert [line["key"] for line in lines] == ["1", "10", "11"]
     assert 0 < lines[0].pop("ttl_ms") <= 60_000
     assert lines[0] == {"op": "put", "key": "1", "value": "x" * 300}
-    assert cut.exit_code == missing.exit_code == exit_codes.STORAGE
+    assert cut.exit_code == missing.exit_code == _exit_codes.STORAGE
     problem = f"{file}: not a whole snapshot: unexpected end of data"
     assert json.loads(cut.stdout) == {"path": str(file), "last_applied": None, "problem": problem}
     assert file.read_bytes() == backup[:2000]
@@ -141,7 +141,7 @@ def test_a_stopped_node_keeps_its_state_though_the_backend_is_not_named(stopped:
 
     written = dengine_sm("backup", stopped.with_name("monday.tar"), "--data-dir", stopped)
 
-    assert written.exit_code == exit_codes.OK
+    assert written.exit_code == _exit_codes.OK
     assert stored_by(stopped) == "sqlite"
     assert (stopped / "state-1").stat().st_ino == state.st_ino
 

@@ -94,7 +94,7 @@ def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
         ("file", "log.files FileLog._purge"),
         ("sqlite", "node.host _Backlog.apply_to"),
         ("lmdb", "snapshots SnapshotStore._remove"),
-        ("rocksdb", "node.host MachineHost._use"),
+        ("rocksdb", "node.host MachineManager._use"),
     ],
 )
 def test_a_purge_that_was_killed_is_finished_by_the_next(tmp_path, backend, step):

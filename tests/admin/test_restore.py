@@ -26,8 +26,8 @@ from dengine_sm._admin.bolt import database
 from dengine_sm._base.clock import ManualClock
 from dengine_sm.cli import main
 from dengine_sm.errors import RevisionError, SnapshotError
-from dengine_sm.etcd.kv import key_value
-from dengine_sm.etcd.snapshot import snapshot
+from dengine_sm.etcd._kv import key_value
+from dengine_sm.etcd._snapshot import snapshot
 from dengine_sm.kv import GrantLease, KeyValue, Lease, Put, Range, RevokeLease, encode_command
 from dengine_sm.node import Node
 from dengine_sm.users import READ_WRITE, Permission, Users, check_password

@@ -26,7 +26,7 @@ from dengine_sm import Machine, command
 from dengine_sm.application._containers.containers import collect
 from dengine_sm.application._containers.layout import ITEMS
 from dengine_sm.application._model.scope import OwnRows, Scope
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 Step = Callable[[Any, int, int, list[int]], Any]
 """Gets a container, two numbers and some more."""

@@ -39,7 +39,7 @@ from dengine_sm.contract import Survives
 from dengine_sm.errors import (
     StorageError,
 )
-from dengine_sm.kv.commands import Put, encode_command
+from dengine_sm.kv._commands import Put, encode_command
 
 
 class TextlessError(Exception):

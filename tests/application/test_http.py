@@ -28,8 +28,8 @@ from dengine_sm.cli import main
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.server import NodeServer
-from dengine_sm.server.access import Access
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.server._access import Access
+from dengine_sm.storage._overlay import Overlay
 from dengine_sm.users import User, change_users, hash_password, hash_token
 
 SOURCE = '''

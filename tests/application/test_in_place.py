@@ -17,7 +17,7 @@ from support.site import site
 
 from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query, table
 from dengine_sm.application._model.scope import Scope
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 
 class Person(BaseModel):

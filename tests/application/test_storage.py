@@ -28,7 +28,7 @@ from dengine_sm.errors import (
     ConfigError,
     PluginError,
 )
-from dengine_sm.node.directory import stored_by
+from dengine_sm.node._directory import stored_by
 
 ENGINES = {"sqlite": "SQLiteEngine", "lmdb": "LMDBEngine", "rocksdb": "RocksDBEngine"}
 SHOP = "support.applications:Inventory"

@@ -18,7 +18,7 @@ from dengine_sm._base.codec import decode
 from dengine_sm.application import SchemaError
 from dengine_sm.application._containers import btree, layout
 from dengine_sm.application._types.sort_keys import sort_key
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 
 class Colour(StrEnum):

@@ -35,7 +35,7 @@ from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.errors import (
     DEngineError,
 )
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 
 class Stock(Machine, version=1):

@@ -12,7 +12,7 @@ from support.nodes import node_on, source_of
 from dengine_sm._base.clock import ManualClock
 from dengine_sm.contract import Entry
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.kv.state import USER
+from dengine_sm.kv._state import USER
 from dengine_sm.node import Node
 
 YEAR_MS = 365 * 24 * 3600 * 1000

@@ -5,7 +5,7 @@ import pytest
 
 from dengine_sm._base import retries
 from dengine_sm._base.retries import Backoff
-from dengine_sm.client.servers import new_backoff, pause_after
+from dengine_sm.client._servers import new_backoff, pause_after
 from dengine_sm.errors import ClientError
 
 

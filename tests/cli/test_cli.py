@@ -15,8 +15,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dengine_sm import errors
-from dengine_sm.cli import exit_codes, main
-from dengine_sm.cli.coordination import lease
+from dengine_sm.cli import _exit_codes, main
+from dengine_sm.cli._coordination import lease
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMANDS = [
@@ -86,8 +86,8 @@ def test_help_and_documentation_list_every_exit_code() -> None:
     rows = re.findall(r"^\| (\d+) \|", page, re.MULTILINE)
     output = call("--help").output
 
-    assert all(f"{code:>3}  {text}" in output for code, text in exit_codes.MEANINGS.items())
-    assert [int(row) for row in rows] == list(exit_codes.MEANINGS)
+    assert all(f"{code:>3}  {text}" in output for code, text in _exit_codes.MEANINGS.items())
+    assert [int(row) for row in rows] == list(_exit_codes.MEANINGS)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_help_and_documentation_list_every_exit_code() -> None:
     ],
 )
 def test_every_error_has_its_exit_code(error: errors.DEngineError, code: int) -> None:
-    assert exit_codes.for_error(error) == code
+    assert _exit_codes.for_error(error) == code
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_every_error_has_its_exit_code(error: errors.DEngineError, code: int) ->
     ],
 )
 def test_a_wrong_command_line_is_exit_code_2(arguments: list[str]) -> None:
-    assert call(*arguments).exit_code == exit_codes.USAGE
+    assert call(*arguments).exit_code == _exit_codes.USAGE
 
 
 def test_config_show_prints_what_config_check_accepts(tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_config_check_tells_all_problems(tmp_path: Path) -> None:
 
     text, as_json = call("config", "check", path), call("config", "check", path, "--json")
 
-    assert (text.exit_code, text.stdout) == (exit_codes.CONFIG, "")
+    assert (text.exit_code, text.stdout) == (_exit_codes.CONFIG, "")
     problems = json.loads(as_json.stdout)["problems"]
     assert text.stderr.split("\n  - ")[1:] == [*problems[:-1], f"{problems[-1]}\n"]
     assert [re.findall("0|'[a-z_]+'", problem)[0] for problem in problems] == [
@@ -171,7 +171,7 @@ def test_backends_lists_the_broken_ones_too() -> None:
     result = call("backends", "--json")
 
     found = {row["name"]: row for row in map(json.loads, result.stdout.splitlines())}
-    assert result.exit_code == exit_codes.CONFIG
+    assert result.exit_code == _exit_codes.CONFIG
     assert found["file"]["setting"] == "state_machine.backend"
     assert found["embedded"]["setting"] == "log.engine"
     assert found["toy-state"]["distribution"] == "toy 1.0"
@@ -185,7 +185,7 @@ def test_check_prints_all_findings() -> None:
     as_json = json.loads(call("check", "toy-state", "--json").stdout)
 
     assert (sound.exit_code, sound.output) == (0, "backend 'file': no problems found\n")
-    assert broken.exit_code == exit_codes.CONFIG
+    assert broken.exit_code == _exit_codes.CONFIG
     missing = ["apply_chunk", "get", "generate_snapshot_data", "apply_snapshot_from_file"]
     missing += ["start", "stop", "last_applied", "len"]
     assert all(f"\n  - {name}: missing" in broken.stderr for name in missing)
@@ -203,7 +203,7 @@ def test_ctrl_c_is_exit_code_130() -> None:
             process.send_signal(signal.SIGINT)
             _, stderr = process.communicate(timeout=30)
 
-    assert (process.returncode, stderr) == (exit_codes.INTERRUPTED, "interrupted\n")
+    assert (process.returncode, stderr) == (_exit_codes.INTERRUPTED, "interrupted\n")
 
 
 def test_a_command_loads_what_it_needs_and_no_plugin() -> None:

@@ -20,7 +20,7 @@ from dengine_sm import NodeBuilder, connect, kv
 from dengine_sm.cli import main
 from dengine_sm.config import ServerSection
 from dengine_sm.server import NodeServer
-from dengine_sm.server.access import Access
+from dengine_sm.server._access import Access
 from dengine_sm.users import User, change_users, hash_token
 
 MASK = "*" * 10

@@ -21,7 +21,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dengine_sm import ClientError
-from dengine_sm.cli import exit_codes, main
+from dengine_sm.cli import _exit_codes, main
 from dengine_sm.client import Client
 from dengine_sm.kv import Put, encode_command
 
@@ -78,7 +78,7 @@ def running(
 def refused(*arguments: str | Path) -> str:
     """Run a command that must fail before it prints anything, and return the reason."""
     done = subprocess.run([*DENGINE_SM, *arguments], capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stdout) == (exit_codes.STORAGE, "")
+    assert (done.returncode, done.stdout) == (_exit_codes.STORAGE, "")
     assert "Traceback" not in done.stderr
     return done.stderr
 
@@ -198,7 +198,7 @@ def test_a_damaged_file_ends_where_the_damage_is(node: RunningNode, tmp_path: Pa
     result = node.call("load", path, "--batch", "1")
 
     done = len(node.events("scan", "e/", "--json"))
-    assert result.exit_code == exit_codes.STORAGE
+    assert result.exit_code == _exit_codes.STORAGE
     assert f"{done} lines are done; run the same command again" in result.stderr
     assert done > 100
 
@@ -297,7 +297,7 @@ def test_a_second_node_is_refused(node: RunningNode, tmp_path: Path) -> None:
         capture_output=True,
         text=True,
     )
-    assert port.returncode == exit_codes.CONFIG
+    assert port.returncode == _exit_codes.CONFIG
     assert "cannot listen on" in port.stderr
     unit = (Path(__file__).parents[2] / "deploy/dengine-sm.service").read_text().splitlines()
     restarts = [line for line in unit if line.startswith(("Restart", "SuccessExitStatus"))]
@@ -312,7 +312,7 @@ def test_a_full_disk_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None
     with running(tmp_path) as cured:
         [resumed, *_, done] = cured.events("load", HISTORY, "--json")
 
-    assert failed.exit_code in (exit_codes.REQUEST, exit_codes.UNKNOWN)
+    assert failed.exit_code in (_exit_codes.REQUEST, _exit_codes.UNKNOWN)
     assert 0 < acknowledged <= resumed["lines"] < done["lines"] == 1529
     assert "Traceback" not in stderr
 

@@ -35,7 +35,7 @@ from dengine_sm import (
     command,
     query,
 )
-from dengine_sm.cli import exit_codes, main
+from dengine_sm.cli import _exit_codes, main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
 from dengine_sm.kv import CompareAndSwap, Delete, Put, encode_command
@@ -466,5 +466,5 @@ async def test_the_shell_calls_an_application(tmp_path: Path) -> None:
             result = await asyncio.to_thread(CliRunner().invoke, main, command_line)
             observed.append((result.exit_code, result.stdout))
 
-    assert observed[:4] == [(0, "2\n"), (0, "2\n"), (exit_codes.REQUEST, ""), (0, "2\n")]
+    assert observed[:4] == [(0, "2\n"), (0, "2\n"), (_exit_codes.REQUEST, ""), (0, "2\n")]
     assert "command  add(number: int)  Add a number.\n" in observed[4][1]

@@ -20,10 +20,10 @@ from unittest.mock import ANY
 import pytest
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig, RevisionError
-from dengine_sm.cli import exit_codes
+from dengine_sm.cli import _exit_codes
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection, StateMachineSection
-from dengine_sm.etcd import watch as etcd_watch
+from dengine_sm.etcd import _watch as etcd_watch
 from dengine_sm.kv import Compact, Put, encode_command
 from dengine_sm.server import NodeServer
 
@@ -523,7 +523,7 @@ async def test_commands_lock_elect_watch_and_lease(server: NodeServer) -> None:
     assert json.loads(await line(listening))["value"] == "me"
     assert json.loads(await line(watching))["revision"] == 2
     leader.terminate()
-    assert await leader.wait() == exit_codes.INTERRUPTED
+    assert await leader.wait() == _exit_codes.INTERRUPTED
     assert json.loads(await line(watching))["op"] == "delete"
 
     job = "echo $DENGINE_SM_LOCK_TOKEN; exit 7"
@@ -532,13 +532,13 @@ async def test_commands_lock_elect_watch_and_lease(server: NodeServer) -> None:
         "lock", "nightly", "--", "sh", "-c", "(sleep 1000 &); echo begun; sleep 1000; true"
     )
     assert await line(endless) == b"begun"
-    assert await run("lock", "nightly", "--wait", "0", "--", "echo") == (exit_codes.NEGATIVE, b"")
+    assert await run("lock", "nightly", "--wait", "0", "--", "echo") == (_exit_codes.NEGATIVE, b"")
     _, lease = await run("lease", "list")
     assert await run("lease", "revoke", lease.decode()) == (0, b"")
     assert await endless.communicate() == (b"", ANY)  # each `sleep` has ended, too
-    assert endless.returncode == exit_codes.UNKNOWN
-    assert await run("lock", "nightly", "--", "/missing") == (exit_codes.NOT_RUN, b"")
-    assert await run("lease", "revoke", "f" * 16) == (exit_codes.USAGE, b"")
+    assert endless.returncode == _exit_codes.UNKNOWN
+    assert await run("lock", "nightly", "--", "/missing") == (_exit_codes.NOT_RUN, b"")
+    assert await run("lease", "revoke", "f" * 16) == (_exit_codes.USAGE, b"")
 
     _, lease = await run("lease", "grant", "60")
     assert await run("put", "a", "1", "--lease", lease.decode()) == (0, b"")
@@ -547,7 +547,7 @@ async def test_commands_lock_elect_watch_and_lease(server: NodeServer) -> None:
     _, shown = await run("lease", "timetolive", lease.decode(), "--json")
     assert json.loads(shown)["keys"] == ["a"]
     await run("lease", "revoke", lease.decode())
-    assert (await run("lease", "timetolive", lease.decode()))[0] == exit_codes.NEGATIVE
+    assert (await run("lease", "timetolive", lease.decode()))[0] == _exit_codes.NEGATIVE
     for process in (watching, listening):
         process.kill()
         await process.communicate()

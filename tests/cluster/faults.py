@@ -33,8 +33,8 @@ from dengine_sm.config import (
     config_to_toml,
 )
 from dengine_sm.errors import ClientError, DataLossError, ProposalOutcomeUnknown
+from dengine_sm.log._records import unpack_commands
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.counting import unpack_commands
 from dengine_sm.log.store import Place, StoreUnavailableError
 from dengine_sm.plugins import LogBackend, find, structure_options
 

@@ -35,7 +35,7 @@ from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import storage_errors
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
-from dengine_sm.kv.state import DUE, STATE
+from dengine_sm.kv._state import DUE, STATE
 from dengine_sm.snapshots import checksum_of
 
 

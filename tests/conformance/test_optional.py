@@ -27,7 +27,7 @@ from dengine_sm.conformance import StateMachineTests, Workload
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
-from dengine_sm.log.counting import pack_state
+from dengine_sm.log._records import pack_state
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.snapshots import checksum_of
 

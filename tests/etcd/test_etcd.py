@@ -16,10 +16,11 @@ from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig
 from dengine_sm.api import node_pb2
 from dengine_sm.client import Client as OwnClient
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd import feed, services
+from dengine_sm.etcd import _feed as feed
+from dengine_sm.etcd import _services
 from dengine_sm.etcd.messages import SERVICES, pb
-from dengine_sm.kv import execution, reads
-from dengine_sm.kv.commands import encode_put, is_in_range
+from dengine_sm.kv import _execution, _reads
+from dengine_sm.kv._commands import encode_put, is_in_range
 from dengine_sm.rpc import Channel, ClientCall, RpcError, Status
 from dengine_sm.server import NodeServer
 
@@ -426,7 +427,7 @@ async def test_only_what_a_range_returns_counts_against_its_size(
 async def test_a_streamed_range_merges_into_the_range_as_it_was(
     node: Node, client: Client, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(services, "_CHUNK_BYTES", 250_000)
+    monkeypatch.setattr(_services, "_CHUNK_BYTES", 250_000)
     await fill(node, 20, 100_000)
     request = pb.RangeRequest(**EVERYTHING, **options)
     expected, observed = await client("Range", request), pb.RangeStreamResponse()
@@ -465,7 +466,7 @@ async def test_a_transaction_that_only_reads_is_not_logged(node: Node, client: C
 async def test_a_delete_returns_as_much_as_a_range(
     strict: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(execution, "_ANSWER_BYTES", 1000)
+    monkeypatch.setattr(_execution, "_ANSWER_BYTES", 1000)
     with pytest.raises(RpcError, match="too large"):
         await strict("DeleteRange", pb.DeleteRangeRequest(**EVERYTHING, prev_kv=True))
     expected = await strict("Range", pb.RangeRequest(key=b"0", range_end=b"0001"))
@@ -491,7 +492,7 @@ async def test_a_replay_builds_each_event_once(
 ) -> None:
     await fill(node, 500, 100)
     monkeypatch.setattr(feed, "_UNREAD_BYTES", 2000)
-    built, events_of = [], reads.events_of
+    built, events_of = [], _reads.events_of
     for module in ("state", "reads"):
         monkeypatch.setattr(
             f"dengine_sm.kv.{module}.events_of",
@@ -511,7 +512,7 @@ async def test_a_large_revision_reaches_each_watcher_whole(
     node: Node, client: Client, watching: Watching, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed, "_MANY_EVENTS", 10)
-    monkeypatch.setattr(reads, "_FEW_RECORDS", 10)
+    monkeypatch.setattr(_reads, "_FEW_RECORDS", 10)
     await fill(node, 50, 1)
     for key, end in ((b"0007", b""), (b"001", b"0013"), (b"002", b"\0"), (b"other", b"")):
         await watching.create(key=key, range_end=end)

@@ -15,12 +15,12 @@ from support.nodes import node_on
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd import gateway, services
+from dengine_sm.etcd import _gateway, _services
 from dengine_sm.etcd.messages import pb
-from dengine_sm.kv import execution
+from dengine_sm.kv import _execution
 from dengine_sm.rpc import Channel, Limits, RpcError, Server
 from dengine_sm.server import NodeServer
-from dengine_sm.server.server import configured_server
+from dengine_sm.server._server import configured_server
 
 READ = {"request_range": EVERYTHING}
 PUT = {"request_put": {"key": b"new"}}
@@ -94,10 +94,10 @@ async def test_oversized_answers_equal_those_of_the_usual_size(tmp_path, monkeyp
             name, request = random_request(chance)
             expected = await usual(name, request)
             with monkeypatch.context() as patch:
-                patch.setattr(execution, "_ANSWER_BYTES", 1000)
-                patch.setattr(services, "_SHORT_RANGE_BYTES", 100)
-                patch.setattr(services, "_TRANSACTION_BYTES", 100)
-                patch.setattr(gateway, "_LONG_BYTES", chance.choice([0, 500]))
+                patch.setattr(_execution, "_ANSWER_BYTES", 1000)
+                patch.setattr(_services, "_SHORT_RANGE_BYTES", 100)
+                patch.setattr(_services, "_TRANSACTION_BYTES", 100)
+                patch.setattr(_gateway, "_LONG_BYTES", chance.choice([0, 500]))
                 observed = await call(strict, name, request)
 
             for answer in expected, observed:
@@ -121,9 +121,9 @@ async def test_oversized_answers_equal_those_of_the_usual_size(tmp_path, monkeyp
 async def test_a_transaction_that_returns_too_much_writes_nothing(
     tmp_path, monkeypatch, most, operations
 ):
-    monkeypatch.setattr(execution, "_ANSWER_BYTES", 1000)
-    monkeypatch.setattr(services, "_SHORT_RANGE_BYTES", 100)
-    monkeypatch.setattr(services, "_TRANSACTION_BYTES", 100)
+    monkeypatch.setattr(_execution, "_ANSWER_BYTES", 1000)
+    monkeypatch.setattr(_services, "_SHORT_RANGE_BYTES", 100)
+    monkeypatch.setattr(_services, "_TRANSACTION_BYTES", 100)
     async with serving(tmp_path, 30, 300, max_answer_bytes=1024, max_range_bytes=most) as client:
         with pytest.raises(RpcError, match="too large"):
             await client("Txn", pb.TxnRequest(success=operations))
@@ -152,7 +152,7 @@ async def test_one_connection_gets_usual_answers_beside_oversized_ones(tmp_path)
 
 @pytest.mark.parametrize("call", [Client.__call__, as_json])
 async def test_clients_that_give_up_do_not_multiply_the_work(tmp_path, monkeypatch, call):
-    owner, name = (gateway, "_json_parts") if call is as_json else (services, "encode_range")
+    owner, name = (_gateway, "_json_parts") if call is as_json else (_services, "encode_range")
     encode, go_on, begun = getattr(owner, name), threading.Event(), []
 
     def slowly(*args):

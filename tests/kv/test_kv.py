@@ -38,7 +38,7 @@ from dengine_sm.kv import (
     encode_command,
     revision_of,
 )
-from dengine_sm.kv.results import TOO_LARGE
+from dengine_sm.kv._results import TOO_LARGE
 
 HOUR_MS = 3_600_000
 
@@ -239,7 +239,7 @@ def test_every_cut_of_a_log_gives_what_the_model_says(
 def test_puts_know_what_their_keys_were_wherever_the_rows_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.storage.store._RECENT_BYTES", 800)  # some 10 rows in each half
+    monkeypatch.setattr("dengine_sm.storage._store._RECENT_BYTES", 800)  # some 10 rows in each half
     puts = [Put(b"key %d" % (n * n * 7 % 31 + n % 3), b"%d" % n) for n in range(200)]
     commands = [Delete(put.key) if n % 9 == 8 else put for n, put in enumerate(puts)]
     log = [(encode_command(command), 0) for command in commands]
@@ -286,7 +286,7 @@ def test_no_read_beside_a_write_is_older_than_another(tmp_path: Path) -> None:
 def test_a_deleted_key_is_absent_though_its_row_was_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.storage.store._RECENT_BYTES", 1000)  # the put fills a half
+    monkeypatch.setattr("dengine_sm.storage._store._RECENT_BYTES", 1000)  # the put fills a half
     machine = KeyValueStateMachine(tmp_path, JournalEngine(tmp_path))
     machine.start()
 
@@ -350,7 +350,7 @@ def test_large_answers_do_not_depend_on_chunks(tmp_path: Path) -> None:
 def test_small_transactions_cannot_fill_the_memory_of_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.node.host._ANSWERS_BYTES", 5 << 20)
+    monkeypatch.setattr("dengine_sm.node._lifecycle._ANSWERS_BYTES", 5 << 20)
     reads = [Transaction((), (Range(b"big"),) * count) for count in (3000, 2, 2, 2, 1)]
     commands = [*reads, Put(b"big", b"")]
 

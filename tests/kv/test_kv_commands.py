@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dengine_sm.kv import Delete, Put, Transaction, decode_command, encode_command
-from dengine_sm.kv.commands import changes_a_key_twice, plain_puts
+from dengine_sm.kv._commands import changes_a_key_twice, plain_puts
 
 
 def expected_put(command):

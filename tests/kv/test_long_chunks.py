@@ -14,10 +14,10 @@ from support.nodes import BACKENDS, JournalEngine, node_on
 from dengine_sm._base.clock import ManualClock
 from dengine_sm.contract import ApplyResult
 from dengine_sm.kv import Delete, GrantLease, KeepAlive, Put, Range, RevokeLease, encode_command
-from dengine_sm.kv.commands import Command
-from dengine_sm.kv.results import LeaseAnswer, decode_answer
+from dengine_sm.kv._commands import Command
+from dengine_sm.kv._results import LeaseAnswer, decode_answer
 from dengine_sm.node import Node
-from dengine_sm.storage.memory import MemoryEngine
+from dengine_sm.storage._memory import MemoryEngine
 
 KEYS = [b"old/%03d" % number for number in range(200)]
 DELETE = Delete(b"old/", b"old0")
@@ -25,7 +25,7 @@ DELETE = Delete(b"old/", b"old0")
 
 @pytest.fixture(autouse=True)
 def few_rows_are_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dengine_sm.kv.machine._SHORT_ROWS", 100)
+    monkeypatch.setattr("dengine_sm.kv._machine._SHORT_ROWS", 100)
 
 
 def submit(node: Node, command: Command) -> asyncio.Future[ApplyResult]:
@@ -97,7 +97,7 @@ async def test_a_lease_that_ends_meanwhile_is_not_renewed(tmp_path: Path, is_rev
 async def test_short_scans_leave_the_event_loop_after_a_huge_chunk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.kv.machine._HUGE_ROWS", 100)
+    monkeypatch.setattr("dengine_sm.kv._machine._HUGE_ROWS", 100)
     async with node_on(tmp_path, "journal", clock=ManualClock()) as node:
         await fill(node)
         await submit(node, DELETE)
@@ -110,7 +110,7 @@ async def test_short_scans_leave_the_event_loop_after_a_huge_chunk(
 async def test_a_long_chunk_is_applied_and_replayed(
     tmp_path: Path, backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.storage.store._RECENT_BYTES", 40_000)
+    monkeypatch.setattr("dengine_sm.storage._store._RECENT_BYTES", 40_000)
     async with node_on(tmp_path, backend) as node:
         await fill(node)
         await submit(node, DELETE)
@@ -126,7 +126,7 @@ async def test_a_long_chunk_is_applied_and_replayed(
 async def test_memory_deletes_in_steps_that_no_reader_sees(
     tmp_path: Path, command: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.storage.memory._STEP", 50)
+    monkeypatch.setattr("dengine_sm.storage._memory._STEP", 50)
     write, steps, seen = MemoryEngine.write, [], set()
 
     def write_and_read(engine: MemoryEngine, rows: Mapping[bytes, bytes | None]) -> None:

@@ -17,13 +17,13 @@ from dengine_sm.api import client_pb2
 from dengine_sm.client import Client
 from dengine_sm.config import NodeConfig, NodeSection
 from dengine_sm.etcd.messages import pb
-from dengine_sm.log import patience
+from dengine_sm.log import _retry
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Identity, Record, StoreUnavailableError
 from dengine_sm.node import CutOffError, Node
 from dengine_sm.rpc import Channel, RpcError, Status
 from dengine_sm.server import NodeServer
-from dengine_sm.server.monitoring import Monitoring
+from dengine_sm.server._monitoring import Monitoring
 
 LEADER = {"hasleader": "true"}
 NO_LEADER = "UNAVAILABLE: etcdserver: no leader"
@@ -102,7 +102,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster_of(tmp_path, monkeypatch):
-    monkeypatch.setattr(patience, "_OUTAGE_S", 0)
+    monkeypatch.setattr(_retry, "_OUTAGE_S", 0)
 
     @asynccontextmanager
     async def run(machine="memory"):

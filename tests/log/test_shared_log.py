@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 from dengine_sm._base.clock import LogClock, ManualClock
+from dengine_sm.log._records import Counting, Position, pack_commands, pack_mark
 from dengine_sm.log.contract import Committed, SnapshotMark
-from dengine_sm.log.counting import Counting, Position, pack_commands, pack_mark
 from dengine_sm.log.store import Record
 
 

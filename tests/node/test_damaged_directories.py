@@ -14,7 +14,7 @@ from node.test_kills import VICTIM
 from support.nodes import BACKENDS, node_on
 
 from dengine_sm.errors import DataLossError
-from dengine_sm.node.directory import DataDirectory
+from dengine_sm.node._directory import DataDirectory
 
 Damage = Callable[[Path], object]
 

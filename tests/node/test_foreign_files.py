@@ -14,10 +14,10 @@ from support.damage import lay_out
 from support.nodes import node_on
 
 from dengine_sm._admin.backup import restore, verify_directory
-from dengine_sm.cli import exit_codes
+from dengine_sm.cli import _exit_codes
 from dengine_sm.errors import DataLossError
 from dengine_sm.files import remove_directory
-from dengine_sm.node.formats import stored_formats
+from dengine_sm.node._formats import stored_formats
 
 
 async def fill(directory: Path, backend: str = "file", rounds: int = 3) -> None:
@@ -104,7 +104,7 @@ def test_log_and_snapshots_may_be_on_other_volumes(tmp_path: Path, is_restored: 
     asyncio.run(fill(data))
     recovered = dengine_sm("recover", "--from", "log", "--data-dir", data)
 
-    assert recovered.exit_code == exit_codes.OK
+    assert recovered.exit_code == _exit_codes.OK
     assert asyncio.run(count(data)) == 36 + 12 * is_restored
     for name in ("log", "snapshots"):
         assert (data / name).is_symlink()
@@ -142,7 +142,7 @@ def test_commands_that_read_change_nothing(tmp_path: Path, backend: str, command
 
     done = dengine_sm(*command.split(), tmp_path)
 
-    assert done.exit_code == exit_codes.OK
+    assert done.exit_code == _exit_codes.OK
     assert everything(tmp_path) == before
 
 

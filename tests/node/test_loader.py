@@ -37,11 +37,11 @@ from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
 from dengine_sm.contract import SupportsScan
 from dengine_sm.kv import KeyValueStateMachine
-from dengine_sm.log.files import FileLog, FileLogOptions
+from dengine_sm.log._embedded.writer import FileLog, FileLogOptions
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node import preflight
-from dengine_sm.node.builder import backend_source
-from dengine_sm.node.preflight import check_machine
+from dengine_sm.node import _preflight
+from dengine_sm.node._builder import backend_source
+from dengine_sm.node._preflight import check_machine
 from dengine_sm.server import NodeServer
 from dengine_sm.snapshots import checksum_of
 
@@ -191,7 +191,7 @@ def test_a_declared_capability_must_fit(builder) -> None:
 
 
 def test_a_later_contract_loads_a_plugin_that_declares_no_version(monkeypatch) -> None:
-    monkeypatch.setattr("dengine_sm.node.builder.CONTRACT_VERSION", 3)
+    monkeypatch.setattr("dengine_sm.node._builder.CONTRACT_VERSION", 3)
 
     assert Backend("plain", Plain).contract_version == 2
     assert backend_source("file").name == "file"
@@ -265,7 +265,7 @@ async def test_several_keys_are_read_between_two_chunks(builder) -> None:
 
 
 async def test_settings_are_asked_for_repeatedly(builder, monkeypatch) -> None:
-    monkeypatch.setattr("dengine_sm.node.node._SETTINGS_S", 0.001)
+    monkeypatch.setattr("dengine_sm.node._node._SETTINGS_S", 0.001)
     asked = asyncio.Queue()
 
     class WithSettings(Plain):
@@ -374,7 +374,7 @@ def test_the_time_limit_applies_to_each_call(monkeypatch) -> None:
             while self.is_alive() and not answered.acquire(timeout=0.01):
                 pass
 
-    monkeypatch.setattr(preflight, "threading", SimpleNamespace(Thread=Thread))
+    monkeypatch.setattr(_preflight, "threading", SimpleNamespace(Thread=Thread))
 
     check_machine("slow", lambda path: KeyValueStateMachine(path, Slow(path)), Survives.KILL)
 
@@ -382,7 +382,7 @@ def test_the_time_limit_applies_to_each_call(monkeypatch) -> None:
 
 
 def test_a_call_that_hangs_is_named(monkeypatch) -> None:
-    monkeypatch.setattr(preflight, "_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(_preflight, "_TIMEOUT_S", 0.05)
     released = threading.Event()
 
     class Hanging(Plain):

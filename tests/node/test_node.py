@@ -24,10 +24,10 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.kv import CompareAndSwap, KeyValueStateMachine, Put, encode_command
-from dengine_sm.log.files import FileLog
+from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.node import Node
-from dengine_sm.node.directory import stored_by
-from dengine_sm.node.host import MachineSource
+from dengine_sm.node._directory import stored_by
+from dengine_sm.node._lifecycle import MachineSource
 from dengine_sm.snapshots import SnapshotStore
 
 

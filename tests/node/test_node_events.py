@@ -26,7 +26,7 @@ from dengine_sm.kv import (
     encode_command,
     revision_of,
 )
-from dengine_sm.kv.commands import Change
+from dengine_sm.kv._commands import Change
 from dengine_sm.node import Node
 
 

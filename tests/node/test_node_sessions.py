@@ -12,7 +12,7 @@ from dengine_sm._base.clock import ManualClock
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown, SessionExpiredError
 from dengine_sm.kv import CompareAndSwap, Put
-from dengine_sm.node.session import Session, open_session
+from dengine_sm.node._session import Session, open_session
 
 
 async def test_lost_answers_and_refusals_double_nothing(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from dengine_sm._base.codec import encode
 from dengine_sm._compat import old
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import DirectoryLock, storage_errors
-from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command, puts
-from dengine_sm.node.builder import backend_source
+from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, _puts, encode_command
+from dengine_sm.node._builder import backend_source
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -186,7 +186,7 @@ def test_other_commands_that_end_like_an_old_put_are_unchanged():
     arrays = [swap, [5, 1, 1, swap], [1, b"a", b"1", 0xF6], [5, 1, 1, [1, b"a", b"\xf6"]]]
     commands = [*map(encode, arrays), encode([1, b"a", b"1", None]) + b"\xf6", b"\x84\x01\xf6"]
 
-    assert puts.upgrade_all(commands) == commands
+    assert _puts.upgrade_all(commands) == commands
 
 
 async def test_a_node_has_its_old_members():

@@ -14,7 +14,7 @@ from dengine_sm.cli import main
 from dengine_sm.client import Client
 from dengine_sm.config import SnapshotSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.node.builder import backend_source
+from dengine_sm.node._builder import backend_source
 from dengine_sm.server import NodeServer
 
 SHOWN = Path(__file__).with_name("interfaces") / "d706cf8.toml"

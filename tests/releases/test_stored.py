@@ -25,17 +25,17 @@ from dengine_sm._admin.recover import go_on, survey
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._compat.stored import directory
 from dengine_sm._compat.stored.convert import convert
-from dengine_sm.cli.backup import verify
-from dengine_sm.cli.load import dump
+from dengine_sm.cli._backup import verify
+from dengine_sm.cli._load import dump
 from dengine_sm.config import NodeSection
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, read_file, write_file
 from dengine_sm.kv import KeyValueStateMachine
-from dengine_sm.log.files import FileLog
+from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.node import Node
-from dengine_sm.node.builder import backend_source
-from dengine_sm.node.formats import NEWEST
+from dengine_sm.node._builder import backend_source
+from dengine_sm.node._formats import NEWEST
 from dengine_sm.snapshots import send_files
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

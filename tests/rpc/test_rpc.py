@@ -23,23 +23,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.recorder import Recorder
 
-from dengine_sm.rpc import (
-    Call,
-    Channel,
-    Limits,
-    NotSentError,
-    RpcError,
-    Server,
-    Status,
-    frames,
-)
-from dengine_sm.rpc.client import parse_response
-from dengine_sm.rpc.frames import END_HEADERS, END_STREAM, ErrorCode, frame
-from dengine_sm.rpc.messages import pack
-from dengine_sm.rpc.server import ServerConnection
+from dengine_sm.rpc import Call, Channel, Limits, NotSentError, RpcError, Server, Status, _frames
+from dengine_sm.rpc._client import parse_response
+from dengine_sm.rpc._frames import END_HEADERS, END_STREAM, ErrorCode, frame
+from dengine_sm.rpc._messages import pack
+from dengine_sm.rpc._server import ServerConnection
 
 MEGABYTES = bytes(range(256)) * 4096 * 3
-GREETING = frames.PREFACE + frame(frames.SETTINGS, 0, 0)
+GREETING = _frames.PREFACE + frame(_frames.SETTINGS, 0, 0)
 
 
 class Service:
@@ -244,10 +235,10 @@ async def test_stop_lets_calls_finish_and_gives_back_the_others(service: Service
 @pytest.mark.parametrize(
     ("answer", "is_sent"),
     [
-        (frame(frames.RST_STREAM, 0, 1, ErrorCode.REFUSED_STREAM.to_bytes(4, "big")), False),
-        (frame(frames.GOAWAY, 0, 0, bytes(8)), False),
-        (frame(frames.GOAWAY, 0, 0, struct.pack(">II", 1, 0)), True),
-        (frame(frames.RST_STREAM, 0, 1, ErrorCode.CANCEL.to_bytes(4, "big")), True),
+        (frame(_frames.RST_STREAM, 0, 1, ErrorCode.REFUSED_STREAM.to_bytes(4, "big")), False),
+        (frame(_frames.GOAWAY, 0, 0, bytes(8)), False),
+        (frame(_frames.GOAWAY, 0, 0, struct.pack(">II", 1, 0)), True),
+        (frame(_frames.RST_STREAM, 0, 1, ErrorCode.CANCEL.to_bytes(4, "big")), True),
         (b"", True),
     ],
     ids=["refused", "goaway-before", "goaway-after", "cancelled", "closed"],
@@ -255,7 +246,7 @@ async def test_stop_lets_calls_finish_and_gives_back_the_others(service: Service
 async def test_client_knows_what_the_server_has_seen(answer: bytes, is_sent: bool) -> None:
     async def peer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"request")
-        writer.write(frame(frames.SETTINGS, 0, 0) + answer)
+        writer.write(frame(_frames.SETTINGS, 0, 0) + answer)
         if not is_sent:
             await reader.read(-1)
         writer.close()
@@ -440,35 +431,35 @@ def request(stream_id: int, *more: tuple[bytes, bytes], flags: int = END_HEADERS
         (b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/t/echo"),
         (b"content-type", b"application/grpc"), *more,
     ]  # fmt: skip
-    return frame(frames.HEADERS, flags, stream_id, frames.header_block(headers))
+    return frame(_frames.HEADERS, flags, stream_id, _frames.header_block(headers))
 
 
 async def test_answers_every_ping_in_order_without_other_output(service: Service) -> None:
     async with serve(service) as server, asyncio.timeout(10):
         reader, writer = await asyncio.open_connection(*server.address.split(":"))
         writer.write(GREETING)
-        await reader.readuntil(frame(frames.SETTINGS, frames.ACK, 0))
+        await reader.readuntil(frame(_frames.SETTINGS, _frames.ACK, 0))
         for count in (1, 3, 1):
             pings = [b"%8d" % number for number in range(count)]
-            writer.write(b"".join(frame(frames.PING, 0, 0, ping) for ping in pings))
-            expected = b"".join(frame(frames.PING, frames.ACK, 0, ping) for ping in pings)
+            writer.write(b"".join(frame(_frames.PING, 0, 0, ping) for ping in pings))
+            expected = b"".join(frame(_frames.PING, _frames.ACK, 0, ping) for ping in pings)
             assert expected == await reader.readexactly(len(expected))
         writer.close()
 
 
-RESETS = [request(i) + frame(frames.RST_STREAM, 0, i, bytes(4)) for i in range(1, 40_000, 2)]
+RESETS = [request(i) + frame(_frames.RST_STREAM, 0, i, bytes(4)) for i in range(1, 40_000, 2)]
 BOMB = b"\x40\x01a\x7f\xa1\x1e" + bytes(4000) + b"\xbe" * 4000  # one header, 4,000 times
 
 
 @pytest.mark.parametrize(
     "flood",
     [
-        frame(frames.SETTINGS, 0, 0) * 20_000,
-        frame(frames.PING, 0, 0, bytes(8)) * 20_000,
-        request(1) + frame(frames.DATA, 0, 1) * 20_000,
-        frame(frames.HEADERS, 0, 1) + frame(frames.CONTINUATION, 0, 1) * 20_000,
-        frame(frames.HEADERS, 0, 1) + frame(frames.CONTINUATION, 0, 1, bytes(999)) * 20,
-        frame(frames.HEADERS, END_HEADERS, 1, BOMB),
+        frame(_frames.SETTINGS, 0, 0) * 20_000,
+        frame(_frames.PING, 0, 0, bytes(8)) * 20_000,
+        request(1) + frame(_frames.DATA, 0, 1) * 20_000,
+        frame(_frames.HEADERS, 0, 1) + frame(_frames.CONTINUATION, 0, 1) * 20_000,
+        frame(_frames.HEADERS, 0, 1) + frame(_frames.CONTINUATION, 0, 1, bytes(999)) * 20,
+        frame(_frames.HEADERS, END_HEADERS, 1, BOMB),
         b"".join(RESETS),
     ],
     ids=["settings", "pings", "empty-data", "continuations", "headers", "bomb", "resets"],
@@ -479,7 +470,7 @@ async def test_ends_connections_that_flood(service: Service, flood: bytes) -> No
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(GREETING + flood)
         received = await asyncio.wait_for(reader.read(-1), 10)
-        goodbye = frame(frames.GOAWAY, 0, 0, bytes(8))[3:9]
+        goodbye = frame(_frames.GOAWAY, 0, 0, bytes(8))[3:9]
         assert goodbye in received
         assert received[received.rindex(goodbye) + 13] == ErrorCode.ENHANCE_YOUR_CALM
         writer.close()
@@ -489,10 +480,10 @@ async def test_ends_connections_that_flood(service: Service, flood: bytes) -> No
 @pytest.mark.parametrize(
     "part",
     [
-        request(1) + frame(frames.DATA, 0, 1, pack(bytes(100))[:-1]),
-        request(1) + frame(frames.DATA, 0, 1, pack(bytes(100))),
+        request(1) + frame(_frames.DATA, 0, 1, pack(bytes(100))[:-1]),
+        request(1) + frame(_frames.DATA, 0, 1, pack(bytes(100))),
         request(1).replace(b"application/grpc", b"application/text")
-        + frame(frames.DATA, 0, 1, bytes(100)),
+        + frame(_frames.DATA, 0, 1, bytes(100)),
     ],
     ids=["message", "call", "page"],
 )
@@ -510,8 +501,8 @@ async def test_what_never_arrives_whole_holds_no_memory(service: Service, part: 
 async def test_resets_do_not_hide_handlers_at_work(service: Service) -> None:
     calls = [
         request(number).replace(b"/t/echo", b"/t/wait")
-        + frame(frames.DATA, END_STREAM, number, b"\0\0\0\0\x0260")
-        + frame(frames.RST_STREAM, 0, number, bytes(4))
+        + frame(_frames.DATA, END_STREAM, number, b"\0\0\0\0\x0260")
+        + frame(_frames.RST_STREAM, 0, number, bytes(4))
         for number in range(1, 200, 2)
     ]
     async with serve(service, limits=Limits(streams=10)) as server:
@@ -536,26 +527,26 @@ def answers(service: Service, data: bytes) -> list[tuple[int, int, int]]:
 
     sent, found, at = asyncio.run(ask()), [], 0
     while at < len(sent):
-        word, flags, stream_id = frames.FRAME_HEAD.unpack_from(sent, at)
+        word, flags, stream_id = _frames.FRAME_HEAD.unpack_from(sent, at)
         found.append((word & 0xFF, flags, stream_id))
-        at += frames.FRAME_HEAD.size + (word >> 8)
+        at += _frames.FRAME_HEAD.size + (word >> 8)
     return found
 
 
 def test_what_is_on_its_way_to_an_ended_call_harms_no_other(service: Service) -> None:
     unknown = request(1).replace(b"/t/echo", b"/t/none")
-    rest = frame(frames.DATA, 0, 1, b"12345")
+    rest = frame(_frames.DATA, 0, 1, b"12345")
     trailers = frame(
-        frames.HEADERS, END_HEADERS | END_STREAM, 1, frames.header_block([(b"a", b"")])
+        _frames.HEADERS, END_HEADERS | END_STREAM, 1, _frames.header_block([(b"a", b"")])
     )
-    echo = request(3) + frame(frames.DATA, END_STREAM, 3, bytes(5))
+    echo = request(3) + frame(_frames.DATA, END_STREAM, 3, bytes(5))
 
     answered = answers(service, unknown + rest + trailers + echo)
 
-    assert [one for one in answered if one[0] in (frames.RST_STREAM, frames.GOAWAY)] == [
-        (frames.RST_STREAM, 0, 1)
+    assert [one for one in answered if one[0] in (_frames.RST_STREAM, _frames.GOAWAY)] == [
+        (_frames.RST_STREAM, 0, 1)
     ]
-    assert answered[-1] == (frames.HEADERS, END_HEADERS | END_STREAM, 3)
+    assert answered[-1] == (_frames.HEADERS, END_HEADERS | END_STREAM, 3)
 
 
 def test_a_page_that_was_given_up_is_not_sent(service: Service) -> None:
@@ -563,9 +554,9 @@ def test_a_page_that_was_given_up_is_not_sent(service: Service) -> None:
         b"application/grpc", b"application/text"
     )
 
-    answered = answers(service, page + frame(frames.DATA, 0, 1, b"late"))
+    answered = answers(service, page + frame(_frames.DATA, 0, 1, b"late"))
 
-    assert answered[-1] == (frames.RST_STREAM, 0, 1)
+    assert answered[-1] == (_frames.RST_STREAM, 0, 1)
 
 
 @pytest.mark.parametrize(
@@ -616,13 +607,13 @@ HEADER_BLOCKS = [
 @settings(max_examples=500, deadline=None)
 @given(st.lists(st.sampled_from(HEADER_BLOCKS), max_size=30))
 def test_remembered_header_blocks_mean_what_they_say(blocks: list[bytes]) -> None:
-    reader = frames.HeaderReader(tuple, 1 << 16)
+    reader = _frames.HeaderReader(tuple, 1 << 16)
     decoder = hpack.Decoder()
     for block in blocks:
         try:
             expected = tuple(decoder.decode(block, raw=True))
         except hpack.HPACKError:
-            with pytest.raises(frames.FrameError):
+            with pytest.raises(_frames.FrameError):
                 reader.read(block)
             continue
         assert reader.read(block) == expected

@@ -14,18 +14,18 @@ from collections.abc import Iterator
 
 from support.recorder import Recorder
 
-from dengine_sm.rpc import Call, Later, Server, frames
-from dengine_sm.rpc.frames import END_HEADERS, END_STREAM, PADDED, WITH_PRIORITY, frame
-from dengine_sm.rpc.messages import pack
-from dengine_sm.rpc.server import ServerConnection
-from dengine_sm.rpc.web import Answer
+from dengine_sm.rpc import Call, Later, Server, _frames
+from dengine_sm.rpc._frames import END_HEADERS, END_STREAM, PADDED, WITH_PRIORITY, frame
+from dengine_sm.rpc._messages import pack
+from dengine_sm.rpc._server import ServerConnection
+from dengine_sm.rpc._web import Answer
 
 MESSAGE = pack(b"hi")
 
 
 def head(path: bytes, *more: tuple[bytes, bytes], kind: bytes = b"application/grpc") -> bytes:
     fields = [(b":path", path), (b"content-type", kind), *more]
-    return b"\x83\x86" + frames.header_block(fields)  # POST, http
+    return b"\x83\x86" + _frames.header_block(fields)  # POST, http
 
 
 AT_ONCE, LATER, ECHO, TWICE = map(head, (b"/at_once", b"/later", b"/echo", b"/twice"))
@@ -35,7 +35,7 @@ REQUESTS = [
     head(b"/never", (b"grpc-timeout", b"1n")), head(b"/wait", (b"grpc-timeout", b"1n")),
     head(b"/twice", (b"grpc-timeout", b"99999999H")),
 ]  # fmt: skip
-TRAILERS = frames.header_block([(b"x-trailer", b"1")])
+TRAILERS = _frames.header_block([(b"x-trailer", b"1")])
 BLOCKS = [
     *REQUESTS, TRAILERS, b"", head(b"/echo", (b"te", b"x")),
     b"\x40\x01a\x01b\xbe", b"\xbe\xbf", b"\x20", b"\x3f\xe1\x1f",  # the compression table
@@ -50,11 +50,11 @@ OTHERS = [
     b"\0\x04\0\0\0\x05", b"\0\x04\x7f\xff\xff\xff", b"\0\x01\0\0\0\0", b"\0\x03\0\0\0\0",
 ]  # fmt: skip
 HARMLESS = [
-    frame(frames.PING, 0, 0, b"12345678"), frame(frames.WINDOW_UPDATE, 0, 0, b"\0\0\xff\xff"),
-    frame(frames.SETTINGS, 0, 0, b"\0\x04\0\x0f\xff\xff"), frame(frames.SETTINGS, frames.ACK, 0),
-    frame(frames.PRIORITY, 0, 99, b"\0\0\0\0\5"), frame(77, 255, 3, b"unknown"),
+    frame(_frames.PING, 0, 0, b"12345678"), frame(_frames.WINDOW_UPDATE, 0, 0, b"\0\0\xff\xff"),
+    frame(_frames.SETTINGS, 0, 0, b"\0\x04\0\x0f\xff\xff"), frame(_frames.SETTINGS, _frames.ACK, 0),
+    frame(_frames.PRIORITY, 0, 99, b"\0\0\0\0\5"), frame(77, 255, 3, b"unknown"),
 ]  # fmt: skip
-ANSWER = frames.header_block([(b"grpc-status", b"0")])
+ANSWER = _frames.header_block([(b"grpc-status", b"0")])
 
 
 class Client:
@@ -79,17 +79,17 @@ class Client:
         chance, pick, connection = self._random.random, self._random.choice, self.connection
         parts = [pick(HARMLESS)] if chance() < 0.3 else []
         if connection.window < 200_000:
-            parts.append(frame(frames.WINDOW_UPDATE, 0, 0, b"\0\x10\0\0"))
+            parts.append(frame(_frames.WINDOW_UPDATE, 0, 0, b"\0\x10\0\0"))
         if connection.peer_window < 200_000:
-            parts.append(frame(frames.SETTINGS, 0, 0, b"\0\x04\0\x0f\xff\xff"))
+            parts.append(frame(_frames.SETTINGS, 0, 0, b"\0\x04\0\x0f\xff\xff"))
         if chance() < 0.3:
             parts += self._strange_call()
         honest = self._honest = self._last = self._last + 2
         message, block = b"%d" % honest, pick([AT_ONCE, LATER, ECHO, TWICE])
         self._answer = pack(message) * (1 + (block is TWICE))
         calls = [
-            frame(frames.HEADERS, END_HEADERS, honest, block),
-            frame(frames.DATA, END_STREAM, honest, pack(message, gzip=chance() < 0.1)),
+            frame(_frames.HEADERS, END_HEADERS, honest, block),
+            frame(_frames.DATA, END_STREAM, honest, pack(message, gzip=chance() < 0.1)),
         ]
         if not self._is_lawful:
             while chance() < 0.2:
@@ -107,20 +107,20 @@ class Client:
         block = pick(REQUESTS)
         if chance() < 0.2:
             yield frame(
-                frames.HEADERS,
+                _frames.HEADERS,
                 PADDED | WITH_PRIORITY,
                 stream,
                 b"\2" + bytes(5) + block[:9] + bytes(2),
             )
-            yield frame(frames.CONTINUATION, END_HEADERS, stream, block[9:])
+            yield frame(_frames.CONTINUATION, END_HEADERS, stream, block[9:])
         else:
-            yield frame(frames.HEADERS, END_HEADERS, stream, block)
+            yield frame(_frames.HEADERS, END_HEADERS, stream, block)
         while chance() < 0.6:
-            yield frame(frames.DATA, 0, stream, pick(BODIES))
+            yield frame(_frames.DATA, 0, stream, pick(BODIES))
         if chance() < 0.3:
-            yield frame(frames.RST_STREAM, 0, stream, bytes(4))
+            yield frame(_frames.RST_STREAM, 0, stream, bytes(4))
         elif chance() < 0.5:
-            yield frame(frames.HEADERS, END_HEADERS | END_STREAM, stream, TRAILERS)
+            yield frame(_frames.HEADERS, END_HEADERS | END_STREAM, stream, TRAILERS)
 
     def _any_frame(self) -> bytes:
         chance, pick = self._random.random, self._random.choice
@@ -138,17 +138,17 @@ class Client:
         sent, self._transport.sent = self._transport.sent, b""
         at, answer = 0, b""
         while at < len(sent):
-            word, flags, stream = frames.FRAME_HEAD.unpack_from(sent, at)
-            end = at + frames.FRAME_HEAD.size + (word >> 8)
-            kind, payload, at = word & 0xFF, sent[at + frames.FRAME_HEAD.size : end], end
-            if kind == frames.GOAWAY:
+            word, flags, stream = _frames.FRAME_HEAD.unpack_from(sent, at)
+            end = at + _frames.FRAME_HEAD.size + (word >> 8)
+            kind, payload, at = word & 0xFF, sent[at + _frames.FRAME_HEAD.size : end], end
+            if kind == _frames.GOAWAY:
                 assert not self._is_lawful, payload
                 return False
-            if kind in (frames.DATA, frames.HEADERS):
+            if kind in (_frames.DATA, _frames.HEADERS):
                 assert stream in self._hit or stream not in self._ended, "a frame behind the end"
                 if stream == self._honest:
                     answer += payload
-            if kind == frames.RST_STREAM or (kind < 2 and flags & END_STREAM):
+            if kind == _frames.RST_STREAM or (kind < 2 and flags & END_STREAM):
                 self._ended.add(stream)
         connection = self.connection
         is_free = not (connection._rest or connection._block_stream)

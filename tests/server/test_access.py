@@ -59,7 +59,7 @@ from dengine_sm.kv import (
 )
 from dengine_sm.rpc import Channel, RpcError, Status
 from dengine_sm.server import Access, NodeServer
-from dengine_sm.server.server import _OWN_SERVICES, _SERVICES
+from dengine_sm.server._server import _OWN_SERVICES, _SERVICES
 from dengine_sm.users import (
     ROOT,
     WRITE,
@@ -518,7 +518,7 @@ async def test_many_users_log_in_together_and_may_list_alarms(node: Node, addres
 
 @pytest.fixture
 def short_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dengine_sm.server.access._CHECKS_OF_HOST", 4)
+    monkeypatch.setattr("dengine_sm.server._access._CHECKS_OF_HOST", 4)
 
 
 @pytest.mark.usefixtures("short_queue")

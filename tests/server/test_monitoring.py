@@ -21,8 +21,8 @@ from dengine_sm.config import ServerSection
 from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown, StorageError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.server import NodeServer
-from dengine_sm.server.access import Access
-from dengine_sm.server.monitoring import Counts, Monitoring, Traffic
+from dengine_sm.server._access import Access
+from dengine_sm.server._monitoring import Counts, Monitoring, Traffic
 
 PUT = encode_command(Put(b"a", b"1"))
 

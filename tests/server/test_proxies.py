@@ -10,7 +10,7 @@ from support.nodes import node_on
 
 from dengine_sm.client import Client
 from dengine_sm.errors import ClientError
-from dengine_sm.rpc import Call, frames
+from dengine_sm.rpc import Call, _frames
 from dengine_sm.server import NodeServer
 
 
@@ -22,8 +22,8 @@ def answer_with(monkeypatch, statuses):
         if not statuses:
             return start(call, unary, stream)
         fields = [(b":status", b"%d" % statuses.pop(0)), (b"content-type", b"text/html")]
-        call.connection.write(frames.header_frames(call.id, frames.header_block(fields), 0))
-        return call._finish(frames.frame(frames.DATA, frames.END_STREAM, call.id, b"<html>"))
+        call.connection.write(_frames.header_frames(call.id, _frames.header_block(fields), 0))
+        return call._finish(_frames.frame(_frames.DATA, _frames.END_STREAM, call.id, b"<html>"))
 
     monkeypatch.setattr(Call, "start", refuse)
 

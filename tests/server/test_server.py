@@ -23,8 +23,8 @@ from dengine_sm.api import client_pb2 as pb
 from dengine_sm.api import cluster_pb2, node_pb2
 from dengine_sm.config import NodeSection
 from dengine_sm.kv import Compact, Delete, Put, Range, Transaction, encode_command
-from dengine_sm.rpc import Call, frames
-from dengine_sm.rpc.messages import PREFIX
+from dengine_sm.rpc import Call, _frames
+from dengine_sm.rpc._messages import PREFIX
 from dengine_sm.server import NodeServer
 
 SERVICE = "/d_engine.client.RaftClientService/"
@@ -130,7 +130,7 @@ async def test_a_watch_that_has_missed_a_change_is_cancelled(kv: Any, node: Node
 async def test_idle_watches_report_and_end_with_the_node(
     kv: Any, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.server.calls._PROGRESS_S", 0.05)
+    monkeypatch.setattr("dengine_sm.server._calls._PROGRESS_S", 0.05)
     keys = kv.Watch(pb.WatchRequest(key=b"k"), timeout=20)
     members = kv.WatchMembership(pb.WatchMembershipRequest(), timeout=20)
     assert (await anext(aiter(keys))).event_type == pb.WATCH_EVENT_TYPE_PROGRESS
@@ -282,12 +282,12 @@ async def test_a_client_that_announces_much_leaves_room_for_others(
         b":method": b"POST", b":scheme": b"http", b":path": f"{SERVICE}HandleClientWrite".encode(),
         b"content-type": b"application/grpc",
     }  # fmt: skip
-    headers = frames.header_block(fields.items())
+    headers = _frames.header_block(fields.items())
     reader, writer = await asyncio.open_connection(*server.address.split(":"))
-    writer.write(frames.PREFACE + frames.settings({}))
+    writer.write(_frames.PREFACE + _frames.settings({}))
     for number in range(1, 1200, 2):
-        announced = frames.frame(frames.DATA, 0, number, PREFIX.pack(False, 65_000))
-        writer.write(frames.header_frames(number, headers, 0) + announced)
+        announced = _frames.frame(_frames.DATA, 0, number, PREFIX.pack(False, 65_000))
+        writer.write(_frames.header_frames(number, headers, 0) + announced)
     await reader.readuntil(b"too many bytes wait")
 
     assert (await kv.HandleClientWrite(insert(b"k", bytes(60_000)))).write_result.succeeded

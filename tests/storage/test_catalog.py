@@ -16,8 +16,8 @@ from support.nodes import BACKENDS, node_on
 from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import KeyValueStateMachine, Put, encode_command
 from dengine_sm.storage import _catalog, _journal, _pages
-from dengine_sm.storage.memory import MemoryEngine
-from dengine_sm.storage.store import StoredEngine
+from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._store import StoredEngine
 
 ON_DISK = sorted({"lmdb", "sqlite"} & {*BACKENDS})
 ROWS = {b"key-%04d" % number: b"%d" % number for number in range(0, 600, 2)}

@@ -15,7 +15,7 @@ from dengine_sm import Machine, NodeBuilder, NodeConfig, StorageError, command, 
 from dengine_sm._admin import recover
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command, state_id
-from dengine_sm.node.builder import backend_source
+from dengine_sm.node._builder import backend_source
 
 psycopg = pytest.importorskip("psycopg")
 postgres_dsn = postgres.postgres_dsn

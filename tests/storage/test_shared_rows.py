@@ -18,9 +18,9 @@ from dengine_sm.kv import MemoryEngine
 from dengine_sm.node._shared_rows import open_shared_rows
 from dengine_sm.plugins import Backend, find
 from dengine_sm.storage import _catalog, _journal, _pages
-from dengine_sm.storage.checks import is_sealed
-from dengine_sm.storage.shared import CheckedReader
-from dengine_sm.storage.store import StoredEngine
+from dengine_sm.storage._checks import is_sealed
+from dengine_sm.storage._shared import CheckedReader
+from dengine_sm.storage._store import StoredEngine
 
 
 @pytest.fixture(params=sorted({"lmdb", "sqlite"} & {*BACKENDS}))
@@ -175,7 +175,7 @@ def own_locks(directory):
 async def test_seal_and_sync_release_no_locks_and_readers_break_no_seal(
     tmp_path, backend, monkeypatch
 ):
-    monkeypatch.setattr("dengine_sm.storage.checks._SEALED_BYTES", 0)
+    monkeypatch.setattr("dengine_sm.storage._checks._SEALED_BYTES", 0)
     await add(tmp_path, backend, "chair")
     state = tmp_path / "state-1"
 
@@ -201,7 +201,7 @@ async def test_a_dropped_view_does_not_hold_up_close(tmp_path, monkeypatch, is_i
             view.close = lambda: (unclosed.remove(view), close())
             return view
 
-    monkeypatch.setattr("dengine_sm.storage.store._COLLECT_AFTER_MS", 1)
+    monkeypatch.setattr("dengine_sm.storage._store._COLLECT_AFTER_MS", 1)
     unclosed, store = [], StoredEngine(Counting(tmp_path))
     store.open()
     store.write({b"key": b"1"})

@@ -17,7 +17,7 @@ import attrs
 from click.testing import CliRunner
 
 from dengine_sm import UnreadableResult
-from dengine_sm.cli import exit_codes, main
+from dengine_sm.cli import _exit_codes, main
 from support.applications import program
 from support.shops import EDITS, SCORES, Code
 
@@ -296,7 +296,7 @@ class History:
         words = ["plan", "--json", "--machine", f"{self.module(code).__name__}:Shop", str(source)]
         for _ in range(50):  # workers may be handing the node over
             result = await asyncio.to_thread(CliRunner().invoke, main, words)
-            if result.exit_code not in (exit_codes.STORAGE, exit_codes.REQUEST):
+            if result.exit_code not in (_exit_codes.STORAGE, _exit_codes.REQUEST):
                 break
             print("plan:", result.stderr)
             await asyncio.sleep(0.1)

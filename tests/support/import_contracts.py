@@ -8,6 +8,8 @@ from pathlib import Path
 from importlinter import Contract, ContractCheck, output
 
 PACKAGE = Path(__file__).parents[2] / "dengine_sm"
+SHARED_FOLDERS = {"_embedded", "_application", "_log_store"}
+"""Backups and `connect` read the embedded log, and the command line loads parts of the kit."""
 
 
 class _Listing(Contract):
@@ -32,8 +34,9 @@ class NoCycles(_Listing):
 
 
 class ExportsOnly(_Listing):
-    """A module, name or attribute with a leading underscore belongs to its top-level package.
+    """A name, attribute or folder with a leading underscore belongs to its top-level package.
 
+    The underscore of a module hides it from users only, so higher layers may import it.
     `_compat` is exempt: it restores what earlier releases did with the internals.
     """
 
@@ -63,7 +66,10 @@ def private_uses(package):
         used = []
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(f"{package.name}."):
             _, owner, *inner = node.module.split(".")
-            used = [*inner, *(one.name for one in node.names)] if owner != part else []
+            folder = package.joinpath(owner, *inner)
+            names = [one.name for one in node.names if not (folder / f"{one.name}.py").exists()]
+            folders = [name for name in inner[:-1] if name not in SHARED_FOLDERS]
+            used = [*folders, *names] if owner != part else []
         elif isinstance(node, ast.Attribute) and owners[node.attr] - {part}:
             used = [node.attr] if part not in owners[node.attr] else []
         for name in filter(_is_private, used):

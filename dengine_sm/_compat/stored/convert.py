@@ -19,7 +19,7 @@ from dengine_sm.contract import SnapshotMetadata, StateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, SnapshotError
 from dengine_sm.files import remove_directory
-from dengine_sm.node.host import MachineSource, snapshot_into
+from dengine_sm.node._lifecycle import MachineSource, snapshot_into
 from dengine_sm.snapshots import ByteStream, PublishedSnapshot, SnapshotStore, checksum_of
 
 logger = logging.getLogger("dengine_sm.upgrade")

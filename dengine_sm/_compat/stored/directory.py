@@ -33,9 +33,9 @@ from dengine_sm.files import (
     storage_errors,
     sync_path,
 )
-from dengine_sm.log.files import _lost, create_log
-from dengine_sm.node.formats import UPGRADING, Finding
-from dengine_sm.node.host import MachineSource
+from dengine_sm.log._embedded.writer import _lost, create_log
+from dengine_sm.node._formats import UPGRADING, Finding
+from dengine_sm.node._lifecycle import MachineSource
 
 _KEPT = "before-upgrade"
 _PARTS = ("log", "snapshots", "state_machine")

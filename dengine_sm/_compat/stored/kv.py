@@ -21,10 +21,10 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DataLossError, SnapshotError, StorageError
-from dengine_sm.kv.machine import read_snapshot
-from dengine_sm.kv.state import ATTACHED, DUE, HEADER, LEASE, State, lease_bytes, stored_key
+from dengine_sm.kv._machine import read_snapshot
+from dengine_sm.kv._state import ATTACHED, DUE, HEADER, LEASE, State, lease_bytes, stored_key
 from dengine_sm.snapshots import write_blocks
-from dengine_sm.storage.rows import STATE, blocks_of
+from dengine_sm.storage._rows import STATE, blocks_of
 
 OLD_FORMAT = "kv-portable/1"
 NEW_FORMAT = "kv/3"

@@ -37,7 +37,7 @@ from dengine_sm.application._containers.layout import GARBAGE, GENERATION, ITEMS
 from dengine_sm.application._types.enums import twins
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
-from dengine_sm.storage.overlay import Overlay, Pinned
+from dengine_sm.storage._overlay import Overlay, Pinned
 
 K = TypeVar("K")
 V = TypeVar("V")

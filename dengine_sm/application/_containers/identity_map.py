@@ -59,7 +59,7 @@ class _Call:
         self.objects, self.arguments = Snapshots(), Snapshots()
 
 
-class Loans:
+class IdentityMap:
     """The values that one machine has lent, with savepoints like those of its rows."""
 
     def __init__(self) -> None:
@@ -225,7 +225,7 @@ class LendingDict(StateDict[K, V]):
     """A dict of mutable values."""
 
     __slots__ = ("loans",)
-    loans: Loans
+    loans: IdentityMap
 
     def _save(self, item: bytes, value: V) -> None:
         old = self._present(self._rows.get(item))
@@ -258,7 +258,7 @@ class LendingList(StateList[V]):
     """A list of mutable values; a loop sees changes, as one over Python's own list does."""
 
     __slots__ = ("loans",)
-    loans: Loans
+    loans: IdentityMap
 
     def _save(self, position: int, value: V) -> None:
         header, column = self._header(), self._values

@@ -25,7 +25,7 @@ from dengine_sm.application._types.base import Contents, NewerDataError, NotInFo
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import Shape
 from dengine_sm.application._types.unknown_fields import kept, kept_items
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._rows import Rows
 
 PART = b"\x00p"
 SCHEMA = b"\x01schema"

@@ -28,13 +28,13 @@ from dengine_sm.application._containers.containers import (
     borrowing,
     leave_to_collect,
 )
-from dengine_sm.application._containers.identity_map import Loan, Loans
+from dengine_sm.application._containers.identity_map import IdentityMap, Loan
 from dengine_sm.application._containers.indexes import Declared, Fields, Keys, Order
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.selection import END, Index, Selection
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import Rejected
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -92,7 +92,7 @@ class Table(MappingContainer[K, V]):
         keys: Column = PLAIN,
         orders: Mapping[str, Order] = _BY_KEY,
         in_force: Mapping[str, Order] = {},
-        loans: Loans | None = None,
+        loans: IdentityMap | None = None,
     ) -> None:
         """Bind it to rows; a machine does this for its fields."""
         super().__init__(rows, key, values, pending)

@@ -28,8 +28,8 @@ from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError
 from dengine_sm.application.failures import ConversionFailed, SchemaError, summary_of
 from dengine_sm.errors import CorruptionError
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import STATE, Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import STATE, Rows
 
 Report: TypeAlias = Callable[[str, int, int], None]
 """Is told the name of a field, how many of its rows are checked, and how many it has."""

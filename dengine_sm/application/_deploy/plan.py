@@ -13,8 +13,8 @@ from dengine_sm.application._model.tasks import MissingTaskError, Tasks, stored_
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._types.values import Change
 from dengine_sm.application.failures import ConversionFailed, SchemaError
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 
 @attrs.define

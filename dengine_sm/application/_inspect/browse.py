@@ -23,7 +23,7 @@ from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.application.failures import Rejected
-from dengine_sm.storage.rows import STATE
+from dengine_sm.storage._rows import STATE
 
 Json: TypeAlias = dict[str, Any]
 Items: TypeAlias = tuple[list[tuple[Any, Any]], str | None]

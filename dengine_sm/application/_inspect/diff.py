@@ -11,7 +11,7 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.containers import _place
 from dengine_sm.application._containers.layout import field_key
 from dengine_sm.application._inspect.schema_reader import StoredField
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._rows import Rows
 
 
 class Difference(NamedTuple):

@@ -30,8 +30,8 @@ from dengine_sm.application._runtime.commit_metadata import SIGNATURE
 from dengine_sm.application._runtime.effects import Effect
 from dengine_sm.application._types.shapes import Shape, member_in, unfolded
 from dengine_sm.errors import ConfigError
-from dengine_sm.storage.overlay import Overlay, Patched
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay, Patched
+from dengine_sm.storage._rows import Rows
 
 Json: TypeAlias = dict[str, Any]
 Parameters: TypeAlias = list[tuple[str, Shape]]

@@ -21,8 +21,8 @@ from dengine_sm.application._types.scalars import SCALARS
 from dengine_sm.application._types.shapes import Shape, member_in, unfolded
 from dengine_sm.application._types.widening import kind_of, widened
 from dengine_sm.errors import ConfigError, CorruptionError
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 MASK = "**********"
 """What pydantic shows of a secret."""

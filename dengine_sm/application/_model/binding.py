@@ -10,7 +10,7 @@ import attrs
 
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
-from dengine_sm.application._containers.identity_map import LendingDict, LendingList, Loans
+from dengine_sm.application._containers.identity_map import IdentityMap, LendingDict, LendingList
 from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.layout import SCHEMA, Cache, Column, field_key
 from dengine_sm.application._containers.table import Table
@@ -21,8 +21,8 @@ from dengine_sm.application._types import enums
 from dengine_sm.application._types.shapes import has_mark, unfolded
 from dengine_sm.application._types.values import Merge, Scalar, Shape, Type, call_codec
 from dengine_sm.application.failures import ConversionFailed
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 
 @attrs.frozen
@@ -121,7 +121,7 @@ class Binding:
                 value = converted(cls, name, value)
         return value
 
-    def container(self, name: str, rows: Overlay, loans: Loans | None = None) -> Any:
+    def container(self, name: str, rows: Overlay, loans: IdentityMap | None = None) -> Any:
         """Return the container of a field; without loans, changes in place are not saved."""
         field, (*keys, values) = self.cls.fields[name], self.columns[name]
         arguments = rows, self.keys[name], values, self.pending[name]

@@ -25,8 +25,8 @@ from dengine_sm.application._types.shapes import has_mark, unfolded
 from dengine_sm.application._types.stored_sort_keys import Tuples, shapes_at
 from dengine_sm.application._types.values import Change, Merge
 from dengine_sm.application.failures import ConversionFailed
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 Declarations: TypeAlias = frozenset[tuple[str, str, bool]]
 """Indexes that classes declare: the stored names of table and index, and whether it is unique."""

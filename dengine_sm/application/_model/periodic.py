@@ -25,7 +25,7 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command
 from dengine_sm.application._model.timers import MILLISECOND, Scheduled, Timers
 from dengine_sm.application._types.scalars import EPOCH
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 C = TypeVar("C", bound=Command[Any, Any, Any])
 

@@ -30,8 +30,8 @@ from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.values import Change, Merge, Structure
 from dengine_sm.application.failures import SchemaError
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 Schema: TypeAlias = dict[str, Any]
 

@@ -9,8 +9,8 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import NODES
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.schema import fingerprint
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 ANNOUNCE_MS = 60_000
 _SILENT_MS = 3 * ANNOUNCE_MS

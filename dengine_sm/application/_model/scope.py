@@ -10,7 +10,7 @@ from typing import Any
 
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect, copied
-from dengine_sm.application._containers.identity_map import Loan, Loans
+from dengine_sm.application._containers.identity_map import IdentityMap, Loan
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
@@ -18,7 +18,7 @@ from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._types.record_origins import ORIGINS, Origins
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 RUNNING: ContextVar[Scope] = ContextVar("scope")
 """Of the command or query that is running."""
@@ -36,7 +36,7 @@ class Scope:
         self.seed: tuple[int, ...] = ()
         """Of the random numbers; a new object for each command."""
         self._random: tuple[Any, Random | None] = (None, None)
-        self.loans = Loans() if binding.mutable else None
+        self.loans = IdentityMap() if binding.mutable else None
         self.machine = object.__new__(binding.cls) if machine is None else machine
         vars(self.machine)["__scope__"] = self
 

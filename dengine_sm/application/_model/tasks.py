@@ -44,7 +44,7 @@ from dengine_sm.application._model.scope import RUNNING
 from dengine_sm.application._model.timers import code_of
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 P = ParamSpec("P")
 R = TypeVar("R")

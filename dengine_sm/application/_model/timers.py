@@ -31,8 +31,8 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command, Operation
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Merge
-from dengine_sm.storage.deadlines import NEVER, Deadlines
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._deadlines import NEVER, Deadlines
+from dengine_sm.storage._overlay import Overlay
 
 Scheduled = tuple[int, int, bytes]
 """1 for the wall clock and 0 for elapsed time; when it is due, in ms; and the call."""

@@ -11,8 +11,8 @@ from dengine_sm._base.clock import JUMP_MS
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import CLOCK
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import STATE
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import STATE
 
 _ELAPSED = 3
 """Where the row `STATE` has the elapsed time of the last entry."""

@@ -27,7 +27,7 @@ from dengine_sm.application._containers.layout import CONVERTING
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.timers import _signature
 from dengine_sm.application._runtime.calls import Call
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 SIGNATURE = b"\x01call "
 

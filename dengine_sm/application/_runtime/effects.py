@@ -31,8 +31,8 @@ from dengine_sm._base.codec import decode, decode_any, decode_prefix, encode
 from dengine_sm.application._containers.layout import PART
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.storage.overlay import Patched
-from dengine_sm.storage.rows import STATE, Rows
+from dengine_sm.storage._overlay import Patched
+from dengine_sm.storage._rows import STATE, Rows
 
 MAGIC = b"\xffE2"
 """No CBOR item begins like this, so no command does."""

@@ -42,7 +42,7 @@ from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import ConversionFailed, answer_of, refusal
-from dengine_sm.kv.commands import (
+from dengine_sm.kv._commands import (
     NO_USERS,
     OpenSession,
     SetUsers,
@@ -50,9 +50,9 @@ from dengine_sm.kv.commands import (
     encode_command,
     follows,
 )
-from dengine_sm.kv.results import SEQUENCE_PASSED, SESSION_UNKNOWN
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 Answer: TypeAlias = tuple[bool, Any]
 """Whether a command succeeded, and its encoded result or error; for a local call, its result."""

@@ -16,7 +16,7 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._runtime.calls import Call, caller_of
 from dengine_sm.application._types.wire_compat import essence, without_zones
 from dengine_sm.application.failures import Rejected, answer_of
-from dengine_sm.storage.overlay import Overlay
+from dengine_sm.storage._overlay import Overlay
 
 _SWEPT_KEYS = 250
 

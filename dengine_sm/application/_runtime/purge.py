@@ -13,7 +13,7 @@ from dengine_sm.application._containers.containers import collect
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model import schema
 from dengine_sm.application._runtime.calls import ERASE
-from dengine_sm.kv.results import SEQUENCE_PASSED
+from dengine_sm.kv._results import SEQUENCE_PASSED
 
 if TYPE_CHECKING:
     from dengine_sm.application._runtime.executor import Evaluation

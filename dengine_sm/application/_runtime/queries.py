@@ -30,9 +30,9 @@ from dengine_sm.application.failures import (
 )
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import DEngineError
+from dengine_sm.storage._overlay import Overlay, Patched
+from dengine_sm.storage._rows import STATE, Rows
 from dengine_sm.storage.engine import View
-from dengine_sm.storage.overlay import Overlay, Patched
-from dengine_sm.storage.rows import STATE, Rows
 
 T = TypeVar("T")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 ReadSet: TypeAlias = dict[tuple[bytes, int], int]
 """A hash of each row that was read, by its key and the offset from which it was read.

@@ -34,10 +34,10 @@ from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.errors import CorruptionError
+from dengine_sm.storage._machine import Storage
+from dengine_sm.storage._rows import DATA, STATE, Rows
+from dengine_sm.storage._store import refuse
 from dengine_sm.storage.engine import View
-from dengine_sm.storage.machine import Storage
-from dengine_sm.storage.rows import DATA, STATE, Rows
-from dengine_sm.storage.store import refuse
 
 Chore: TypeAlias = Callable[[Evaluation], None] | None
 """Work of the node's own, evaluated in place of requests."""

@@ -40,12 +40,12 @@ from dengine_sm.contract import ApplyResult, Entry, EvaluationHost, LogId, Snaps
 from dengine_sm.entries import EntryBlock, Results
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import KeyValueOptions
-from dengine_sm.kv.commands import NO_USERS
+from dengine_sm.kv._commands import NO_USERS
+from dengine_sm.storage._machine import MachineOnEngine, Storage
+from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import SNAPSHOT_FILE
 from dengine_sm.storage.engine import Engine
-from dengine_sm.storage.machine import MachineOnEngine, Storage
-from dengine_sm.storage.memory import MemoryEngine
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import SNAPSHOT_FILE
 
 logger = logging.getLogger("dengine_sm.application")
 

@@ -18,8 +18,8 @@ from dengine_sm.application._runtime.calls import ORDER
 from dengine_sm.application._runtime.effects import Effect, Progress
 from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.entries import EntryBlock
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.rows import STATE, Rows
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import STATE, Rows
 
 KINDS, ACTIONS = ("tasks", "timers"), ("retry", "cancel")
 _PAGE_ITEMS = 100

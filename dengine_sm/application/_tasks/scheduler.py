@@ -16,8 +16,8 @@ from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.application._tasks.workers import AT_ONCE, Attempts
 from dengine_sm.contract import EvaluationHost
 from dengine_sm.errors import DEngineError
-from dengine_sm.storage.overlay import Overlay
-from dengine_sm.storage.store import engine_errors
+from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._store import engine_errors
 
 _READ_AHEAD = 256
 _POLL_S = 0.5

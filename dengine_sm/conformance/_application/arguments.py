@@ -24,7 +24,7 @@ from dengine_sm.application._internal import (
     Scalar,
     Structure,
     is_alias,
-    models,
+    pydantic_support,
     structure_for,
     type_of,
     unaliased,
@@ -144,7 +144,7 @@ class _Maker:
 
     def of(self, hint: Any, level: int = 0, model: Any = None) -> st.SearchStrategy[Any]:
         """Return the strategy; `model` is the pydantic model in whose field the hint is."""
-        hint = models.dereferenced(unqualified(hint)[0], model)
+        hint = pydantic_support.dereferenced(unqualified(hint)[0], model)
         origin, parts = get_origin(hint) or hint, get_args(hint)
         for known, strategy in self._values.items():  # a hint may be unhashable
             if known == hint:
@@ -173,8 +173,8 @@ class _Maker:
         type_ = type_of(hint, self._names)
         if not isinstance(type_, Scalar):
             return st.from_type(hint)
-        if type_.cls is hint and models.text_codec(hint):
-            return (_URLS if models.is_url(hint) else self._values[str]).map(
+        if type_.cls is hint and pydantic_support.text_codec(hint):
+            return (_URLS if pydantic_support.is_url(hint) else self._values[str]).map(
                 functools.partial(_made, hint)
             )
         if hint is not None and type_.cls is not hint:  # it only validates, as `EmailStr` does

@@ -35,8 +35,8 @@ from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.conformance._faults.nondeterminism import Tripwire
 from dengine_sm.conformance._harness.findings import differ
 from dengine_sm.contract import Entry
-from dengine_sm.storage.overlay import Overlay, Patched
-from dengine_sm.storage.rows import Rows
+from dengine_sm.storage._overlay import Overlay, Patched
+from dengine_sm.storage._rows import Rows
 
 Batch: TypeAlias = list[Any]
 Change: TypeAlias = tuple[Entry | None, str, str]

@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._identity import IDENTITY_FILE
 from dengine_sm.conformance._engine.model import MismatchError, ModelledEngine, engine_of
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
@@ -15,7 +16,6 @@ from dengine_sm.conformance._harness.findings import differ, shown
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import Survives, destroy_method
 from dengine_sm.errors import StorageError
-from dengine_sm.identity import IDENTITY_FILE
 
 _ROWS = 1300
 """Of the state that is destroyed: more than one batch of deletes."""

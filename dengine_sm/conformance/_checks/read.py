@@ -22,7 +22,7 @@ from dengine_sm.conformance._key_value.workload import KEYS
 from dengine_sm.contract import LogId, ScanResult, Survives
 from dengine_sm.errors import StorageError
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.node.capabilities import Capabilities
+from dengine_sm.node._capabilities import Capabilities
 
 
 class ReadChecks:

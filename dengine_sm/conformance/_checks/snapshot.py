@@ -31,7 +31,7 @@ from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, m
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
-from dengine_sm.node.capabilities import is_reproducible
+from dengine_sm.node._capabilities import is_reproducible
 from dengine_sm.snapshots import checksum_of
 
 _ITEM_BYTES = (64 << 10, 4 << 10, 400)

@@ -21,7 +21,7 @@ from dengine_sm.conformance._engine.model import (
 )
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.contract import Survives
-from dengine_sm.kv.state import ROW_OVERHEAD_BYTES, USER
+from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage.engine import Engine
 
 _ALIKE = (

@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from dengine_sm._identity import IDENTITY_FILE
 from dengine_sm.conformance._engine.model import MismatchError, engine_of
 from dengine_sm.conformance._engine.operations import expect_generation, generation
 from dengine_sm.conformance._harness.case import Case
@@ -19,9 +20,8 @@ from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.identity import IDENTITY_FILE
+from dengine_sm.storage._store import directory_bytes
 from dengine_sm.storage.engine import Engine, SharedReader, View, shared_reader_method
-from dengine_sm.storage.store import directory_bytes
 
 _ROWS, _THREADS, _STOPS = 200, 3, 3
 _BLOCKED_S = 2.0

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from dengine_sm.conformance._harness.findings import is_stdlib
 from dengine_sm.entries import EntryBlock
-from dengine_sm.storage.store import StoredEngine
+from dengine_sm.storage._store import StoredEngine
 
 if TYPE_CHECKING:  # `record` works without the packages that the kit needs
     from dengine_sm.conformance._harness.subject import Subject

@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from dengine_sm import contract
-from dengine_sm.application._internal import models, records
+from dengine_sm.application._internal import pydantic_support, records
 from dengine_sm.log import store
 from dengine_sm.storage import engine
 
@@ -70,10 +70,10 @@ def differ(one: Any, other: Any) -> bool:
 def _contents(value: Any) -> Any:
     """Return all that a value holds: a `repr` may hide fields, or show an address."""
     cls = type(value)
-    if models.is_secret(cls):
+    if pydantic_support.is_secret(cls):
         return cls.__qualname__, value.get_secret_value()
-    if models.is_model(cls):
-        return cls.__qualname__, _contents(models.attributes_of(value))
+    if pydantic_support.is_model(cls):
+        return cls.__qualname__, _contents(pydantic_support.attributes_of(value))
     if records.has_fields(cls) and not isinstance(value, Enum):
         return cls.__qualname__, [_contents(getattr(value, name)) for name in records.compared(cls)]
     if isinstance(value, set | frozenset):

@@ -9,8 +9,8 @@ from typing import Any
 import attrs
 
 from dengine_sm.contract import Entry, Outcome
-from dengine_sm.kv import results
-from dengine_sm.kv.commands import (
+from dengine_sm.kv import _results
+from dengine_sm.kv._commands import (
     Change,
     Compact,
     Compare,
@@ -32,7 +32,7 @@ from dengine_sm.kv.commands import (
     encode_command,
     is_in_range,
 )
-from dengine_sm.kv.results import (
+from dengine_sm.kv._results import (
     Answer,
     DeleteAnswer,
     Event,
@@ -183,9 +183,9 @@ class KeyValueModel:
         self._expire([-command.session_id])
         session = self.leases.get(-command.session_id)
         if session is None or session.newest is None:
-            return False, results.SESSION_UNKNOWN
+            return False, _results.SESSION_UNKNOWN
         if command.sequence < session.newest[0]:
-            return False, results.SEQUENCE_PASSED
+            return False, _results.SEQUENCE_PASSED
         if command.sequence > session.newest[0]:
             self._left = _KEPT_ANSWER_BYTES
             session.newest = (command.sequence, *self._attempt(command.command))
@@ -196,7 +196,7 @@ class KeyValueModel:
         match command:
             case Transaction():
                 if changes_a_key_twice(command):
-                    raise _RefusedError(results.DUPLICATE_KEY)
+                    raise _RefusedError(_results.DUPLICATE_KEY)
                 chosen = self._choose(command)
                 before = {name: copy.copy(value) for name, value in vars(self).items()}
                 try:
@@ -209,7 +209,7 @@ class KeyValueModel:
             case Compact(revision):
                 self._check_revision(revision)
                 if revision <= self.compacted:
-                    raise _RefusedError(results.COMPACTED)
+                    raise _RefusedError(_results.COMPACTED)
                 self._compact(revision)
             case CompareAndSwap(key, expected, new):
                 self._check(Put(key, new or b""))
@@ -269,17 +269,17 @@ class KeyValueModel:
             self._expire([operation.lease or 0])
             limits, value = self._limits, operation.value or b""
             if len(operation.key) > limits.max_key_bytes or len(value) > limits.max_value_bytes:
-                raise _RefusedError(results.TOO_LARGE)
+                raise _RefusedError(_results.TOO_LARGE)
             if not found and (operation.value is None or operation.lease is None):
-                raise _RefusedError(results.KEY_NOT_FOUND)
+                raise _RefusedError(_results.KEY_NOT_FOUND)
             if operation.lease and operation.lease not in self.leases:
-                raise _RefusedError(results.LEASE_NOT_FOUND)
+                raise _RefusedError(_results.LEASE_NOT_FOUND)
 
     def _check_revision(self, revision: int) -> None:
         if revision > self.revision:
-            raise _RefusedError(results.FUTURE_REVISION)
+            raise _RefusedError(_results.FUTURE_REVISION)
         if 0 < revision < self.compacted:
-            raise _RefusedError(results.COMPACTED)
+            raise _RefusedError(_results.COMPACTED)
 
     def _transact(self, chosen: tuple[bool, list[Any]]) -> TransactionAnswer:
         answers = [
@@ -319,13 +319,13 @@ class KeyValueModel:
 
     def _read(self, count: int) -> None:
         if self._rows_read > _MOST_ROWS:
-            raise _RefusedError(results.TOO_LARGE)
+            raise _RefusedError(_results.TOO_LARGE)
         self._rows_read += count
 
     def _spend(self, previous: Iterable[KeyValue]) -> None:
         self._left -= sum(_RECORD_BYTES + _size(one.key, one.value) for one in previous)
         if self._left < 0:
-            raise _RefusedError(results.TOO_LARGE)
+            raise _RefusedError(_results.TOO_LARGE)
 
     def _put(self, key: bytes, value: bytes | None, lease: int | None) -> None:
         old = self.keys.get(key)
@@ -368,10 +368,10 @@ class KeyValueModel:
         self._expire([number])
         if isinstance(command, GrantLease):
             if number in self.leases:
-                raise _RefusedError(results.LEASE_EXISTS)
+                raise _RefusedError(_results.LEASE_EXISTS)
             self.leases[number] = _Lease(command.ttl_ms, self._now + command.ttl_ms)
         elif number not in self.leases:
-            raise _RefusedError(results.LEASE_NOT_FOUND)
+            raise _RefusedError(_results.LEASE_NOT_FOUND)
         lease = self.leases[number]
         lease.deadline_ms = self._now + lease.ttl_ms
         if isinstance(command, RevokeLease):

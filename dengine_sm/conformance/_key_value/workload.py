@@ -8,7 +8,7 @@ from itertools import product
 from typing import TYPE_CHECKING, Any
 
 from dengine_sm.conformance._key_value.model import KeyValueModel
-from dengine_sm.kv.commands import (
+from dengine_sm.kv._commands import (
     Change,
     Command,
     Compact,

@@ -14,7 +14,7 @@ from dengine_sm.errors import ConfigError, ContractViolationError
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import LogStore
-from dengine_sm.node.builder import checked_log
+from dengine_sm.node._builder import checked_log
 from dengine_sm.plugins import LogBackend, find, installed_spelling
 
 PLACEHOLDER = "{scratch}"

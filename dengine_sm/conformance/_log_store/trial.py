@@ -24,10 +24,10 @@ from dengine_sm._base.codec import decode, encode
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
 from dengine_sm.conformance._log_store.subject import StoreSubject
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError
+from dengine_sm.log._retry import PAUSE_S
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.patience import PAUSE_S
 from dengine_sm.log.store import Identity, LogStore, Place, Record, StoreUnavailableError
-from dengine_sm.node.preflight import check_store
+from dengine_sm.node._preflight import check_store
 
 T = TypeVar("T")
 

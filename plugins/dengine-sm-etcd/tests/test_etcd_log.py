@@ -19,8 +19,8 @@ from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig
 from dengine_sm.cli import main
 from dengine_sm.config import NodeSection, config_to_toml
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.log._retry import Patience
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.patience import Patience
 from dengine_sm.log.store import Member, Place
 
 

@@ -355,7 +355,7 @@ async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
 
 
 async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node.node._FINISH_S", 0.2)
+    monkeypatch.setattr("dengine_sm.node._node._FINISH_S", 0.2)
     stuck = await start("stuck", backend="sqlite")
 
     async def hangs():

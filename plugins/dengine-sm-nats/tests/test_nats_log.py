@@ -46,7 +46,7 @@ from dengine_sm.kv import (
     Put,
     encode_command,
 )
-from dengine_sm.log.counting import pack_commands
+from dengine_sm.log._records import pack_commands
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.rpc import Channel
 from dengine_sm.server import NodeServer
@@ -234,7 +234,7 @@ async def test_a_full_stream_refuses_commands_until_a_snapshot_makes_room(
 async def test_a_full_stream_takes_commands_when_it_is_made_larger(
     server: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.node.snapshotter._POLL_S", 1000)  # no snapshot makes room
+    monkeypatch.setattr("dengine_sm.node._snapshotter._POLL_S", 1000)  # no snapshot makes room
     async with server.node(tmp_path, max_bytes=1 << 20) as node:
         with pytest.raises(CommitLogError, match="is full"):
             while True:
@@ -277,7 +277,7 @@ async def test_a_node_is_ready_while_the_servers_answer(server: Servers, tmp_pat
 async def test_a_node_stops_while_the_servers_are_silent(
     server: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.node.node._FINISH_S", 0.1)
+    monkeypatch.setattr("dengine_sm.node._node._FINISH_S", 0.1)
     async with server.node(tmp_path) as node:
         server.pause(0)
         try:

@@ -28,8 +28,8 @@ from dengine_sm._base.codec import decode, encode
 from dengine_sm.config import config_to_toml
 from dengine_sm.errors import CommitLogError, DEngineError, SnapshotError
 from dengine_sm.kv import CompareAndSwap, InSession, Put, encode_command
-from dengine_sm.log.board import SnapshotBoard
-from dengine_sm.log.counting import pack_commands
+from dengine_sm.log._records import pack_commands
+from dengine_sm.log._snapshot_manifest import SnapshotBoard
 from dengine_sm.node import NodeBuilder
 
 FIRST, SECOND = "d706cf8", "6286cdb"

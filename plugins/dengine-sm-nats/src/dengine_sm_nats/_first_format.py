@@ -25,8 +25,8 @@ from dengine_sm._base.codec import decode, decode_prefix, encode
 from dengine_sm._compat.stored.log import read_checked
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError, SnapshotError
-from dengine_sm.log.counting import Position
-from dengine_sm.log.known import unknown_format
+from dengine_sm.log._local_metadata import unknown_format
+from dengine_sm.log._records import Position
 from dengine_sm.snapshots import read_blocks
 from dengine_sm_nats._formats import FIRST_ID_KEY
 from dengine_sm_nats.reader import Message, Reader

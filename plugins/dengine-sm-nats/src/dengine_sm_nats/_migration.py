@@ -30,10 +30,10 @@ from dengine_sm.errors import (
     SnapshotError,
 )
 from dengine_sm.files import make_directory, remove_directory, storage_errors
-from dengine_sm.log.board import SnapshotBoard
+from dengine_sm.log._records import Position
+from dengine_sm.log._snapshot_manifest import SnapshotBoard
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.counting import Position
-from dengine_sm.node.host import MachineSource
+from dengine_sm.node._lifecycle import MachineSource
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm_nats._first_format import Base, FirstStream, frame, known_stream, two_histories
 from dengine_sm_nats._formats import FIRST_ID_KEY, FORMAT_KEY, LOG, declared_format, identity_of

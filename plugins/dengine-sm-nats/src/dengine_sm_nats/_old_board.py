@@ -7,9 +7,9 @@ from pathlib import Path
 import attrs
 
 from dengine_sm.contract import LogId, SnapshotMetadata
-from dengine_sm.log import board
-from dengine_sm.log.counting import Position
-from dengine_sm.log.patience import Patience
+from dengine_sm.log import _snapshot_manifest
+from dengine_sm.log._records import Position
+from dengine_sm.log._retry import Patience
 from dengine_sm_nats._store import NatsStore
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers
@@ -33,7 +33,7 @@ class SnapshotBoard:
     def __init__(self, servers: Servers, options: NatsLogOptions) -> None:
         self._store = NatsStore(options)
         self._store.servers = servers
-        self._board = board.SnapshotBoard(self._store, Patience(options.timeout_s))
+        self._board = _snapshot_manifest.SnapshotBoard(self._store, Patience(options.timeout_s))
 
     async def open(self) -> None:
         """Find the stream of snapshots, or make it."""
@@ -53,4 +53,6 @@ class SnapshotBoard:
     async def fetch(self, published: Published, directory: Path) -> None:
         """Download a snapshot into an empty directory."""
         metadata, position, origin, *blob = attrs.astuple(published, recurse=False)
-        await self._board.fetch(board.Published(metadata, position, origin, blob), directory)
+        await self._board.fetch(
+            _snapshot_manifest.Published(metadata, position, origin, blob), directory
+        )

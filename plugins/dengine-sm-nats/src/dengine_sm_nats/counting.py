@@ -7,7 +7,7 @@ _NAMES = "Counting", "Mark", "Position", "pack_commands", "pack_state", "unpack_
 old_names(
     __name__,
     {
-        name: (f"dengine_sm.log.counting:{name}", "use dengine_sm_nats.log.NatsLog")
+        name: (f"dengine_sm.log._records:{name}", "use dengine_sm_nats.log.NatsLog")
         for name in _NAMES
     },
 )

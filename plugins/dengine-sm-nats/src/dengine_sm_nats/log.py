@@ -16,7 +16,7 @@ from dengine_sm_nats._store import HEADER_BYTES, NatsStore
 from dengine_sm_nats.options import NatsLogOptions
 
 if TYPE_CHECKING:
-    from dengine_sm.node.host import MachineSource
+    from dengine_sm.node._lifecycle import MachineSource
 
 
 class _StreamLossError(DataLossError, CommitLogError):

@@ -21,9 +21,9 @@ from nats.js.api import DiscardPolicy, Header, StreamConfig, StreamInfo
 from nats.js.errors import APIError, BadRequestError, NoStreamResponseError, NotFoundError
 
 from dengine_sm.errors import CommitLogError
-from dengine_sm.log.known import unknown_format
-from dengine_sm.log.patience import InDoubtError as InDoubtError
-from dengine_sm.log.patience import Patience
+from dengine_sm.log._local_metadata import unknown_format
+from dengine_sm.log._retry import InDoubtError as InDoubtError
+from dengine_sm.log._retry import Patience
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm_nats._formats import (
     CREATED_KEY,

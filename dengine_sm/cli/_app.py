@@ -1,0 +1,98 @@
+"""What all commands share: errors and exit codes, commands of plugins, the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import sys
+from collections.abc import Coroutine, Iterator
+from importlib.metadata import entry_points
+from typing import Any, TypeVar
+
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm._base.installation import install_command
+from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._types import as_typed
+from dengine_sm.errors import ConfigError, DEngineError, PluginError
+
+T = TypeVar("T")
+
+
+class CommandGroup(click.Group):
+    """The built-in commands and those of plugins; each ends with a documented exit code."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command; print an error as one message."""
+        if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
+            # PYTHONUNBUFFERED is set: a write to a pipe may be partial, which click ignores.
+            encoding, errors = sys.stdout.encoding, sys.stdout.errors
+            sys.stdout = open(  # noqa: SIM115 - for as long as the process runs
+                1, "w", encoding=encoding, errors=errors, closefd=False
+            )
+        try:
+            return super().invoke(ctx)
+        except DEngineError as exc:
+            lines = map(inputs.printable, f"error: {as_typed(exc)}".split("\n"))
+            click.echo("\n".join(lines), err=True)
+            ctx.exit(_exit_codes.for_error(exc))
+        except KeyboardInterrupt:
+            click.echo("interrupted", err=True)
+            ctx.exit(_exit_codes.INTERRUPTED)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Return a built-in command, or else a plugin's."""
+        command = super().get_command(ctx, cmd_name)
+        # In earlier releases a plugin brought `cluster`; its log has no `local_servers`.
+        may_be_added = command is None or cmd_name == "cluster"
+        if may_be_added and entry_points(group="dengine_sm", name=cmd_name):
+            from dengine_sm.plugins import CliCommand, find
+
+            with contextlib.suppress(*([PluginError] if command else [])):
+                command = find(CliCommand, cmd_name).factory()
+        return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the built-in commands, then those of plugins; a broken plugin with its error."""
+        from dengine_sm.plugins import CliCommand, installed
+
+        super().format_commands(ctx, formatter)
+        rows = [(one.name, str(one.error or one.plug.summary)) for one in installed(CliCommand)]
+        if rows:
+            with formatter.section("Commands of plugins"):
+                formatter.write_dl(rows)
+
+
+def run_async(work: Coroutine[Any, Any, T]) -> T:
+    """Run a command's coroutine in an event loop, uvloop's when it is installed."""
+    loop_factory: Any = None
+    with contextlib.suppress(ModuleNotFoundError):
+        from uvloop import new_event_loop as loop_factory
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        return runner.run(work)
+
+
+def example(*lines: str) -> str:
+    """Return a help epilog that shows how a command is used."""
+    # \b is click's mark for "do not rewrap".
+    return "\b\nExample:\n" + "".join(f"  {line}\n" for line in lines)
+
+
+@contextlib.contextmanager
+def needs_extra(extra: str) -> Iterator[None]:
+    """Turn a failing import of what an extra brings into an error that says so.
+
+    Raises:
+        ConfigError: a module that is not ours is missing.
+    """
+    try:
+        yield
+    except ModuleNotFoundError as exc:
+        if exc.name is None or exc.name.startswith("dengine_sm"):
+            raise
+        raise ConfigError(
+            f"this command needs the module {exc.name!r}, which is not installed; install it with: "
+            + install_command(extra=extra)
+        ) from exc

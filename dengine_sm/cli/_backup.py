@@ -1,0 +1,261 @@
+"""`backup`, `verify` and `restore`."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import tempfile
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import aclosing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dengine_sm._connect.target import socket_of
+from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._app import example, run_async
+from dengine_sm.cli._history_options import Past, moment_option
+from dengine_sm.cli._output import _progress, open_with_progress, print_json, print_result
+from dengine_sm.cli._run import load_node_config, machine_of_stopped
+from dengine_sm.cli._target import Ask, config_options, json_option, machine_option, node_options
+from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageLockedError
+from dengine_sm.files import storage_errors, sync_path
+
+if TYPE_CHECKING:
+    from dengine_sm._base.points_in_time import Moment
+    from dengine_sm.config import NodeConfig
+    from dengine_sm.contract import SnapshotMetadata
+    from dengine_sm.snapshots import ByteStream
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml"
+    )
+)
+@click.argument("file", type=OutputFile(dir_okay=False, readable=False))
+@node_options
+@config_options
+@machine_option("The Machine class of a stopped node.")
+@json_option
+def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: Any) -> None:
+    """Write the data of a node into FILE.
+
+    With --config or --data-dir, that is a stopped node, or one that `connect` hosts; otherwise the
+    one at --target. The file is
+    a tar archive of one point in time, which can be restored on any backend. It is verified before
+    it replaces an older one. FILE may be a pipe, or - for standard output.
+    """
+    if "stdout" in click.get_current_context().meta and os.isatty(1):
+        raise click.UsageError("standard output is a terminal; expected a pipe or a file")
+    target = file.resolve()  # a link stays one
+    with storage_errors(file, "write"):
+        fd, name = tempfile.mkstemp(".new", f"{file.name}.", target.parent)
+        os.close(fd)
+    aside = Path(name)
+    try:
+        fetch_backup(aside, machine, ask, options)
+        last = verify_backup(aside).last_included
+        with storage_errors(file, "write"):
+            sync_path(aside)
+            os.replace(aside, target)
+            sync_path(target.parent)
+    finally:
+        aside.unlink(missing_ok=True)
+    text = f"{as_typed(file)}: has everything up to entry {last.index}"
+    print_result(as_json, {"file": as_typed(file), "last_applied": last.index}, text)
+
+
+def fetch_backup(file: Path, machine: str | None, ask: Ask, options: dict[str, Any]) -> None:
+    """Write a backup of the directory that `config_options` name, or else of the target."""
+    if options["config_file"] or options["data_dir"]:
+        config = load_node_config(**options, require_data=True)
+        try:
+            run_async(_write_stopped(*machine_of_stopped(config, machine), file))
+            return
+        except StorageLockedError as exc:
+            if not socket_of(config.node.data_dir).exists():
+                exc.args = (f"{exc}; name the running node with --target HOST:PORT instead",)
+                raise
+        ask = partial(ask, target=str(config.node.data_dir.absolute()))  # `connect` hosts it
+    ask(lambda client: write_backup(client.backup(), file))
+
+
+async def _write_stopped(config: NodeConfig, ran: Any, path: Path) -> None:
+    from dengine_sm._admin.backup import backup_of_stopped
+
+    async with aclosing(backup_of_stopped(config, ran)) as pieces:
+        await write_backup(pieces, path)
+
+
+async def write_backup(pieces: AsyncIterator[bytes], path: Path) -> None:
+    """Write what `Node.backup` or `Client.backup` yields."""
+    opener = partial(os.open, mode=0o600)  # others may not read the data directory either
+    with (
+        storage_errors(path, "write"),
+        open(path, "wb", opener=opener) as file,  # noqa: ASYNC230 - alone
+        _progress() as progress,
+    ):
+        task = progress.add_task("backing up", total=None)
+        async for piece in pieces:
+            progress.advance(task, file.write(piece))
+
+
+@contextmanager
+def open_backup(file: Path) -> Iterator[ByteStream]:
+    """Open a backup; errors name it."""
+    with storage_errors(file, "read"), open_with_progress(file) as stream:
+        try:
+            yield stream
+        except SnapshotError as exc:
+            raise SnapshotError(f"{file}: {exc}", path=file) from exc
+
+
+def verify_backup(file: Path) -> SnapshotMetadata:
+    """Check a backup, and return what it is.
+
+    Raises:
+        SnapshotError: it is damaged.
+    """
+    from dengine_sm._admin.backup import check_backup
+
+    with open_backup(file) as stream:
+        return check_backup(stream)
+
+
+@click.command(epilog=example("dengine-sm verify monday.tar", "dengine-sm verify /var/lib/dengine"))
+@click.argument("path", type=InputFile(exists=True))
+@json_option
+def verify(path: Path, as_json: bool) -> None:
+    """Check every byte of a backup (- for standard input), or of a stopped node's data directory.
+
+    Changes nothing. Exit code 4 if something is damaged, or of an unknown format.
+    """
+    from dengine_sm._admin.backup import verify_directory
+    from dengine_sm.node._formats import Finding
+
+    findings: Iterable[Finding]
+    if path.is_dir():
+        findings = verify_directory(path)
+    else:
+        try:
+            findings = [Finding(path, verify_backup(path).last_included)]
+        except (SnapshotError, StorageError) as exc:
+            findings = [Finding(path, None, str(exc))]
+    problems = 0
+    for found in findings:
+        problems += found.problem is not None
+        name, problem = as_typed(found.path), found.problem and as_typed(found.problem)
+        if as_json:
+            last = found.last and found.last.index
+            print_json({"path": name, "last_applied": last, "problem": problem})
+        elif found.last is not None:
+            click.echo(f"{name}: sound, ends with entry {found.last.index}")
+        else:
+            click.echo(problem)
+    if problems:
+        raise click.exceptions.Exit(_exit_codes.STORAGE)
+
+
+_bump_option = click.option(
+    "--bump-revision",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Add N to the revision and compact the history, so that fencing tokens keep rising and "
+    "old watches end. Choose more than the writes since the backup, such as 1000000000.",
+)
+
+
+def _warn_of_old_revisions(format: str, remedy: str) -> None:
+    if format.startswith("kv/"):
+        click.echo(
+            "warning: if the store was changed after this backup, its revisions are used again: "
+            f"fencing tokens repeat, and watchers miss changes. To prevent that, {remedy} with "
+            "--bump-revision 1000000000",
+            err=True,
+        )
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm restore monday.tar --data-dir /var/lib/dengine",
+        "dengine-sm restore monday.tar --config node.toml",
+        "dengine-sm restore ./data --until '10m ago' --data-dir ./before",
+    )
+)
+@click.argument("file", type=InputFile(exists=True))
+@moment_option("--until", "Restore the state of this moment in the history.")
+@click.option(
+    "--cancel-timer",
+    "timers",
+    metavar="ID",
+    multiple=True,
+    help="Leave out a timer of a Machine; a restore with --json lists them. May be repeated.",
+)
+@click.option(
+    "--data-dir",
+    type=UserPath(file_okay=False),
+    help="A new or empty directory; a node that starts there has the state of the backup.",
+)
+@click.option(
+    "--config",
+    "config_file",
+    type=InputFile(dir_okay=False),
+    help="Of the node; gives the data directory, unless --data-dir does.",
+)
+@_bump_option
+@json_option
+def restore(
+    file: Path,
+    until: Moment | None,
+    timers: tuple[str, ...],
+    data_dir: Path | None,
+    config_file: Path | None,
+    bump_revision: int | None,
+    as_json: bool,
+) -> None:
+    """Make a data directory of a backup, a snapshot of etcd, or a .dsnap snapshot file.
+
+    FILE may be a pipe, or - for standard input. It may also be a data directory, in use or not, or
+    the .toml file of a node, also of a cluster: that is only read, now or --until a moment. The new
+    directory is for a single node; `dengine-sm cluster seed` restores a cluster.
+    """
+    from dengine_sm._admin.backup import restore as restore_from
+    from dengine_sm._admin.backup import unopened_log
+
+    seed = ["dengine-sm", "cluster", "seed", "--archive", as_typed(file)]
+    seed += [] if bump_revision is None else ["--bump-revision", str(bump_revision)]
+    command = shlex.join([*seed, "--config", as_typed(config_file or "FILE")])
+    if config_file is not None:
+        config = load_node_config(config_file, data_dir, None)
+        data_dir = config.node.data_dir
+        if unopened_log(config, data_dir / "log")[0].is_shared:
+            raise ConfigError(
+                f"{config_file}: the log {config.log.engine!r} is shared, so its servers hold the "
+                "data, not a directory. Name a new log in [log.options], run this, and start the "
+                f"nodes with empty data directories:\n  {command}"
+            )
+    elif data_dir is None:
+        raise click.UsageError("Missing option '--data-dir' or '--config'.")
+    elif (engine := os.environ.get("DENGINE_SM__LOG__ENGINE", "")) not in ("", "embedded"):
+        click.echo(
+            f"warning: the directory is for the log 'embedded', but DENGINE_SM__LOG__ENGINE is "
+            f"{engine!r}; to restore a cluster, run: {command}",
+            err=True,
+        )
+    if until is not None or timers or file.is_dir() or file.suffix.lower() == ".toml":
+        from dengine_sm.cli._point_in_time import rewind
+
+        facts, lines, format = rewind(Past(file), until, data_dir, bump_revision, timers)
+    else:
+        with open_backup(file) as stream:
+            metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
+        facts = {"data_dir": str(data_dir), "last_applied": metadata.last_included.index}
+        lines, format = [], metadata.format
+    if bump_revision is None:
+        _warn_of_old_revisions(format, "restore into an empty directory")
+    text = f"{data_dir}: has everything up to entry {facts['last_applied']}; start a node there"
+    print_result(as_json, facts, "\n".join([text, *lines]))

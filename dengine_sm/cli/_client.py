@@ -1,0 +1,243 @@
+"""Commands that ask a running node, such as `put` and `call`."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+import attrs
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._app import example
+from dengine_sm.cli._output import json_fields, print_json, print_result
+from dengine_sm.cli._target import Ask, json_option, node_options
+from dengine_sm.cli._types import Seconds
+
+# os.fsencode gives the bytes that the shell passed, valid UTF-8 or not.
+
+
+def parse_lease(text: str) -> int:
+    """Return the number of a lease, which is written as `etcdctl` does."""
+    if re.fullmatch("(0x)?[0-7]?[0-9a-f]{1,15}", clean := inputs.unquote(text).lower()):
+        return int(clean, 16)
+    raise ValueError(f"expected an ID as 'dengine-sm lease grant' prints it, observed {text!r}")
+
+
+@click.command(epilog=example("dengine-sm put greeting hello --ttl 60"))
+@click.argument("key", type=os.fsencode)
+@click.argument("value", type=os.fsencode)
+@click.option(
+    "--ttl",
+    "ttl_s",
+    type=Seconds(0.001, 9_000_000_000),
+    metavar="SECONDS",
+    help="Time until the key is gone; without it the key stays.",
+)
+@click.option(
+    "--lease",
+    type=parse_lease,
+    default="0",
+    metavar="ID",
+    help="The key goes with this lease.",
+)
+@node_options
+@json_option
+def put(key: bytes, value: bytes, ttl_s: float | None, lease: int, ask: Ask, as_json: bool) -> None:
+    """Set a key.
+
+    Returns once that is committed and applied.
+    """
+    ttl_ms = None if ttl_s is None else round(ttl_s * 1000)
+    ask(lambda client: client.put(key, value, ttl_ms, lease=lease))
+    if as_json:
+        print_json(json_fields(key=key, value=value))
+
+
+@click.command(epilog=example("dengine-sm get greeting"))
+@click.argument("key", type=os.fsencode)
+@node_options
+@json_option
+def get(key: bytes, ask: Ask, as_json: bool) -> None:
+    """Print a value.
+
+    Exit code 1 if the key is absent.
+    """
+    value = ask(lambda client: client.get(key))
+    if as_json:
+        found = {"value": None} if value is None else json_fields(value=value)
+        print_json(json_fields(key=key) | found)
+    elif value is not None:
+        click.echo(value)
+    if value is None:
+        answer_no(f"key {os.fsdecode(key)!r} is absent")
+
+
+@click.command(epilog=example("dengine-sm delete greeting"))
+@click.argument("key", type=os.fsencode)
+@node_options
+@json_option
+def delete(key: bytes, ask: Ask, as_json: bool) -> None:
+    """Delete a key.
+
+    Succeeds also when it is absent.
+    """
+    ask(lambda client: client.delete(key))
+    if as_json:
+        print_json(json_fields(key=key))
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm cas leader --absent --new node-1",
+        "dengine-sm cas leader --expected node-1 --delete",
+    )
+)
+@click.argument("key", type=os.fsencode)
+@click.option("--expected", type=os.fsencode, metavar="V", help="Only if the key holds this.")
+@click.option("--absent", is_flag=True, help="Only if the key is absent.")
+@click.option("--new", type=os.fsencode, metavar="V", help="The value to set.")
+@click.option("--delete", "is_delete", is_flag=True, help="Delete the key instead.")
+@node_options
+@json_option
+def cas(
+    key: bytes,
+    expected: bytes | None,
+    absent: bool,
+    new: bytes | None,
+    is_delete: bool,
+    ask: Ask,
+    as_json: bool,
+) -> None:
+    """Compare and swap.
+
+    Exit code 1 if the key did not hold what was expected.
+    """
+    if absent == (expected is not None):
+        raise click.UsageError("expected exactly one of --expected and --absent")
+    if is_delete == (new is not None):
+        raise click.UsageError("expected exactly one of --new and --delete")
+    swapped = ask(lambda client: client.compare_and_swap(key, expected, new))
+    if as_json:
+        print_json({**json_fields(key=key), "swapped": swapped})
+    if not swapped:
+        answer_no(f"key {os.fsdecode(key)!r} does not hold what was expected; nothing changed")
+
+
+@click.command(epilog=example("dengine-sm scan config/ --limit 20"))
+@click.argument("prefix", type=os.fsencode, default="")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    default=1000,
+    show_default=True,
+    help="Print at most this many entries; `dump` prints all.",
+)
+@node_options
+@json_option
+def scan(prefix: bytes, limit: int, ask: Ask, as_json: bool) -> None:
+    """List keys and values.
+
+    With PREFIX, only keys that begin with it. All are read at one point in time.
+    """
+    # One more than asked, to know whether there is more.
+    entries = ask(lambda client: client.scan(prefix, limit=limit + 1)).entries
+    facts = [json_fields(key=key, value=value) for key, value in entries[:limit]]
+    print_result(as_json, facts, entries[:limit])
+    if len(entries) > limit:
+        click.echo(f"there are more than {limit} entries; raise --limit or use dump", err=True)
+
+
+def _utf8(word: str) -> str:
+    try:
+        return os.fsencode(word).decode() if re.search("[\ud800-\udfff]", word) else word
+    except UnicodeError:
+        raise ValueError(f"expected text in UTF-8, observed {os.fsencode(word)!r:.80}") from None
+
+
+@click.command(
+    epilog=example("dengine-sm call", "dengine-sm call reserve order-1 chair 3 keep=10m")
+)
+@click.argument("name", default="", type=_utf8)
+@click.argument("arguments", nargs=-1, type=_utf8)
+@node_options
+def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
+    """Run a command or query of an application.
+
+    Prints its result as JSON. Without NAME, it lists what there is. Give arguments in order, or as
+    `name=value`; durations as 10m, 2h or 1.5s; lists, dicts and records as JSON. Negative
+    numbers need their name, or `--` before the arguments.
+    """
+    click.echo(ask(lambda client: client.call(name, *arguments)))
+
+
+@click.command(epilog=example("dengine-sm query free chair"))
+@click.argument("name", type=_utf8)
+@click.argument("arguments", nargs=-1, type=_utf8)
+@node_options
+def query(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
+    """Run a query of an application.
+
+    As `call` does, but refuses a command, which might change the state.
+    """
+    click.echo(ask(lambda client: client.call(name, *arguments, only_query=True)))
+
+
+@click.command(epilog=example("dengine-sm status --json"))
+@node_options
+@json_option
+def status(ask: Ask, as_json: bool) -> None:
+    """Describe a running node."""
+    found = ask(lambda client: client.status())
+    machine = found["machine"] or {}
+    if "building" in machine and not as_json:
+        machine["building"] = [f"index {name}" for name in machine["building"]]
+    if (tasks := machine.get("tasks")) and not as_json:
+        error = f", such as {tasks['error']:.200}" if "error" in tasks else ""
+        machine["tasks"] = f"{tasks['pending']} pending, {tasks['failing']} of them failing{error}"
+    _print(found, as_json)
+
+
+@click.command(epilog=example("dengine-sm snapshot --timeout 60"))
+@node_options
+@json_option
+def snapshot(ask: Ask, as_json: bool) -> None:
+    """Take a snapshot now."""
+    taken = ask(lambda client: client.take_snapshot())
+    _print({**attrs.asdict(taken), "checksum": taken.checksum.hex()}, as_json)
+
+
+@click.command(epilog=example("dengine-sm defrag --timeout 10m"))
+@node_options
+@json_option
+def defrag(ask: Ask, as_json: bool) -> None:
+    """Give unused disk space back.
+
+    The node rebuilds its state beside the old one, and serves meanwhile. That needs room for a
+    snapshot and a second copy of the state; the node's log shows the progress.
+    """
+    before, after = ask(lambda client: client.defragment())
+    _print({"before_bytes": before, "after_bytes": after}, as_json)
+
+
+def answer_no(reason: str) -> NoReturn:
+    """End with the exit code that says no."""
+    click.echo(reason, err=True)
+    raise click.exceptions.Exit(_exit_codes.NEGATIVE)
+
+
+def _print(answer: dict[str, Any], as_json: bool) -> None:
+    print_result(as_json, answer, _flat(answer))
+
+
+def _flat(answer: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in answer.items():
+        if isinstance(value, dict):
+            yield from _flat(value, f"{prefix}{name}.")
+        elif isinstance(value, list):  # such as the nodes of a shared log
+            yield from ((prefix + name, item) for item in value)
+        else:
+            yield prefix + name, value

@@ -1,0 +1,117 @@
+"""`config check` and `config show`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import attrs
+import click
+
+from dengine_sm._base.inputs import printable
+from dengine_sm.cli._app import example
+from dengine_sm.cli._output import print_json
+from dengine_sm.cli._target import json_option
+from dengine_sm.cli._types import InputFile, as_typed
+from dengine_sm.errors import ConfigError, PluginError
+
+_file = click.argument("file", required=False, type=InputFile(dir_okay=False))
+
+
+@click.group()
+def config() -> None:
+    """Check a configuration, or show what is in effect."""
+
+
+@config.command("check", epilog=example("dengine-sm config check node.toml"))
+@_file
+@json_option
+def config_check(file: Path | None, as_json: bool) -> None:
+    """Report everything that is wrong with a configuration.
+
+    That is FILE and DENGINE_SM__... variables. Also tries the backend and reads the certificates,
+    as a node does before it starts. Exit code 3 if anything is wrong.
+    """
+    problems: dict[str, None] = {}
+    for part in ("", "state_machine", "log", "server.tls"):
+        try:
+            _check(file, part)
+        except (ConfigError, PluginError) as exc:
+            problems |= dict.fromkeys(getattr(exc, "problems", [str(exc)]))
+    if as_json:
+        print_json({"problems": [*map(as_typed, problems)]})
+    if problems:
+        heading = f"the configuration ({file or 'defaults'} and environment) is wrong:"
+        raise ConfigError("\n  - ".join([heading, *problems]), problems=[*problems])
+    if not as_json:
+        click.echo(f"{as_typed(file or 'defaults and environment')}: no problems found")
+
+
+def _check(file: Path | None, part: str) -> None:
+    """Check the names and values of everything, or try what one part says."""
+    from dengine_sm.config import load_config
+    from dengine_sm.node import NodeBuilder
+
+    loaded = load_config(file, only=part)
+    if not part:
+        return
+    node = NodeBuilder(loaded).build()
+    if loaded.server.tls_cert:
+        from dengine_sm.server._access import Access
+
+        Access(loaded.server, node)
+
+
+@config.command("show", epilog=example("dengine-sm config show > node.toml"))
+@_file
+@click.option("--show-secrets", is_flag=True, help="Print tokens, passwords and credentials, too.")
+@json_option
+def config_show(file: Path | None, show_secrets: bool, as_json: bool) -> None:
+    """Print the whole configuration in effect, defaults included, as TOML.
+
+    Secrets are printed as <hidden>. A node refuses such a file until they are filled in, or set in
+    the environment.
+    """
+    from dengine_sm.config import hidden_in, load_config, sections_to_toml
+
+    document = attrs.asdict(load_config(file))
+    if not show_secrets:
+        document = _without_secrets(document)
+    notes = [f"{name} is hidden: fill it in, or set {var}" for name, var in hidden_in(document)]
+    if as_json:
+        print_json(document)
+    else:
+        comments = "".join(f"# {printable(note)}\n" for note in notes)
+        click.echo(comments + sections_to_toml(document), nl=False)
+    if notes:
+        click.echo("secrets are hidden; --show-secrets prints them", err=True)
+
+
+def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
+    from dengine_sm._base.structuring import masked
+    from dengine_sm.config import NodeConfig
+    from dengine_sm.plugins import Backend, LogBackend
+
+    shown: dict[str, Any] = masked(document, NodeConfig)
+    log, machine = shown["log"], shown["state_machine"]
+    log["options"] = _shown_options(log["options"], LogBackend, log["engine"])
+    backend = machine["storage"] or machine["backend"]
+    machine["options"] = _shown_options(machine["options"], Backend, backend)
+    return shown
+
+
+def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, Any]:
+    """Hide a plugin's secrets, and what it does not declare: that may be a misspelt secret."""
+    from dengine_sm._base.structuring import HIDDEN, masked
+    from dengine_sm.plugins import NoOptions, find, installed_spelling
+
+    if not options:
+        return {}
+    try:
+        plug = find(kind, installed_spelling(kind, name))
+        # A `Machine` without `storage` has the options of the default storage.
+        cls = (find(kind, "file") if getattr(plug, "on_engine", None) else plug).options
+    except PluginError:
+        cls = NoOptions
+    declared = {*attrs.fields_dict(cls), *getattr(cls, "_retired", ())}
+    return {key: one if key in declared else HIDDEN for key, one in masked(options, cls).items()}

@@ -1,0 +1,172 @@
+"""`conformance`: runs the conformance kit over an installed backend, log or class, in pytest."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import click
+
+from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._app import example, needs_extra
+from dengine_sm.cli._flags import old_option, without
+from dengine_sm.cli._target import machine_option
+from dengine_sm.cli._types import OutputFile
+
+_LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
+"""Longest time for one check, by profile. A machine that blocks would stop the run for ever."""
+_REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
+
+
+@click.command(
+    cls=without(
+        {
+            "--clause": "clauses were renumbered; use -- -k snap_2 for SNAP-2",
+            "--certificate": "use --json FILE",
+            "--diff": "compare two files of --json FILE",
+        }
+    ),
+    epilog=example(
+        "dengine-sm conformance file",
+        "dengine-sm conformance file --profile quick --report page.html",
+        "dengine-sm conformance file -- -k 'crash or snap' -n 2",
+        "dengine-sm conformance --machine shop.stock:Inventory",
+        "dengine-sm conformance --log mine --option 'table={scratch}'",
+    ),
+)
+@click.argument("name", required=False)
+@click.argument("pytest_args", nargs=-1, type=click.UNPROCESSED, metavar="[-- PYTEST_ARGS...]")
+@machine_option("Instead of NAME: a Machine class, or the MachineTests class that tests it.")
+@click.option(
+    "--log",
+    metavar="NAME",
+    help="Instead of a backend: a shared log. One option must have {scratch} for the log's name.",
+)
+@click.option(
+    "--option",
+    "options",
+    multiple=True,
+    metavar="K=V",
+    help="An option of the backend or log; repeatable.",
+)
+@click.option(
+    "--profile",
+    type=click.Choice(list(_LIMITS_S), case_sensitive=False),
+    default="standard",
+    show_default=True,
+    help="How hard to try: about 10 s, a minute, or many minutes.",
+)
+@click.option(
+    "--report",
+    "reports",
+    multiple=True,
+    type=OutputFile(dir_okay=False),
+    metavar="FILE",
+    help="Write the result as a page, or by suffix as JUnit .xml or .json; repeatable.",
+)
+@click.option(
+    "--json",
+    "json_path",
+    type=OutputFile(dir_okay=False),
+    metavar="FILE",
+    help="Write the result as a JSON document, which serves as a certificate.",
+)
+@old_option("--seed", type=click.IntRange(min=0), advice="use -- --hypothesis-seed=N")
+@click.pass_context
+def conformance(
+    ctx: click.Context,
+    name: str | None,
+    pytest_args: tuple[str, ...],
+    machine: str | None,
+    log: str | None,
+    options: tuple[str, ...],
+    profile: str,
+    reports: tuple[Path, ...],
+    json_path: Path | None,
+    seed: int | None,
+) -> None:
+    """Test that the backend NAME keeps the state machine contract.
+
+    For a Machine class, also test its commands, queries and upgrades. With --log, test the store
+    of a shared log, on new scratch logs that stay on its servers.
+
+    Begins as `check` does, and ends there if that finds anything. Exit code 0 if no check failed.
+    What follows `--` goes to pytest, which runs the checks.
+    """
+    if name is not None and name.startswith("-"):  # the first word after `--`
+        pytest_args = (name, *pytest_args)
+        name = None
+    if log is not None and (name, machine) != (None, None):
+        raise click.UsageError("expected only one of NAME, --machine and --log")
+    name = _target(name, machine) if log is None else log
+    with needs_extra("conformance"):
+        import hypothesis  # noqa: F401 - the kit needs it
+        import jinja2  # noqa: F401 - the page needs it
+        import pytest
+
+    outputs = _outputs(reports, json_path)
+    for earlier in outputs.values():
+        if earlier.is_file() and not earlier.is_symlink():
+            earlier.unlink()  # a run that ends early must not leave an old certificate
+    arguments = _backend_arguments(name, options) if log is None else _log_arguments(log, options)
+    arguments += [] if seed is None else [f"--hypothesis-seed={seed}"]
+    # The present directory may belong to a project with a configuration of its own.
+    arguments += ["-c", os.devnull, "-p", "no:cacheprovider", "-p", "no:asyncio"]
+    arguments += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]
+    arguments += ["-W", "ignore:Slow code in plugin"]  # strategies were checked above
+    arguments += ["-o", f"faulthandler_timeout={_LIMITS_S[profile]}"]
+    arguments += ["-o", "faulthandler_exit_on_timeout=true"]
+    arguments += ["-v", "--conformance-profile", profile]
+    for flag, path in outputs.items():
+        arguments += [flag, str(path.absolute())]
+    code = pytest.main([*arguments, *pytest_args])
+    if code == pytest.ExitCode.INTERRUPTED:
+        raise KeyboardInterrupt
+    ctx.exit({0: _exit_codes.OK, 1: _exit_codes.NEGATIVE}.get(int(code), _exit_codes.USAGE))
+
+
+def _backend_arguments(name: str, options: tuple[str, ...]) -> list[str]:
+    """Check a backend or class as a node does; return what makes pytest test it."""
+    from dengine_sm.config import parse_options
+    from dengine_sm.conformance._application.discovery import machine_tests_of, names_a_class
+    from dengine_sm.node._builder import backend_source
+
+    if names_a_class(name):
+        machine_tests_of(name)
+    else:
+        backend_source(name, parse_options(options))
+    arguments = ["--pyargs", "dengine_sm.conformance", "--state-machine", name]
+    return arguments + [f"--state-machine-option={option}" for option in options]
+
+
+def _log_arguments(name: str, options: tuple[str, ...]) -> list[str]:
+    """Check that a log gives scratch logs; return what makes pytest test it."""
+    from dengine_sm.conformance._log_store.subject import installed_store
+    from dengine_sm.conformance._log_store.trial import probe
+
+    names = probe(installed_store(name, options))
+    arguments = ["--pyargs", "dengine_sm.conformance._log_store.installed", "--commit-log", name]
+    arguments += ["--show-capture=no", "--disable-warnings"]  # a driver may print its secrets
+    arguments += [f"--commit-log-made={one}" for one in names]
+    return arguments + [f"--commit-log-option={option}" for option in options]
+
+
+def _target(name: str | None, machine: str | None) -> str:
+    """Return the one of them that is given."""
+    if machine is None and name is not None:
+        return name
+    if machine is None or name is not None:
+        raise click.UsageError("expected either NAME or --machine MODULE:CLASS")
+    if ":" not in machine:
+        raise click.UsageError(f"--machine {machine}: expected MODULE:CLASS")
+    return machine
+
+
+def _outputs(reports: tuple[Path, ...], json_path: Path | None) -> dict[str, Path]:
+    """Return the files to write, by pytest's flag."""
+    outputs = {"--conformance-json": json_path} if json_path else {}
+    for path in reports:
+        flag = _REPORT_FLAGS.get(path.suffix.lower(), "--conformance-report")
+        if outputs.setdefault(flag, path) != path:
+            raise click.UsageError(f"{outputs[flag]}, {path}: expected one file of each format")
+    return outputs

@@ -1,0 +1,102 @@
+"""Options for the commands that read the history, and where they find it."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import attrs
+import click
+
+from dengine_sm._base.points_in_time import Moment, moment
+from dengine_sm.cli._output import _progress
+from dengine_sm.cli._run import load_node_config
+from dengine_sm.cli._target import Ask, node_options
+from dengine_sm.cli._types import InputFile
+from dengine_sm.files import storage_errors
+
+if TYPE_CHECKING:
+    from dengine_sm._history.source import Stretch
+    from dengine_sm.client import Client
+
+
+def moment_option(name: str, help_text: str) -> Callable[[Any], Any]:
+    """Add an option whose value is a `Moment`."""
+    forms = "A position, or a time such as '2030-01-31 14:05' or '10m ago'."
+    return click.option(name, type=moment, metavar="MOMENT", help=f"{help_text} {forms}")
+
+
+@attrs.frozen
+class Past:
+    """Where the history is: in a directory, a backup or a configuration, or else at a node."""
+
+    path: Path | None
+    ask: Ask | None = None
+
+    @contextmanager
+    def stretch(
+        self, since: Moment | None, until: Moment | None, *, echoes: bool = True
+    ) -> Iterator[tuple[Stretch, Path]]:
+        """Yield `past.stretch_of`, and a temporary directory; say on stderr what `until` means."""
+        from dengine_sm._history import shared_log, wire
+        from dengine_sm._history import source as past
+
+        with ExitStack() as stack:
+            scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
+            if self.path is None:
+                assert self.ask is not None
+                file = stack.enter_context(open(scratch / "sent", "w+b"))
+                with storage_errors(scratch, "write"):
+                    self.ask(lambda client: _receive(client, since, until, file.write))
+                    file.seek(0)
+                    stretch = wire.stretch_in(file, scratch)
+            elif self.path.suffix.lower() == ".toml":
+                config = load_node_config(self.path, None, None)
+                source = stack.enter_context(shared_log.configured_source(config, scratch))
+                stretch = past.stretch_of(source, since, until)
+            else:
+                stretch = past.stretch_of(past.source_at(self.path, scratch), since, until)
+            if until is not None and echoes:
+                asked = f"{until} is " if until.index is None else "at "
+                click.echo(asked + stretch.last.shown(until.zone), err=True)
+            yield stretch, scratch
+
+
+async def _receive(
+    client: Client, since: Moment | None, until: Moment | None, write: Callable[[bytes], int]
+) -> None:
+    from dengine_sm.api.node_pb2 import ReadHistoryRequest
+    from dengine_sm.client._client import stream_pieces
+
+    first, last = (one and {"index": one.index, "time_ms": one.time_ms} for one in (since, until))
+    with _progress() as progress:
+        task = progress.add_task("receiving", total=None)
+        async for piece in stream_pieces(client, ReadHistoryRequest(since=first, until=last)):  # type: ignore[arg-type]  # takes dicts
+            progress.advance(task, write(piece))
+
+
+def past_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add `--from` and `node_options`; the command gets the argument `past`."""
+
+    @click.option(
+        "--from",
+        "path",
+        type=InputFile(exists=True),
+        metavar="PATH",
+        help="Read a data directory, in use or not, a backup, or the log that a node's .toml file "
+        "names, in place of a running node.",
+    )
+    @node_options
+    @functools.wraps(command)
+    def wrapped(*args: Any, path: Path | None, ask: Ask, **kwargs: Any) -> None:
+        target = click.get_current_context().params["target"]
+        if path is None and os.path.exists(Path(target, "log", "SYNCED")):
+            path = Path(target)  # it may be stopped
+        command(*args, past=Past(path, ask), **kwargs)
+
+    return wrapped

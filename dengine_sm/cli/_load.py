@@ -1,0 +1,328 @@
+"""`load` and `dump`: keys and values as lines of JSON.
+
+    {"op": "put", "key": "a", "value": "1", "ttl_ms": 60000}
+    {"op": "delete", "key": "a"}
+
+Bytes that are not UTF-8 stand as base64, marked by `"key_base64": true` or `"value_base64": true`.
+"""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import hashlib
+import json
+import os
+import re
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal, cast
+
+import attrs
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.structuring import structure
+from dengine_sm._connect.target import socket_of
+from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._app import example
+from dengine_sm.cli._backup import write_backup
+from dengine_sm.cli._flags import old_option
+from dengine_sm.cli._history_options import Past, moment_option, past_options
+from dengine_sm.cli._output import json_fields, open_with_progress, print_json, print_result
+from dengine_sm.cli._resume import ResumeFile
+from dengine_sm.cli._run import import_machine
+from dengine_sm.cli._target import Ask, json_option, machine_option, node_options
+from dengine_sm.cli._types import EXISTING_FILE, UserPath
+from dengine_sm.errors import ClientError, ConfigError, DEngineError, StorageError
+from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
+
+if TYPE_CHECKING:
+    from dengine_sm._history.source import Stretch
+    from dengine_sm.client import Client
+
+_BOOKMARK = b"dengine-sm/load/"
+"""Begins the key under which the state remembers how far a file is loaded."""
+_BATCH_LINES = 1000
+_BATCH_BYTES = 1 << 20
+_MAX_COMMAND_BYTES = 18 << 20
+"""Larger ones do not fit into a request."""
+_TOO_LARGE = re.compile(r"message of \d+ bytes, expected at most")
+_OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
+_GZIP = b"\x1f\x8b"
+
+
+@click.command(epilog=example("dengine-sm load examples/data/raft-history.ndjson.gz"))
+@click.argument("file", type=EXISTING_FILE, metavar="FILE.ndjson[.gz]")
+@click.option("--until-line", type=click.IntRange(min=1), help="Stop after this line.")
+@click.option(
+    "--batch",
+    "batch_lines",
+    type=click.IntRange(min=1),
+    default=_BATCH_LINES,
+    show_default=True,
+    help="Most lines that are sent together; a request takes up to 1000.",
+)
+@click.option("--restart", is_flag=True, help="Forget earlier progress, and send every line.")
+@old_option(
+    "--resume-file",
+    type=UserPath(dir_okay=False),
+    advice="the node keeps the progress of an interrupted load",
+)
+@node_options
+@json_option
+def load(
+    file: Path,
+    until_line: int | None,
+    batch_lines: int,
+    restart: bool,
+    resume_file: Path | None,
+    ask: Ask,
+    as_json: bool,
+) -> None:
+    """Load a file of puts and deletes.
+
+    The file has one JSON object per line, and is loaded in order; `-` is standard input. Progress
+    is stored under a key that is deleted at the end. After an interruption, run the same command
+    again to resume, through any node of a cluster. Invalid lines are reported and skipped, with
+    exit code 1.
+    """
+    with suppress(StorageError):  # loading reports it
+        if any(_OF_APPLICATION.match(text) for _, text in _read_lines(file, 0, 1)):
+            raise click.UsageError(
+                "the file is the dump of an application, and load takes only keys and values. "
+                "To copy an application, use backup and restore"
+            )
+    with open(file, "rb") as stream:
+        digest = hashlib.file_digest(stream, "sha256").hexdigest()
+    job = _Load(_BOOKMARK + digest.encode(), as_json)
+
+    async def send(client: Client) -> None:
+        if resume_file:
+            job.record = ResumeFile(resume_file, file, client.servers.name)
+        if not restart:
+            await job.resume(client)
+        await job.run(client, file, until_line, min(batch_lines, _BATCH_LINES))
+
+    try:
+        ask(send)
+    except (DEngineError, KeyboardInterrupt):
+        click.echo(f"{job.lines} lines are done; run the same command again to resume", err=True)
+        raise
+    facts = {"event": "done", "lines": job.lines, "sent": job.sent, "refused": job.refused}
+    print_result(as_json, facts, f"{job.lines} lines done, {job.refused} of them refused")
+    if job.refused:
+        raise click.exceptions.Exit(_exit_codes.NEGATIVE)
+
+
+@attrs.define
+class _Load:
+    """Sends a file batch by batch; each says in the state how far it goes."""
+
+    key: bytes
+    """Where the state remembers how far the file is loaded."""
+    as_json: bool
+    lines: int = 0
+    """Lines done with: loaded, blank or refused."""
+    sent: int = 0
+    """Commands that were acknowledged; the bookmark does not carry this to the next run."""
+    refused: int = 0
+    record: ResumeFile | None = None
+    _batch: dict[int, bytes] = attrs.field(factory=dict)
+    """Commands by the number of their line."""
+
+    async def resume(self, client: Client) -> None:
+        if self.record:
+            applied = (await client.status())["last_applied"]["index"]
+            self.lines, self.sent, self.refused = self.record.read(applied)
+        elif bookmark := await client.get(self.key):
+            self.lines, self.refused = json.loads(bookmark)
+        if self.lines:
+            self._tell("resumed", f"{self.lines} lines were loaded before", lines=self.lines)
+
+    async def run(
+        self, client: Client, file: Path, until_line: int | None, batch_lines: int
+    ) -> None:
+        size_bytes, number = 0, self.lines
+        for number, text in _read_lines(file, self.lines, until_line):
+            try:
+                command = _command_of(text)
+            except (ValueError, ConfigError, RecursionError) as exc:
+                self._refuse(number, str(exc))
+                continue
+            size_bytes += len(command)
+            if len(self._batch) == batch_lines or size_bytes > _BATCH_BYTES:
+                await self._send(client, number - 1)
+                size_bytes = len(command)
+            if command:
+                self._batch[number] = command
+        await self._send(client, number, is_end=until_line is None or number < until_line)
+
+    async def _send(self, client: Client, lines: int, *, is_end: bool = False) -> None:
+        bookmark = json.dumps([lines, self.refused]).encode()
+        last = Delete(self.key) if is_end or self.record else Put(self.key, bookmark)
+        try:
+            results = await client.apply([*self._batch.values(), encode_command(last)])
+        except ClientError as exc:
+            # A full disk and a busy node have the same code, and must end the load.
+            if (
+                exc.code != "RESOURCE_EXHAUSTED"
+                or not _TOO_LARGE.search(str(exc))
+                or not self._batch
+            ):
+                raise
+            await self._send_less(client, lines, is_end)
+            return
+        for number, result in zip(self._batch, results, strict=False):
+            if not result.succeeded:
+                self._refuse(number, "rejected: key or value exceeds the limits of the state")
+        self.lines = lines
+        self.sent += len(self._batch)
+        self._batch.clear()
+        if self.record:
+            self.record.write(lines, self.sent, self.refused, results[-1].index)
+        self._tell("progress", lines=lines, sent=self.sent, refused=self.refused)
+
+    async def _send_less(self, client: Client, lines: int, is_end: bool) -> None:
+        """Send a batch that is too large for the node in halves; refuse a single line."""
+        batch = [*self._batch.items()]
+        if half := len(batch) // 2:
+            self._batch = dict(batch[:half])
+            await self._send(client, batch[half][0] - 1)
+            self._batch = dict(batch[half:])
+        else:
+            number, command = self._batch.popitem()
+            self._refuse(number, f"{len(command)} bytes exceed the node's max_request_bytes")
+        await self._send(client, lines, is_end=is_end)
+
+    def _refuse(self, number: int, problem: str) -> None:
+        self.refused += 1
+        self._tell("refused", f"line {number}: {problem}; left out", line=number, problem=problem)
+
+    def _tell(self, event: str, text: str = "", **fields: Any) -> None:
+        if self.as_json:
+            print_json({"event": event, **fields})
+        elif text:
+            click.echo(text, err=True)
+
+
+def _read_lines(file: Path, done: int, until_line: int | None) -> Iterator[tuple[int, bytes]]:
+    """Yield the lines that are left, with their numbers; a terminal shows the progress."""
+    number = 0
+    try:
+        with open_with_progress(file) as raw:
+            is_packed = raw.read(2) == _GZIP
+            raw.seek(0)
+            lines = inputs.lines(cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw)
+            for number, text in enumerate(islice(lines, until_line), 1):
+                if number > done:
+                    yield number, text
+    except (OSError, EOFError, UnicodeError, zlib.error) as exc:
+        problem = f"{file}: cannot be read after line {number}: {exc}"
+        raise StorageError(problem, path=file) from exc
+
+
+@attrs.frozen
+class _Line:
+    op: Literal["put", "delete"]
+    key: str
+    value: str | None = None
+    ttl_ms: int | None = None
+    key_base64: bool = False
+    value_base64: bool = False
+    t: float | None = None
+    """When it happened; not used, a log has times of its own."""
+
+
+def _command_of(text: bytes) -> bytes:
+    """Return the encoded command of a line; nothing for a blank one.
+
+    Raises:
+        ValueError, ConfigError: it is none.
+    """
+    decoded = inputs.decode(text).strip()
+    if not decoded:
+        return b""
+    try:
+        line = structure(_Line, json.loads(decoded), where="")
+    except json.JSONDecodeError as exc:
+        raise ValueError(f"expected a JSON object: {exc.msg}, column {exc.colno}") from None
+    key = base64.b64decode(line.key, validate=True) if line.key_base64 else line.key.encode()
+    if line.op == "delete":
+        return encode_command(Delete(key))
+    if line.value is None:
+        raise ValueError('a put needs a value; write "value": "" for an empty one')
+    is_base64 = line.value_base64
+    value = base64.b64decode(line.value, validate=True) if is_base64 else line.value.encode()
+    command = encode_command(Put(key, value, line.ttl_ms))
+    if len(command) > _MAX_COMMAND_BYTES:
+        raise ValueError(f"{len(command)} bytes do not fit into a request")
+    return command
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm dump config/ > config.ndjson",
+        "dengine-sm dump --from monday.tar > all.ndjson",
+        "dengine-sm dump orders --from ./data --at '10m ago'",
+    )
+)
+@click.argument("prefix", type=os.fsencode, default="")
+@moment_option("--at", "Print an earlier state.")
+@machine_option(
+    "The Machine class that reads the data; without it, fields have their stored names."
+)
+@old_option("--page", type=int, expose_value=False, advice="it has no effect: dump reads a backup")
+@past_options
+def dump(prefix: bytes, at: Moment | None, machine: str | None, past: Past) -> None:
+    """Print everything as lines of JSON, at one point in time.
+
+    Keys and values come with their times to live, as lines that `load` reads; a running node is
+    backed up for this. Of an application, there is a line for each item of each field, which `load`
+    does not read. With PREFIX, only keys or fields that begin with it. --from also reads a snapshot
+    of etcd.
+    """
+    from dengine_sm.cli import _dump
+
+    cls = None if machine is None else import_machine(machine)
+    with ExitStack() as stack:
+        if at is None and past.ask and _names_a_node(past):
+            if cls is None and (client := past.ask(_of_application)):
+                _dump.print_lines(_dump.lines_of_node(client, os.fsdecode(prefix)))
+                return
+            file = Path(stack.enter_context(TemporaryDirectory()), "backup.tar")
+            past.ask(lambda client: write_backup(client.backup(), file))
+            past = attrs.evolve(past, path=file)
+        stretch, scratch = stack.enter_context(past.stretch(None, at))
+        if cls is not None or not _dump.is_key_value(stretch):
+            lines = _dump.lines_of(stretch, cls, scratch, os.fsdecode(prefix))
+            _dump.print_lines(stack.enter_context(closing(lines)))
+            return
+        for key, value, ttl_ms in keys_of(stretch, scratch):
+            if key.startswith(prefix):
+                ttl = {} if ttl_ms is None else {"ttl_ms": ttl_ms}
+                print_json({"op": "put", **json_fields(key=key, value=value), **ttl})
+
+
+def _names_a_node(past: Past) -> bool:
+    """Tell whether `--target` is to be asked; a directory has to have a host for that."""
+    has_from = click.get_current_context().params["path"] is not None
+    return past.path is None or (not has_from and socket_of(past.path).exists())
+
+
+async def _of_application(client: Client) -> Client | None:
+    """Return the client if its node runs an application."""
+    return client if (await client.status())["machine"] else None
+
+
+def keys_of(stretch: Stretch, scratch: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
+    """Return the keys at the end of a stretch, with their values and times to live."""
+    from dengine_sm._history.replay import keys_at
+
+    items = read_snapshot(keys_at(stretch, scratch).directory)
+    return (item for item in items if not item[0].startswith(_BOOKMARK))

@@ -1,0 +1,82 @@
+"""`new`: writes the project of a state machine that works."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from importlib.metadata import entry_points, version
+from importlib.resources import files
+from pathlib import Path
+from string import Template
+
+import click
+
+from dengine_sm._base.installation import install_command
+from dengine_sm.cli._app import example
+from dengine_sm.cli._flags import old_option
+from dengine_sm.cli._output import print_json
+from dengine_sm.cli._target import json_option
+from dengine_sm.cli._types import UserPath
+from dengine_sm.files import storage_errors
+
+
+@click.command(epilog=example("dengine-sm new my-shop", "dengine-sm new my-storage --engine"))
+@click.argument("name")
+@click.option("--engine", "is_engine", is_flag=True, help="A storage engine for keys and values.")
+@click.option(
+    "--directory",
+    type=UserPath(file_okay=False),
+    help="Where to write it: an absent or empty directory.",
+)
+@old_option(
+    "--kind",
+    type=click.Choice(["key-value", "custom"]),
+    advice="use --engine for key-value, and no flag for custom",
+)
+@json_option
+def new(
+    name: str, is_engine: bool, directory: Path | None, kind: str | None, as_json: bool
+) -> None:
+    """Write the project of a state machine NAME.
+
+    It can be installed and passes the conformance kit as it is written.
+    """
+    if not re.fullmatch("[a-z][a-z0-9]*(-[a-z0-9]+)*", name):
+        raise click.UsageError(f"name {name!r}: expected small letters and digits, as in my-shop")
+    if name in entry_points(group="dengine_sm").names:
+        raise click.UsageError(f"name {name!r}: an installed plugin has it")
+    if is_engine and kind == "custom":
+        raise click.UsageError("expected only one of --engine and --kind custom")
+    is_engine = is_engine or kind == "key-value"
+    distribution = f"dengine-sm-{name}" if is_engine or kind else name
+    may_exist = directory is not None and not any(directory.glob("*"))
+    directory = directory or Path(distribution)
+    module = distribution.replace("-", "_")
+    title = name.title().replace("-", "")
+    sources = {"pyproject.toml": "pyproject.toml"}
+    if is_engine:
+        sources |= {f"{module}.py": "engine.py"}
+    else:
+        sources |= {f"{module}.py": "application.py", f"test_{module}.py": "test.py"}
+    values = {
+        "name": name,
+        "directory": distribution,
+        "module": module,
+        "title": title,
+        "plugin": module if is_engine else f"{module}:{title}",
+        "version": version("dengine-sm"),
+    }
+    with storage_errors(directory, "create"):
+        directory.mkdir(parents=True, exist_ok=may_exist)
+        for path, template in sources.items():
+            text = (files("dengine_sm.cli") / f"templates/new/{template}.tmpl").read_text("utf-8")
+            (directory / path).write_text(Template(text).substitute(values), "utf-8")
+    if as_json:
+        kind = "key-value" if is_engine else "custom"
+        names = {"name": name, "kind": kind, "distribution": distribution, "package": module}
+        print_json({**names, "directory": str(directory), "files": sorted(sources)})
+        return
+    place = shlex.quote(str(directory) if directory.is_absolute() else f"./{directory}")
+    click.echo(f"{install_command(extra='conformance')} -e {place}\ndengine-sm conformance {name}")
+    if not is_engine:
+        click.echo(f"dengine-sm run --backend {name}")

@@ -1,0 +1,78 @@
+"""`backends` and `check`: what is installed, and whether it keeps the contract."""
+
+from __future__ import annotations
+
+import click
+
+from dengine_sm.cli import _exit_codes
+from dengine_sm.cli._app import example
+from dengine_sm.cli._flags import without
+from dengine_sm.cli._output import print_json, print_result
+from dengine_sm.cli._target import json_option
+from dengine_sm.errors import PluginError
+
+
+@click.command(epilog=example("dengine-sm backends"))
+@json_option
+def backends(as_json: bool) -> None:
+    """List the installed backends and commit logs.
+
+    Exit code 3 if a plugin does not load.
+    """
+    from dengine_sm.plugins import Backend, LogBackend, installed
+
+    logs = [one for one in installed(LogBackend) if one.error is None]
+    found = [("state_machine.backend", one) for one in installed(Backend)]
+    found += [("log.engine", one) for one in logs]
+    rows = [
+        {
+            "name": one.name,
+            "setting": None if one.error else setting,
+            "distribution": one.distribution,
+            "survives": one.plug.survives.value if isinstance(one.plug, Backend) else None,
+            "summary": str(one.error or one.plug.summary),
+        }
+        for setting, one in found
+    ]
+    print_result(as_json, rows, [list(rows[0]), *(list(row.values()) for row in rows)])
+    if any(one.error for _, one in found):
+        raise click.exceptions.Exit(_exit_codes.CONFIG)
+
+
+@click.command(
+    cls=without({"--certificate": "run 'dengine-sm conformance NAME'"}),
+    epilog=example(
+        "dengine-sm check file",
+        "dengine-sm check mine --option size=4",
+        "dengine-sm check --log mine",
+    ),
+)
+@click.argument("name", required=False)
+@click.option("--log", metavar="NAME", help="Instead of a backend: a commit log.")
+@click.option(
+    "--option", "options", multiple=True, metavar="K=V", help="An option of the backend or log."
+)
+@json_option
+def check(name: str | None, log: str | None, options: tuple[str, ...], as_json: bool) -> None:
+    """Try a backend in a temporary directory, or check a log without connecting.
+
+    Prints everything that is wrong with it; exit code 3 if anything is.
+    A node does the same before it starts; `conformance` looks much closer.
+    """
+    from dengine_sm.config import parse_options
+    from dengine_sm.conformance._log_store.subject import installed_log
+    from dengine_sm.node._builder import backend_source
+
+    if (name is None) == (log is None):
+        raise click.UsageError("expected either NAME or --log NAME")
+    kind, name = ("backend", name or "") if log is None else ("log", log)
+    try:
+        if log is None:
+            backend_source(name, parse_options(options))
+        else:
+            installed_log(name, options)
+    except PluginError as exc:
+        if as_json:
+            print_json({kind: name, "findings": exc.findings or [str(exc)]})
+        raise
+    print_result(as_json, {kind: name, "findings": []}, f"{kind} {name!r}: no problems found")

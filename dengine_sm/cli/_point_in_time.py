@@ -1,0 +1,91 @@
+"""`restore --until`: a new data directory with the state of a moment."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm._admin.point_in_time import restore_stretch
+from dengine_sm._base.inputs import printable
+from dengine_sm._base.points_in_time import Moment, shown
+from dengine_sm._history import replay
+from dengine_sm._history import source as past
+from dengine_sm.application._internal import admin
+from dengine_sm.cli._history_options import Past
+from dengine_sm.cli._output import _progress
+from dengine_sm.errors import ConfigError
+from dengine_sm.node._directory import stored_by
+
+
+def rewind(
+    source: Past,
+    until: Moment | None,
+    data_dir: Path,
+    bump_revision: int | None,
+    timers: Sequence[str],
+) -> tuple[dict[str, Any], list[str], str]:
+    """Fill a data directory; return the facts, lines about its tasks and timers, and its format."""
+    assert source.path is not None
+    if data_dir.resolve().is_relative_to(source.path.resolve()):
+        raise ConfigError(f"--data-dir: expected a directory outside {source.path}")
+    backend = stored_by(source.path) if source.path.is_dir() else ""
+    with source.stretch(None, until) as (stretch, scratch), _progress() as progress:
+        task = progress.add_task("restoring", total=None)
+        if timers:
+            stretch = _without_timers(source, stretch, timers)
+        if bump_revision:
+            stretch = _bumped(stretch, bump_revision, scratch)
+        restore_stretch(stretch, data_dir, backend, lambda size: progress.advance(task, size))
+        last = stretch.last
+        when = shown(last.time_ms, until.zone if until else None) if last.time_ms else None
+        facts = {"data_dir": str(data_dir), "last_applied": last.index, "time": when}
+        if not stretch.format.startswith("machine "):
+            return facts, [], stretch.format
+        try:
+            restored = past.stretch_of(past.InDirectory(data_dir), None, None)
+            with replay.rows_at(restored, scratch, lambda n: progress.advance(task, n)) as rows:
+                pending = admin.pending_in(rows)
+        except ConfigError:
+            return facts, ["its timers are not known: an earlier release wrote it"], stretch.format
+    return facts | pending, _described(pending), stretch.format
+
+
+def _without_timers(source: Past, stretch: past.Stretch, ids: Sequence[str]) -> past.Stretch:
+    with (
+        source.stretch(None, Moment(stretch.last.index), echoes=False) as (same, scratch),
+        replay.rows_at(same, scratch) as rows,
+    ):
+        try:
+            return attrs.evolve(
+                stretch, blocks=chain(stretch.blocks, [admin.cancelling(rows, ids)])
+            )
+        except ValueError as exc:
+            raise ConfigError(f"--cancel-timer: {exc}") from None
+
+
+def _bumped(stretch: past.Stretch, amount: int, scratch: Path) -> past.Stretch:
+    from dengine_sm._admin.backup import with_bumped_revision
+
+    if not stretch.format.startswith("kv/"):
+        raise ConfigError(f"--bump-revision: expected keys and values, observed {stretch.format!r}")
+    replayed = replay.keys_at(stretch, scratch)
+    snapshot = with_bumped_revision(replayed, amount, scratch / "bumped", is_entry=False)
+    return attrs.evolve(stretch, snapshot=snapshot, blocks=iter(()))
+
+
+def _described(pending: dict[str, list[dict[str, Any]]]) -> list[str]:
+    lines = [
+        f"  {count} x {kind[:-1]} {printable(name)}"
+        for kind, found in pending.items()
+        for name, count in Counter(one["name"] for one in found).most_common()
+    ]
+    if not any(chain(*pending.values())):
+        return ["no task or timer would run again"]
+    head = "these were pending then, and run there even if they have run since; --json lists each:"
+    advice = "timers that are due run at the start, unless you restore with --cancel-timer ID"
+    return [head, *lines, advice, "to keep the tasks from running, set [node] run_tasks = false"]

@@ -1,0 +1,320 @@
+"""`run`: a node with its server, until it is told to stop.
+
+`recover`: when it does not start. `record`: what it did, for tests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm._base.installation import installed_entry_points
+from dengine_sm._base.platform import raise_descriptor_limit
+from dengine_sm.cli._app import example, run_async
+from dengine_sm.cli._output import print_json, print_result
+from dengine_sm.cli._service import (
+    LEVELS,
+    feed_watchdog,
+    notify,
+    set_up_logging,
+    sharing_the_interpreter,
+)
+from dengine_sm.cli._target import Function, config_options, file_name, json_option, machine_option
+from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed
+from dengine_sm.errors import ConfigError, DEngineError
+
+_FAREWELL_S = 0.1
+_SWITCH_S = 0.0001
+"""After this time, a thread that scans yields to the event loop."""
+
+if TYPE_CHECKING:
+    from dengine_sm.config import NodeConfig
+    from dengine_sm.node import Node
+
+
+def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
+    return click.option(
+        flag,
+        field,
+        type=InputFile(dir_okay=False),
+        callback=file_name,
+        help=f"Overrides [server] {field}.",
+    )
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm run --data-dir /var/lib/dengine",
+        "dengine-sm run --config node.toml --listen 127.0.0.1:0 --json",
+        "dengine-sm run --machine shop.stock:Inventory --backend sqlite",
+    )
+)
+@config_options
+@click.option("--name", help="Overrides [node] name.")
+@click.option(
+    "--listen",
+    "--listen-client-urls",
+    metavar="HOST:PORT",
+    help="Overrides [server] listen. One address; port 0 takes a free one.",
+)
+@click.option(
+    "--advertise-client-urls",
+    metavar="URL",
+    help="Overrides [server] advertise; of several, the first is used.",
+)
+@_tls_option("--cert-file", "tls_cert")
+@_tls_option("--key-file", "tls_key")
+@_tls_option("--trusted-ca-file", "tls_client_ca")
+@click.option(
+    "--client-cert-auth",
+    type=inputs.boolean,
+    is_flag=False,
+    flag_value="true",
+    metavar="[BOOLEAN]",
+    help="Refuse to start without a CA for client certificates, which alone enables mTLS.",
+)
+@machine_option("Run this Machine class; the backend stores it.")
+@click.option(
+    "--quota-backend-bytes", "quota_bytes", metavar="SIZE", help="Overrides [server] quota_bytes."
+)
+@click.option(
+    "--log-level",
+    type=click.Choice([*LEVELS, "warn"], case_sensitive=False),
+    default="info",
+    show_default=True,
+    help="Log less.",
+)
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"], case_sensitive=False),
+    default="text",
+    show_default=True,
+    help="Of the lines on standard error.",
+)
+@json_option
+def run(
+    advertise_client_urls: str | None,
+    client_cert_auth: bool | None,
+    machine: str | None,
+    log_level: str,
+    log_format: str,
+    as_json: bool,
+    **options: Any,
+) -> None:
+    """Run a node.
+
+    Prints a line that begins with `ready` once it serves, and stops at SIGTERM or Ctrl-C. Tells
+    systemd the same, in a unit with `Type=notify`.
+    """
+    set_up_logging(log_level, log_format)
+    advertise = next(iter(inputs.items(advertise_client_urls or "")), None)
+    config = load_node_config(**options, advertise=advertise)
+    if client_cert_auth and not config.server.tls_client_ca:
+        raise ConfigError("--client-cert-auth: expected --trusted-ca-file as well")
+    sys.setswitchinterval(_SWITCH_S)
+    raise_descriptor_limit()  # each connection takes a descriptor
+    with sharing_the_interpreter():
+        run_async(_serve(config, machine, as_json))
+
+
+def load_node_config(
+    config_file: Path | None,
+    data_dir: Path | None,
+    backend: str | None,
+    listen: str | None = None,
+    require_data: bool | None = None,
+    name: str | None = None,
+    **server: str | None,
+) -> NodeConfig:
+    """Load the configuration that `config_options` and others ask for."""
+    from dengine_sm.config import load_config
+    from dengine_sm.node._builder import with_installed_names
+
+    config = load_config(
+        config_file,
+        overrides={
+            "node.data_dir": data_dir,
+            "state_machine.backend": backend,
+            "server.listen": listen,
+            "node.require_data": require_data,
+            "node.name": name,
+            **{f"server.{field}": value for field, value in server.items()},
+        },
+    )
+    return with_installed_names(config)
+
+
+def import_machine(place: str) -> Any:
+    """Import the class that `--machine MODULE:CLASS` names."""
+    try:
+        found = inputs.import_object(place)
+    except ValueError as exc:
+        raise ConfigError(f"--machine {place}: {exc}; expected MODULE:CLASS") from exc
+    if not callable(found) and ":" not in place:
+        raise ConfigError(f"--machine {place}: names no class; expected MODULE:CLASS")
+    return found
+
+
+def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
+    """Return what a stopped node ran: `--machine`, or the backend that its state was stored by.
+
+    The configured backend may be another one. It would replace the state.
+    """
+    import attrs
+
+    from dengine_sm.config import StateMachineSection
+    from dengine_sm.node._builder import ON
+    from dengine_sm.node._directory import stored_by
+    from dengine_sm.plugins import GROUP
+
+    section, installed = config.state_machine, installed_entry_points(GROUP).names
+    backend, _, storage = stored_by(config.node.data_dir).partition(ON)
+    if storage in installed and storage not in (section.backend, section.storage):
+        config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
+    if machine is not None:
+        return config, import_machine(machine)
+    return config, backend if backend in installed else section.backend
+
+
+async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None:
+    from dengine_sm.node import NodeBuilder
+
+    builder = NodeBuilder(config)
+    if machine is not None:
+        builder.state_machine(import_machine(machine))
+    async with builder.build() as node, _server(node) as address:
+        gc.freeze()  # modules and classes stay: collections need not look at them again
+        serving = asyncio.create_task(_until_told(node))
+        await asyncio.sleep(0)  # it handles signals from here on
+        _announce(node, address, as_json)
+        notify("READY=1")
+        try:
+            await serving
+            notify("STOPPING=1")
+            await node.stop()
+        except Exception as exc:
+            raise DEngineError(f"node {config.node.name!r} stopped itself: {exc}") from exc
+
+
+async def _until_told(node: Node) -> None:
+    """Wait for SIGTERM or Ctrl-C, or raise the failure that stops the node."""
+    told = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, told.set)
+    tasks = [asyncio.create_task(work) for work in (told.wait(), node.wait_stopped())]
+    feeding = asyncio.create_task(feed_watchdog())
+    done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in (*tasks, feeding):
+        task.cancel()
+    await done.pop()
+
+
+@contextlib.asynccontextmanager
+async def _server(node: Node) -> AsyncIterator[str | None]:
+    if not node.config.server.enabled:
+        yield None
+        return
+    from dengine_sm.server._server import configured_server
+
+    async with configured_server(node) as server:
+        yield server.address
+        # The node has stopped. Calls that are on their way are told so; a connection that closes
+        # would leave their clients in doubt.
+        await asyncio.sleep(_FAREWELL_S)
+
+
+def _announce(node: Node, address: str | None, as_json: bool) -> None:
+    status = node.status()
+    index = status.last_applied.index
+    facts = {"event": "ready", "node": status.name, "listen": address, "backend": status.backend}
+    where = f"listening on {address}" if address else "without a server"
+    text = f"ready: node {status.name!r} {where} (backend {status.backend}, last applied {index})"
+    print_result(as_json, {**facts, "last_applied": index, "pid": os.getpid()}, text)
+
+
+@click.command(
+    epilog=example(
+        "dengine-sm recover --config node.toml",
+        "dengine-sm recover --config node.toml --from log",
+    )
+)
+@config_options
+@click.option(
+    "--from",
+    "source",
+    type=click.Choice(["log", "state"], case_sensitive=False),
+    help="Recover from this source, and discard all entries after its last one.",
+)
+@machine_option("The Machine class that the node runs.")
+@json_option
+def recover(source: str | None, machine: str | None, as_json: bool, **options: Any) -> None:
+    """Recover a data directory after data loss.
+
+    Without --from, show the last entry that each source reaches, and change nothing. With it,
+    start a new log after that entry. The old log, snapshots and state are moved to
+    `before-recovery-...` in the data directory.
+    """
+    from dengine_sm._admin.recover import go_on, survey
+
+    config, chosen = machine_of_stopped(load_node_config(**options), machine)
+    if source is not None:
+        last, aside = run_async(go_on(config, chosen, from_state=source == "state"))
+        text = f"recovered up to entry {last.index}; the old files are in {aside}"
+        print_result(as_json, {"last_applied": last.index, "moved_aside": str(aside)}, text)
+        return
+    found = run_async(survey(config, chosen))
+    problem = found.log.partition(";")[0]  # the rest of the message names this command
+    ends = {"log": found.from_log, "state": found.from_state}
+    if as_json:
+        reached = {name: None if isinstance(end, str) else end.index for name, end in ends.items()}
+        print_json({"problem": problem} | reached)
+        return
+    click.echo(f"log: {problem or 'sound'}")
+    for name, end in ends.items():
+        reach = end if isinstance(end, str) else f"reaches entry {end.index}"
+        click.echo(f"--from {name}: {reach}")
+    if all(isinstance(end, str) for end in ends.values()):
+        click.echo(
+            "nothing to recover from: restore a backup to a new directory with 'dengine-sm restore'"
+        )
+
+
+@click.command(
+    epilog=example("dengine-sm record --machine shop.stock:Inventory --data-dir shop may.history")
+)
+@machine_option("The Machine class that the node runs.", required=True)
+@click.option(
+    "--data-dir",
+    type=UserPath(file_okay=False),
+    required=True,
+    help="Of a node that is not running, or a copy.",
+)
+@click.argument("file", type=OutputFile(dir_okay=False))
+@json_option
+def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
+    """Write the calls in a node's log, and what they do, into FILE.
+
+    Do this before you change the code; it runs the commands again. `histories = [Path(FILE)]` in a
+    MachineTests class then finds calls with other results or changes.
+    """
+    from dengine_sm.conformance._application.history import record as write
+
+    recorded = write(import_machine(machine), data_dir, file)
+    if as_json:
+        print_json(
+            {"entries": recorded.entries, "file": as_typed(file), "unchecked": recorded.unchecked}
+        )
+    else:
+        click.echo(f"recorded {recorded.entries} entries in {as_typed(file)}")
+        for name, count in recorded.unchecked.most_common():
+            click.echo(f"{name}: {count} calls are not reproducible, and will not be compared")

@@ -1,0 +1,143 @@
+"""`user`: who may log in, and what they may do."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import attrs
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm.cli._app import example
+from dengine_sm.cli._output import print_result
+from dengine_sm.cli._target import Ask, json_option, node_options
+from dengine_sm.errors import ConfigError
+
+if TYPE_CHECKING:
+    from dengine_sm.client import Client
+    from dengine_sm.contract import ApplyResult
+    from dengine_sm.users import User, Users
+
+_KEPT_TOKENS = 2
+
+_name = click.argument("name")
+
+
+def _change(ask: Ask, change: Callable[[Users], Users]) -> Users:
+    """Change the users that a node and the others of its cluster know."""
+    from dengine_sm.users import ROOT, change_users
+
+    def checked(users: Users) -> Users:
+        changed = change(users)
+        root = changed.users.get("root")
+        if changed.is_enabled and (root is None or ROOT not in root.roles):
+            raise ConfigError("clients have to log in, and root with the role root must remain")
+        return changed
+
+    async def talk(client: Client) -> Users:
+        async def propose(command: bytes) -> ApplyResult:
+            [result] = await client.apply([command])
+            return result
+
+        return await change_users(propose, checked)
+
+    return ask(talk)
+
+
+def _find(users: Users, name: str) -> User:
+    if name not in users.users:
+        raise ConfigError(f"no user {name!r}; there are: {', '.join(users.users) or 'none'}")
+    return users.users[name]
+
+
+@click.group()
+def user() -> None:
+    """Manage users, their roles and their tokens.
+
+    All nodes of a cluster have the same users, which clients of etcd can manage, too.
+    """
+
+
+@user.command(
+    epilog=example(
+        "dengine-sm user add shop --role write:shop/ --role read:prices/",
+        "dengine-sm user add ann --role root --password",
+    )
+)
+@_name
+@click.option(
+    "--role",
+    "roles",
+    multiple=True,
+    metavar="ROLE",
+    help="read:PREFIX, write:PREFIX (which includes reading), call:NAME for a command or query of "
+    "an application, root for everything, or a role that was added with etcdctl. An empty "
+    "PREFIX or NAME matches everything.",
+)
+@click.password_option(prompt_required=False, metavar="", help="Ask for a password.")
+@node_options
+def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> None:
+    """Add a user, or change one.
+
+    The given roles replace all that the user had. Without --role or --password, those stay as they
+    are; tokens always do.
+    """
+    from dengine_sm.users import User, hash_password
+
+    if password and not inputs.one_line(password):
+        raise click.UsageError("--password: expected more than a line end")
+    hashed = hash_password(inputs.one_line(password)) if password else None
+
+    def change(users: Users) -> Users:
+        changed = users.users.get(name) or User(name)
+        if roles:
+            changed = attrs.evolve(changed, roles=tuple(sorted({*roles})))
+        if hashed:
+            changed = attrs.evolve(changed, password=hashed)
+        try:
+            return users.with_named_roles(roles).with_user(changed)
+        except ValueError as exc:
+            raise ConfigError(f"user {name!r}: {exc}") from exc
+
+    _change(ask, change)
+
+
+@user.command(epilog=example("dengine-sm user token shop"))
+@_name
+@node_options
+def token(name: str, ask: Ask) -> None:
+    """Print a new token for a user.
+
+    The one before it stays valid, older ones do not: run this twice to revoke a token.
+    """
+    from dengine_sm.users import hash_token
+
+    new = secrets.token_urlsafe(32)
+
+    def change(users: Users) -> Users:
+        found = _find(users, name)
+        tokens = (hash_token(new), *found.tokens)[:_KEPT_TOKENS]
+        return users.with_user(attrs.evolve(found, tokens=tokens))
+
+    _change(ask, change)
+    click.echo(new)
+
+
+@user.command(epilog=example("dengine-sm user remove shop"))
+@_name
+@node_options
+def remove(name: str, ask: Ask) -> None:
+    """Remove a user."""
+    _change(ask, lambda users: users.without_user(_find(users, name).name))
+
+
+@user.command("list", epilog=example("dengine-sm user list"))
+@node_options
+@json_option
+def list_users(as_json: bool, ask: Ask) -> None:
+    """List the users with their roles."""
+    found = _change(ask, lambda users: users).users.values()
+    facts = [{"name": one.name, "roles": one.roles} for one in found]
+    print_result(as_json, facts, [(one.name, " ".join(one.roles)) for one in found])

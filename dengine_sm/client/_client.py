@@ -1,0 +1,545 @@
+"""The async client."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import ssl
+from base64 import b64encode
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, aclosing, suppress
+from functools import partial
+from typing import Any, ParamSpec, Self, TypeVar, cast
+
+import attrs
+from google.protobuf.message import Message
+
+from dengine_sm._base import inputs
+from dengine_sm._base.deprecation import loaded, old_parameters
+from dengine_sm._base.points_in_time import shown
+from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm.application import Command, Part, Query, require, result_of
+from dengine_sm.application._internal import close_sessions
+from dengine_sm.application.failures import as_wrong_call
+from dengine_sm.client._batches import Batcher
+from dengine_sm.client._servers import Response, Servers
+from dengine_sm.client.coordination import Election, Lease, Lock
+from dengine_sm.client.watch import Changes, watch, watch_query
+from dengine_sm.contract import (
+    ApplyResult,
+    LogId,
+    Outcome,
+    ReadConsistency,
+    ScanResult,
+    SnapshotMetadata,
+)
+from dengine_sm.errors import ClientError, ConfigError, ProposalOutcomeUnknown, SessionExpiredError
+from dengine_sm.kv import (
+    Change,
+    Compare,
+    CompareAndSwap,
+    Delete,
+    Event,
+    Put,
+    Transaction,
+    TransactionAnswer,
+    decode_answer,
+    encode_command,
+)
+from dengine_sm.kv._commands import Operation
+from dengine_sm.node._session import Once, Session, open_session
+from dengine_sm.rpc._unix import path_in
+
+P = ParamSpec("P")
+R = TypeVar("R")
+M = TypeVar("M", bound=Part)
+
+SERVICE = "/dengine_sm.v1.NodeService/"
+_CLOSE_S = 1.0
+_LINEARIZABLE = ReadConsistency.LINEARIZABLE
+_CONSISTENCY = {
+    ReadConsistency.LINEARIZABLE: node_pb.CONSISTENCY_LINEARIZABLE,
+    ReadConsistency.EVENTUAL: node_pb.CONSISTENCY_EVENTUAL,
+}
+
+
+class Client:
+    """Talks to a node or a cluster; an async context manager, usable by many tasks at once.
+
+    Calls that are made together travel together. When a server fails, calls go on at the next
+    address; a write is sent again only if the first server has certainly not carried it out.
+    Every failure is a `ClientError`; when `outcome_known` is False, a write may or may not have
+    happened. A call from another event loop than that of the first one raises `RuntimeError`.
+
+    Args:
+        target: `HOST:PORT` or URL of a node's server, or several with commas between them.
+            `https://` enables TLS, by default with the system's CAs. `unix:/PATH` is one Unix
+            socket.
+        targets: those of the other nodes.
+        timeout_s: for each call.
+        token: of a user, to log in.
+        user: name and password, instead of a token.
+        ssl_context: encrypts, and checks the servers; such as
+            `ssl.create_default_context(cafile="ca.crt")`.
+
+    Raises:
+        ConfigError: a target or the token is malformed.
+    """
+
+    @old_parameters(dropped={"client_id": (0, "it has no effect")})
+    def __init__(
+        self,
+        target: str | None = None,
+        *targets: str,
+        timeout_s: float = 10.0,
+        token: str | None = None,
+        user: tuple[str, str] | None = None,
+        ssl_context: ssl.SSLContext | None = None,
+    ) -> None:
+        if target is None:
+            raise TypeError("expected at least one HOST:PORT")
+        urls = [one for text in (target, *targets) for one in _items(text)] or [target]
+        if ssl_context is None and "https" in map(inputs.scheme, urls):
+            ssl_context = ssl.create_default_context()
+        self.servers = Servers(_addresses(urls), timeout_s, ssl_context, _login(token, user))
+        """Calls any method of the nodes, such as those of etcd's API."""
+        self._commands = Batcher(self._apply)
+        self._session_commands = Batcher(partial(self._apply, in_session=True))
+        self._reads = {
+            consistency: Batcher(partial(self._get, consistency), is_read=True)
+            for consistency in _CONSISTENCY
+        }
+        self._idle: list[Session] = []
+        """Sessions for `execute` that no task uses now."""
+        self._opened: set[int] = set()
+        """The ids of all sessions for `execute`."""
+
+    async def __aenter__(self) -> Self:
+        self.servers.open()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        try:
+            await self._close_sessions()
+        finally:
+            await self.servers.close()
+
+    async def _close_sessions(self) -> None:
+        """Release the sessions of `execute`; without an answer, they expire on the server."""
+        sessions, self._opened, self._idle = sorted(self._opened), set(), []
+        if sessions:
+            with suppress(ClientError, TimeoutError):
+                async with asyncio.timeout(_CLOSE_S):
+                    await self._apply([close_sessions(sessions)])
+
+    # Keys and values
+
+    async def put(
+        self, key: bytes, value: bytes, ttl_ms: int | None = None, *, lease: int = 0
+    ) -> None:
+        """Set a key: for ever, for a time, or as long as a lease exists.
+
+        Raises:
+            ClientError: also when key or value are too long, or the lease has ended.
+        """
+        result = await self._change(Put(key, value, ttl_ms, lease))
+        self._check(result, f"a key of {len(key)} bytes with a value of {len(value)} bytes")
+
+    async def delete(self, key: bytes) -> None:
+        """Make a key absent; no error when it was."""
+        await self._change(Delete(key))
+
+    async def compare_and_swap(self, key: bytes, expected: bytes | None, new: bytes | None) -> bool:
+        """Set a key to `new` if it holds `expected`; None stands for an absent key.
+
+        Returns:
+            Whether the value was as expected; if not, nothing changed.
+        """
+        return (await self._change(CompareAndSwap(key, expected, new))).succeeded
+
+    def _check(self, result: ApplyResult, what: str) -> None:
+        if not result.succeeded:
+            reason = (result.value or b"no reason given").decode(errors="replace")
+            raise ClientError(
+                f"server {self.servers.name!r}: {what} was rejected: {reason}",
+                code="INVALID_REQUEST",
+            )
+
+    async def _change(self, command: Change) -> ApplyResult:
+        return (await self.apply([encode_command(command)]))[0]
+
+    async def get(
+        self, key: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> bytes | None:
+        """Return the value, or None for an absent key."""
+        [value] = await self.get_many([key], consistency=consistency)
+        return value
+
+    async def get_many(
+        self, keys: Sequence[bytes], *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> list[bytes | None]:
+        """Return the values at one point in time, in the order of the keys."""
+        self.servers.check_loop()
+        return list(await self._reads[consistency].ask(keys))
+
+    async def _get(self, consistency: ReadConsistency, keys: list[bytes]) -> list[bytes | None]:
+        request = node_pb.GetRequest(keys=keys, consistency=_CONSISTENCY[consistency])
+        response = await self._call(request, node_pb.GetResponse, writes=False)
+        return [value.data if value.HasField("data") else None for value in response.values]
+
+    async def scan(
+        self,
+        prefix: bytes = b"",
+        *,
+        limit: int | None = None,
+        start_after: bytes | None = None,
+        consistency: ReadConsistency = _LINEARIZABLE,
+    ) -> ScanResult:
+        """Return a range in key order, at one point in time.
+
+        Raises:
+            ClientError: also when the range does not fit one answer; see `scan_pages`.
+        """
+        result, is_cut = await self._scan(prefix, limit, start_after, consistency)
+        if is_cut:
+            raise ClientError(
+                f"server {self.servers.name!r}: the range {prefix!r} does not fit one answer, "
+                f"only {len(result.entries)} entries do; use scan_pages, or a limit",
+                code="RESOURCE_EXHAUSTED",
+            )
+        return result
+
+    async def scan_pages(
+        self,
+        prefix: bytes = b"",
+        *,
+        page_entries: int = 1000,
+        start_after: bytes | None = None,
+        consistency: ReadConsistency = _LINEARIZABLE,
+    ) -> AsyncGenerator[ScanResult]:
+        """Yield a range of any size page by page; each page is a point in time of its own."""
+        is_cut = True
+        while is_cut:
+            page, is_cut = await self._scan(prefix, page_entries, start_after, consistency)
+            is_cut = is_cut or len(page.entries) == page_entries
+            if page.entries:
+                yield page
+                start_after = page.entries[-1][0]
+
+    async def _scan(
+        self,
+        prefix: bytes,
+        limit: int | None,
+        start_after: bytes | None,
+        consistency: ReadConsistency,
+    ) -> tuple[ScanResult, bool]:
+        request = node_pb.ScanRequest(
+            prefix=prefix,
+            limit=limit,
+            start_after=start_after,
+            consistency=_CONSISTENCY[consistency],
+        )
+        response = await self._call(request, node_pb.ScanResponse, writes=False)
+        entries = tuple((entry.key, entry.value) for entry in response.entries)
+        return ScanResult(entries, _log_id(response.last_applied)), response.truncated
+
+    # Coordination
+
+    async def transaction(
+        self,
+        compares: Iterable[Compare] = (),
+        success: Iterable[Operation] = (),
+        failure: Iterable[Operation] = (),
+    ) -> TransactionAnswer:
+        """Execute all operations of `success` if all comparisons hold, else all of `failure`.
+
+        Raises:
+            ClientError: also when it was rejected, such as with a lease that has ended.
+        """
+        result = await self._change(Transaction(tuple(compares), tuple(success), tuple(failure)))
+        self._check(result, "the transaction")
+        return cast("TransactionAnswer", decode_answer(result.value))
+
+    def watch(
+        self, key: bytes | None = None, *, prefix: bytes | None = None, start_revision: int = 0
+    ) -> Changes[Event]:
+        """Yield every change of a key, or of all keys with a prefix: once, and in order.
+
+        When the connection breaks, or the node is cut off from its log, it resumes at any server.
+        Once it has begun, it waits for a server as long as it takes. A timeout around `anext` does
+        not end it.
+
+        Args:
+            key: one key.
+            prefix: instead of a key.
+            start_revision: of the first changes; 0 for those after the first `anext` has reached
+                a server.
+
+        Raises:
+            RevisionError: the history does not reach back so far.
+            ClientError: refused, or no server answered the first time.
+        """
+        if (key is None) == (prefix is None):
+            raise TypeError("expected a key or a prefix")
+        if not isinstance(given := prefix if key is None else key, bytes):
+            raise TypeError(f"expected a key or a prefix as bytes, observed {given!r:.80}")
+        return watch(self.servers, key, prefix, start_revision)
+
+    def lease(self, *, ttl: int = 10) -> Lease:
+        """Return a lease, to use in `async with`: keys that are put with it end with it.
+
+        Args:
+            ttl: seconds, at least 2, after which it ends when the client is gone.
+        """
+        return Lease(self.servers, ttl)
+
+    def lock(self, name: str, *, ttl: int = 10, wait_s: float | None = None) -> Lock:
+        """Return a lock, to use in `async with`; `ttl` is as for `lease`.
+
+        After `wait_s` seconds, it gives up with a `ClientError` whose code is `TAKEN`; with 0, it
+        does so at once if the lock is not free.
+        """
+        return Lock(self.servers, name, ttl, wait_s=wait_s)
+
+    def election(self, name: str, *, ttl: int = 10) -> Election:
+        """Return an election, to campaign in or to observe; `ttl` is as for `lease`."""
+        return Election(self.servers, name, ttl)
+
+    # Commands of any state machine
+
+    async def apply(
+        self, commands: Sequence[bytes], *, timeout_s: float | None = None
+    ) -> list[ApplyResult]:
+        """Commit and apply encoded commands, in order; `timeout_s` overrides the client's.
+
+        Returns:
+            One result per command. A rejected command is a result, not an error.
+
+        Raises:
+            ClientError: when `outcome_known` is False, some, all or none may be applied.
+        """
+        if timeout_s is not None:  # a shared request has one deadline
+            return await self._apply(list(commands), timeout_s=timeout_s)
+        self.servers.check_loop()
+        return list(await self._commands.ask(commands))
+
+    async def _apply(self, commands: list[bytes], **options: Any) -> list[ApplyResult]:
+        request = node_pb.ApplyCommandsRequest(commands=commands)
+        response = await self._call(request, node_pb.ApplyCommandsResponse, **options)
+        return [apply_result(result) for result in response.results]
+
+    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command of a `Machine` once; it is sent again when a connection breaks.
+
+        Raises:
+            Rejected, CommandFailed: as for `Node.execute`.
+            ClientError: no server has answered in time.
+        """
+        require(Command, call)
+        return cast("R", result_of(call, await self._execute(partial(call.to_bytes, args, kwargs))))
+
+    async def _execute(self, encode_call: Callable[[int, int], bytes]) -> ApplyResult:
+        self.servers.check_loop()
+        while True:
+            session = self._idle.pop() if self._idle else await self.open_session()
+            self._opened.add(session.session_id)
+            try:
+                return await session.send(encode_call)
+            except (SessionExpiredError, ProposalOutcomeUnknown) as exc:
+                if isinstance(exc, SessionExpiredError) and exc.outcome_known:
+                    self._opened.discard(session.session_id)
+                    continue  # it was idle for an hour, or others have displaced it
+                raise ClientError(str(exc), code="DEADLINE_EXCEEDED", outcome_known=False) from exc
+            finally:
+                if session.is_settled and session.session_id in self._opened:
+                    self._idle.append(session)
+
+    def once(self, key: str) -> Once:
+        """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        return Once(key, self._propose, timeout_s=self.servers.timeout_s)
+
+    async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a query of a `Machine`.
+
+        Raises:
+            Rejected, CommandFailed: as for `execute`.
+            ClientError: no server has answered in time.
+        """
+        require(Query, call)
+        return cast("R", result_of(call, await self._query(call.to_bytes(args, kwargs))))
+
+    async def _query(self, query: bytes) -> ApplyResult:
+        request = node_pb.CallMachineRequest(query=query)
+        try:
+            response = await self._call(request, node_pb.CallMachineResponse, writes=False)
+        except ClientError as exc:
+            raise as_wrong_call(exc) from exc.__cause__
+        return apply_result(response.result)
+
+    def watch_query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> Changes[R]:
+        """Yield what a query of a `Machine` returns, and again whenever that has changed.
+
+        Results in between may be skipped. Once it has begun, it continues at any server after a
+        failure, and waits for one as long as it takes. A timeout around `anext` does not end it.
+
+        Raises:
+            Rejected, CommandFailed: as for `query`.
+            ClientError: refused, or no server answered the first time.
+        """
+        require(Query, call)
+        query = call.to_bytes(args, kwargs)
+        return watch_query(self.servers, query, lambda one: result_of(call, apply_result(one)))
+
+    async def call(self, name: str, *arguments: str, only_query: bool = False) -> str:
+        """Run a command or query of an application by name, with texts; return JSON.
+
+        Without a name, return the list of what there is.
+
+        Args:
+            name: of the command or query.
+            arguments: in order, or as `name=value`.
+            only_query: refuse to run a command.
+        """
+        request = node_pb.CallMachineRequest(name=name, arguments=arguments, only_query=only_query)
+        response = await self._call(request, node_pb.CallMachineResponse, writes=not only_query)
+        return str(response.text)
+
+    async def open_session(self, *, timeout_s: float | None = None) -> Session:
+        """Open a session, in which no command is executed twice; see `open_session`."""
+        return await open_session(self._propose, timeout_s=timeout_s or self.servers.timeout_s)
+
+    async def _propose(self, command: bytes) -> ApplyResult:
+        self.servers.check_loop()
+        try:
+            return await send_keyed(self, command)
+        except ClientError as exc:
+            if exc.outcome_known:
+                raise as_wrong_call(exc) from exc.__cause__
+            raise ProposalOutcomeUnknown(str(exc)) from exc
+
+    # The node
+
+    async def status(self) -> dict[str, Any]:
+        """Return the node's status."""
+        status = await self._call(node_pb.StatusRequest(), node_pb.StatusResponse, writes=False)
+        newest = _log_id(status.snapshot.last_included)
+        is_recent = status.HasField("last_log_id")  # servers before 0.2 do not send it
+        return {
+            "name": status.name,
+            "backend": status.backend,
+            "running": status.running,
+            "last_applied": attrs.asdict(_log_id(status.last_applied)),
+            "commit_index": status.commit_index,
+            "first_index": status.first_index,
+            "last_log_id": attrs.asdict(_log_id(status.last_log_id)) if is_recent else None,
+            "entries": status.entries if status.HasField("entries") else None,
+            "in_flight": status.in_flight if is_recent else None,
+            "state_bytes": status.state_bytes,
+            "snapshot": attrs.asdict(newest) if newest.index else None,
+            "history": _history(status.history) if status.HasField("history") else None,
+            "failure": status.failure or None,
+            "shared_log": json.loads(status.shared_log_json or "null"),
+            "machine": json.loads(status.machine_json or "null"),
+        }
+
+    async def take_snapshot(self, *, timeout_s: float | None = None) -> SnapshotMetadata:
+        """Take a snapshot now; `timeout_s` overrides the client's."""
+        response = await self._call(
+            node_pb.TakeSnapshotRequest(), node_pb.TakeSnapshotResponse, timeout_s=timeout_s
+        )
+        taken = response.snapshot
+        return SnapshotMetadata(_log_id(taken.last_included), taken.checksum, taken.format)
+
+    async def defragment(self, *, timeout_s: float | None = None) -> tuple[int, int]:
+        """Give unused disk space back; return the size of the state before and after, in bytes."""
+        response = await self._call(
+            node_pb.DefragmentRequest(), node_pb.DefragmentResponse, timeout_s=timeout_s
+        )
+        return response.before_bytes, response.after_bytes
+
+    async def backup(self) -> AsyncGenerator[bytes]:
+        """Take a snapshot, and yield it as a tar archive, for `dengine-sm restore`.
+
+        That takes the time that it needs, whatever `timeout_s` is.
+        """
+        async with aclosing(self._pieces(node_pb.BackupRequest())) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def _pieces(self, request: Message) -> AsyncGenerator[bytes]:
+        """Yield the bytes from the streaming method that a request is named after."""
+        await self.status()  # goes on to a server that answers
+        async with AsyncExitStack() as stack:
+            method = type(request).__name__.removesuffix("Request")
+            call = await self.servers.stream(SERVICE + method, stack)
+            await call.send(request.SerializeToString())
+            call.end()
+            async for piece in call:
+                yield node_pb.BackupPiece.FromString(piece).data
+
+    async def _call(
+        self, request: Message, response_type: type[Response], **options: Any
+    ) -> Response:
+        """Call the method of our service that a request is named after."""
+        method = type(request).__name__.removesuffix("Request")
+        return await self.servers.call(SERVICE + method, request, response_type, **options)
+
+
+def _history(start: node_pb.Moment) -> dict[str, Any]:
+    return {"position": start.index, "since": shown(start.time_ms) if start.time_ms else None}
+
+
+# For `connect`, which encodes calls in its callers' threads.
+execute_encoded, query_encoded = Client._execute, Client._query
+# For the commands of operators.
+call_service, stream_pieces = Client._call, Client._pieces
+
+
+async def send_keyed(client: Client, command: bytes) -> ApplyResult:
+    """Send a command that may be repeated, because it has a session or an idempotency key."""
+    return (await client._session_commands.ask([command]))[0]
+
+
+async def reserve_session(client: Client) -> int:
+    """Open a session that the caller numbers itself, and that is closed with the client."""
+    session_id = (await client.open_session()).session_id
+    client._opened.add(session_id)
+    return session_id
+
+
+def _items(text: str) -> list[str]:
+    return [text] if path_in(text) else inputs.items(text)
+
+
+def _addresses(urls: Iterable[str]) -> tuple[str, ...]:
+    try:
+        return tuple(url if path_in(url) else inputs.address(url) for url in urls)
+    except ValueError as exc:
+        raise ConfigError(f"target: {exc}") from None
+
+
+def _login(token: str | None, user: tuple[str, str] | None) -> Mapping[str, str]:
+    if token is not None and user is not None:
+        raise TypeError("expected a token, or name and password, not both")
+    if user is not None:
+        return {"authorization": f"Basic {b64encode(':'.join(user).encode()).decode()}"}
+    if token is None:
+        return {}
+    token = inputs.token(token)
+    if re.search("[\0\r\n\ud800-\udfff]", token):
+        raise ConfigError("token: expected one line of UTF-8 text")
+    return {"authorization": f"Bearer {token}"}
+
+
+def apply_result(result: node_pb.CommandResult) -> ApplyResult:
+    """Return the result in a message."""
+    outcome = Outcome.APPLIED if result.outcome == node_pb.OUTCOME_APPLIED else Outcome.REJECTED
+    return ApplyResult(result.index, outcome, result.value if result.HasField("value") else None)
+
+
+def _log_id(log_id: node_pb.LogId) -> LogId:
+    return LogId(log_id.term, log_id.index)
+
+
+loaded(__name__)

@@ -1,0 +1,256 @@
+"""etcd's service Auth: it changes the users and roles that all nodes know."""
+
+# ruff: noqa: N802 - the names are those of the calls
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
+
+import attrs
+
+from dengine_sm.etcd._errors import error
+from dengine_sm.etcd._store import Store
+from dengine_sm.etcd.messages import pb
+from dengine_sm.rpc import RpcError, Status
+from dengine_sm.users import (
+    CALL,
+    READ_WRITE,
+    ROOT,
+    Permission,
+    User,
+    Users,
+    change_users,
+    hash_password,
+)
+
+
+class Logins(Protocol):
+    """Knows who may log in."""
+
+    def needs_login(self) -> bool:
+        """Tell whether clients have to log in."""
+        ...
+
+    def log_in(self, authorization: str) -> Awaitable[Any]:
+        """Check the value of a header `authorization`."""
+        ...
+
+
+class Auth:
+    """Answers the calls of Auth."""
+
+    _store: Store
+    _logins: Logins
+
+    async def _change(self, response: Any, change: Callable[[Users], Users]) -> Any:
+        await change_users(self._store.node.propose, change)
+        return await self._answer(response)
+
+    async def _answer(self, response: Any, **fields: Any) -> Any:
+        return response(header=await self._store.header_now(), **fields)
+
+    async def _users(self) -> Users:
+        return await change_users(self._store.node.propose, lambda users: users)
+
+    # Logging in
+
+    async def AuthEnable(self, _: Any) -> Any:
+        """Have clients log in from now on."""
+
+        def change(users: Users) -> Users:
+            root = users.users.get("root")
+            if root is None:
+                raise error("etcdserver: root user does not exist")
+            if ROOT not in root.roles:
+                raise error("etcdserver: root user does not have root role")
+            return attrs.evolve(users, is_enabled=True)
+
+        return await self._change(pb.AuthEnableResponse, change)
+
+    async def AuthDisable(self, _: Any) -> Any:
+        """Let clients call without a login, unless their server has a `root_token`."""
+        return await self._change(
+            pb.AuthDisableResponse, lambda users: attrs.evolve(users, is_enabled=False)
+        )
+
+    async def AuthStatus(self, _: Any) -> Any:
+        """Tell whether clients have to log in."""
+        revision, enabled = (await self._users()).revision + 1, self._logins.needs_login()
+        return await self._answer(pb.AuthStatusResponse, enabled=enabled, authRevision=revision)
+
+    async def Authenticate(self, request: Any) -> Any:
+        """Check a password, and return a token that is valid until it changes, on all nodes."""
+        if not self._logins.needs_login():
+            raise error("etcdserver: authentication is not enabled")
+        credentials = f"{request.name}:{request.password}".encode()
+        try:
+            login = await self._logins.log_in(f"Basic {base64.b64encode(credentials).decode()}")
+        except RpcError as exc:
+            if exc.status is not Status.UNAUTHENTICATED:
+                raise
+            text = "etcdserver: authentication failed, invalid user ID or password"
+            raise error(text) from exc
+        return await self._answer(pb.AuthenticateResponse, token=f"Bearer {login.token}")
+
+    # Users
+
+    async def UserAdd(self, request: Any) -> Any:
+        """Add a user."""
+        password = ""
+        if not request.options.no_password:
+            password = await asyncio.to_thread(hash_password, request.password)
+
+        def change(users: Users) -> Users:
+            if not request.name:
+                raise error("etcdserver: user name is empty")
+            if request.name in users.users:
+                raise error("etcdserver: user name already exists")
+            return users.with_user(User(request.name, (), password))
+
+        return await self._change(pb.AuthUserAddResponse, change)
+
+    async def UserGet(self, request: Any) -> Any:
+        """Return the roles of a user."""
+        user = _user(await self._users(), request.name)
+        return await self._answer(pb.AuthUserGetResponse, roles=user.roles)
+
+    async def UserList(self, _: Any) -> Any:
+        """Name all users."""
+        return await self._answer(pb.AuthUserListResponse, users=(await self._users()).users)
+
+    async def UserDelete(self, request: Any) -> Any:
+        """Delete a user."""
+
+        def change(users: Users) -> Users:
+            _keep_root(users, request.name)
+            _user(users, request.name)
+            return users.without_user(request.name)
+
+        return await self._change(pb.AuthUserDeleteResponse, change)
+
+    async def UserChangePassword(self, request: Any) -> Any:
+        """Change a password; a user without one does not get one."""
+        password = await asyncio.to_thread(hash_password, request.password)
+
+        def change(users: Users) -> Users:
+            user = _user(users, request.name)
+            return users.with_user(attrs.evolve(user, password=user.password and password))
+
+        return await self._change(pb.AuthUserChangePasswordResponse, change)
+
+    async def UserGrantRole(self, request: Any) -> Any:
+        """Give a role to a user."""
+
+        def change(users: Users) -> Users:
+            user = _user(users, request.user)
+            if request.role != ROOT:
+                _permissions(users, request.role)
+            roles = tuple(sorted({*user.roles, request.role}))
+            return users.with_user(attrs.evolve(user, roles=roles))
+
+        return await self._change(pb.AuthUserGrantRoleResponse, change)
+
+    async def UserRevokeRole(self, request: Any) -> Any:
+        """Take a role from a user."""
+
+        def change(users: Users) -> Users:
+            if request.role == ROOT:
+                _keep_root(users, request.name)
+            user = _user(users, request.name)
+            if request.role not in user.roles:
+                raise error("etcdserver: role is not granted to the user")
+            return users.with_user(user.without_role(request.role))
+
+        return await self._change(pb.AuthUserRevokeRoleResponse, change)
+
+    # Roles
+
+    async def RoleAdd(self, request: Any) -> Any:
+        """Add a role."""
+
+        def change(users: Users) -> Users:
+            if not request.name:
+                raise error("etcdserver: role name is empty")
+            if request.name in users.roles:
+                raise error("etcdserver: role name already exists")
+            return users.with_role(request.name, ())
+
+        return await self._change(pb.AuthRoleAddResponse, change)
+
+    async def RoleGet(self, request: Any) -> Any:
+        """Return the permissions of a role."""
+        found = _permissions(await self._users(), request.role)
+        if request.role == ROOT:
+            found = (Permission(READ_WRITE, b"", b"\0"),)
+        permissions = [
+            pb.Permission(permType=kind, key=key, range_end=end)
+            for kind, key, end in found
+            if kind != CALL
+        ]
+        return await self._answer(pb.AuthRoleGetResponse, perm=permissions)
+
+    async def RoleList(self, _: Any) -> Any:
+        """Name all roles."""
+        return await self._answer(pb.AuthRoleListResponse, roles=(await self._users()).roles)
+
+    async def RoleDelete(self, request: Any) -> Any:
+        """Delete a role, and take it from all users."""
+
+        def change(users: Users) -> Users:
+            _keep_root(users, request.role)
+            _permissions(users, request.role)
+            return users.without_role(request.role)
+
+        return await self._change(pb.AuthRoleDeleteResponse, change)
+
+    async def RoleGrantPermission(self, request: Any) -> Any:
+        """Let a role do something for a range."""
+        one = request.perm
+        if not request.HasField("perm"):
+            raise error("etcdserver: permission not given")
+        if not one.key or (one.range_end > b"\0" and one.range_end <= one.key):
+            raise error("etcdserver: invalid auth management")
+
+        def change(users: Users) -> Users:
+            others = _others(users, request.name, one.key, one.range_end)
+            new = Permission(one.permType, one.key, one.range_end)
+            return users.with_role(request.name, (*others, new))
+
+        return await self._change(pb.AuthRoleGrantPermissionResponse, change)
+
+    async def RoleRevokePermission(self, request: Any) -> Any:
+        """Take a permission from a role."""
+
+        def change(users: Users) -> Users:
+            others = _others(users, request.role, request.key, request.range_end)
+            if len(others) == len(users.roles[request.role]):
+                raise error("etcdserver: permission is not granted to the role")
+            return users.with_role(request.role, others)
+
+        return await self._change(pb.AuthRoleRevokePermissionResponse, change)
+
+
+def _user(users: Users, name: str) -> User:
+    if name not in users.users:
+        raise error("etcdserver: user name not found")
+    return users.users[name]
+
+
+def _permissions(users: Users, role: str) -> tuple[Permission, ...]:
+    if role not in users.roles:
+        raise error("etcdserver: role name not found")
+    return users.roles[role]
+
+
+def _others(users: Users, role: str, key: bytes, end: bytes) -> list[Permission]:
+    """Return the permissions of a role for other ranges."""
+    return [one for one in _permissions(users, role) if one[1:] != (key, end)]
+
+
+def _keep_root(users: Users, name: str) -> None:
+    """Refuse to change the user or role `root` while clients have to log in."""
+    if users.is_enabled and name == "root":
+        raise error("etcdserver: invalid auth management")

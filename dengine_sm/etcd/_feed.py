@@ -1,0 +1,287 @@
+"""Hands the changes of the key-value store to watchers."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from itertools import chain
+from operator import itemgetter
+
+from dengine_sm.errors import NotRunningError, RevisionError
+from dengine_sm.etcd._kv import key_value
+from dengine_sm.etcd.messages import pb
+from dengine_sm.kv import Event, Range
+from dengine_sm.kv._commands import is_in_range
+from dengine_sm.node import Node
+from dengine_sm.node._internal import known_revisions
+
+_UNREAD_BYTES = 4 << 20
+"""What is kept for a watcher; the rest it reads from the history when it is ready."""
+_MANY_EVENTS = 5000
+"""More are matched and encoded in a thread."""
+
+
+class Watcher:
+    """Receives the changes of a range from a revision on.
+
+    Args:
+        key: begins the range.
+        end: as in `dengine_sm.kv.Range`.
+        revision: of the first changes.
+        wake: called when the feed has handed out changes.
+        with_previous: whether changes have what the key was before.
+        puts: whether to receive them.
+        deletes: whether to receive them.
+    """
+
+    def __init__(
+        self,
+        key: bytes,
+        end: bytes,
+        revision: int,
+        wake: Callable[[], None],
+        *,
+        with_previous: bool = False,
+        puts: bool = True,
+        deletes: bool = True,
+    ) -> None:
+        self.key = key
+        self.end = end
+        self.revision = revision
+        """Of the next changes to receive."""
+        self.is_behind = True
+        """It has to read the history before the feed hands it changes."""
+        self.was_skipped = False
+        """It was up to date when the feed was not."""
+        self.unread: deque[tuple[int, bytes]] = deque()
+        """Revisions and changes, as `encode` returns them."""
+        self._unread_bytes = 0
+        self.wake = wake
+        self.with_previous = with_previous
+        self._format: object = type(self), with_previous
+        """Watchers of one format share encoded changes."""
+        self._puts = puts
+        self._deletes = deletes
+
+    def encode(self, event: Event) -> bytes:
+        """Return a change as the field `events` of etcd's WatchResponse."""
+        if event.entry is None:
+            kind, kv = 1, pb.KeyValue(key=event.key, mod_revision=event.revision)
+        else:
+            kind, kv = 0, key_value(event.entry)
+        previous = key_value(event.previous) if self.with_previous else None
+        change = pb.Event(type=kind, kv=kv, prev_kv=previous)
+        encoded: bytes = pb.WatchResponse(events=[change]).SerializeToString()
+        return encoded
+
+    def wants(self, event: Event) -> bool:
+        """Tell whether a change of the range passes the filters, and is not too old."""
+        is_wanted = self._deletes if event.entry is None else self._puts
+        return is_wanted and event.revision >= self.revision
+
+    def receive(self, event: Event, encoded: dict[object, bytes]) -> bool:
+        """Keep a change, or fall behind if there is too much already; return whether it is kept."""
+        if self.is_behind or not self.wants(event):
+            return False
+        if self._unread_bytes > _UNREAD_BYTES and event.revision > self.unread[-1][0]:
+            self.is_behind = True
+            self.revision = event.revision
+            return False
+        change = encoded.get(self._format)
+        if change is None:
+            change = encoded[self._format] = self.encode(event)
+        self.unread.append((event.revision, change))
+        self._unread_bytes += len(change)
+        return True
+
+    def keep(self, changes: list[tuple[int, bytes]]) -> None:
+        """Keep revisions and encoded changes, however many."""
+        self.unread += changes
+        self._unread_bytes += sum(map(len, map(itemgetter(1), changes)))
+
+    def read(self, most_bytes: int) -> tuple[int, list[bytes]]:
+        """Return changes of whole revisions, and the last of these.
+
+        There are more than `most_bytes` if one revision has them.
+        """
+        changes: list[bytes] = []
+        size = revision = 0
+        while self.unread and (size < most_bytes or self.unread[0][0] == revision):
+            revision, change = self.unread.popleft()
+            changes.append(change)
+            size += len(change)
+        self._unread_bytes -= size
+        return revision, changes
+
+
+class Feed:
+    """Reads the history once for all watchers.
+
+    Args:
+        node: runs a key-value machine; may stop and start meanwhile.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.revision = 0
+        """All changes up to this one were handed out."""
+        self._node = node
+        self._starting = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+        self._failure: Exception | None = None
+        self._users: list[Callable[[], None]] = []
+        self._of_keys: dict[bytes, list[Watcher]] = {}
+        self._of_ranges: list[Watcher] = []
+
+    @asynccontextmanager
+    async def use(self, wake: Callable[[], None]) -> AsyncIterator[None]:
+        """Run the feed; `wake` is called when it has failed."""
+        self._users.append(wake)
+        try:
+            async with self._starting:
+                if self._task is None:
+                    await self._skip()
+                    self._failure, self._task = None, asyncio.create_task(self._run())
+            yield
+        finally:
+            self._users.remove(wake)
+            if not self._users:
+                self._stop(None)
+
+    async def _skip(self) -> None:
+        """Go on from the newest revision; watchers read what is before it from the history."""
+        revision, _ = await known_revisions(self._node)
+        for watcher in [*self._of_ranges, *chain(*self._of_keys.values())]:
+            if not watcher.is_behind:
+                watcher.is_behind = watcher.was_skipped = True
+                watcher.revision = max(watcher.revision, self.revision + 1)
+                watcher.wake()
+        self.revision = revision
+
+    def _stop(self, failure: Exception | None) -> None:
+        task, self._task = self._task, None
+        self._failure = failure
+        if task is not None:
+            task.cancel()
+        for wake in self._users:
+            wake()
+
+    def check(self) -> None:
+        """Raise what the feed has failed with."""
+        if self._failure is not None:
+            raise self._failure
+
+    def close(self) -> None:
+        """End the feed, and with it what uses it."""
+        self._stop(NotRunningError("the server stops"))
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                with suppress(RevisionError):  # writes were faster
+                    async with aclosing(self._node.events(self.revision + 1)) as changes:
+                        async for revision, events in changes:
+                            if len(events) > _MANY_EVENTS:
+                                await self._hand_out_many(revision, events)
+                            else:
+                                self.revision = revision
+                                self._hand_out(events)
+                await self._skip()
+        except Exception as exc:
+            self._stop(exc)
+
+    async def _hand_out_many(self, revision: int, events: Sequence[Event]) -> None:
+        """Look up each watcher's changes; one that has many reads them from the history."""
+        keys, order = await asyncio.to_thread(_sorted_by_key, events)
+        watchers = [*self._of_ranges, *chain(*self._of_keys.values())]
+        encoded: defaultdict[int, dict[object, bytes]] = defaultdict(dict)
+        first, self.revision = self.revision + 1, revision
+        for watcher in watchers:
+            end = watcher.end or watcher.key + b"\0"
+            start = bisect_left(keys, watcher.key)
+            stop = len(keys) if watcher.end == b"\0" else bisect_left(keys, end)
+            if watcher.is_behind or watcher.revision > revision or stop <= start:
+                continue
+            if stop - start > _MANY_EVENTS:
+                watcher.is_behind, watcher.revision = True, max(watcher.revision, first)
+            else:
+                for at in sorted(order[start:stop]):
+                    watcher.receive(events[at], encoded[at])
+            watcher.wake()
+
+    def _hand_out(self, events: Sequence[Event]) -> None:
+        """Give events to their watchers, and wake each of these once."""
+        with_news: dict[Watcher, None] = {}
+        for event in events:
+            encoded: dict[object, bytes] = {}
+            watchers = self._of_keys.get(event.key, [])
+            if self._of_ranges:
+                key = event.key
+                watchers = watchers + [
+                    one for one in self._of_ranges if is_in_range(key, one.key, one.end)
+                ]
+            for watcher in watchers:
+                if watcher.receive(event, encoded):
+                    with_news[watcher] = None
+        for watcher in with_news:
+            watcher.wake()
+
+    def add(self, watcher: Watcher) -> None:
+        """Hand changes to a watcher from now on."""
+        watcher.is_behind = watcher.revision <= self.revision
+        watchers = self._of_ranges if watcher.end else self._of_keys.setdefault(watcher.key, [])
+        watchers.append(watcher)
+
+    def remove(self, watcher: Watcher) -> None:
+        """Forget a watcher."""
+        if watcher.end:
+            self._of_ranges.remove(watcher)
+            return
+        watchers = self._of_keys[watcher.key]
+        watchers.remove(watcher)
+        if not watchers:
+            del self._of_keys[watcher.key]
+
+    async def catch_up(self, watcher: Watcher) -> None:
+        """Let a watcher that is behind, and has read everything, read from the history.
+
+        Raises:
+            RevisionError: the history does not reach back so far.
+        """
+        start = watcher.revision
+        try:
+            pages = self._node.events(start, watcher.key, watcher.end, max_bytes=_UNREAD_BYTES)
+            async with aclosing(pages) as changes:
+                revision, events = await anext(changes)
+        except RevisionError:
+            now = await self._node.range(Range(watcher.key))
+            is_old = now.entries and now.entries[0].mod_revision < start
+            if watcher.end or not (is_old and watcher.was_skipped):
+                raise
+            revision, events = now.revision, []  # the key has not changed meanwhile
+
+        def encode() -> list[tuple[int, bytes]]:
+            return [(one.revision, watcher.encode(one)) for one in events if watcher.wants(one)]
+
+        watcher.keep(await asyncio.to_thread(encode) if len(events) > _MANY_EVENTS else encode())
+        watcher.revision = revision + 1
+        watcher.is_behind = watcher.revision <= self.revision
+
+    async def wait(self, watcher: Watcher, woken: asyncio.Event) -> None:
+        """Return when a watcher has something to read."""
+        while not watcher.unread:
+            self.check()
+            if watcher.is_behind:
+                await self.catch_up(watcher)
+            else:
+                woken.clear()
+                await woken.wait()
+
+
+def _sorted_by_key(events: Sequence[Event]) -> tuple[list[bytes], list[int]]:
+    """Return the keys in order, and the position of each among the events."""
+    keys = [event.key for event in events]
+    order = sorted(range(len(keys)), key=keys.__getitem__)
+    return [keys[at] for at in order], order

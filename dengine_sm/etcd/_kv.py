@@ -1,0 +1,259 @@
+"""etcd's requests as commands of the key-value machine, and its answers as etcd's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from dengine_sm.api import encode_long
+from dengine_sm.etcd._errors import error
+from dengine_sm.etcd.messages import pb
+from dengine_sm.kv import (
+    Compare,
+    Delete,
+    DeleteAnswer,
+    KeyValue,
+    Put,
+    PutAnswer,
+    Range,
+    RangeAnswer,
+    Transaction,
+    TransactionAnswer,
+)
+from dengine_sm.kv._commands import Operation
+from dengine_sm.kv._results import Answer
+from dengine_sm.rpc import RpcError, Status
+
+_MOST_OPERATIONS = 128
+"""In one list of a transaction."""
+_ORDERS = ("none", "ascend", "descend")
+_SORT_TARGETS = ("key", "version", "create", "mod", "value")
+_RELATIONS = ("=", ">", "<", "!=")
+_TARGETS = ("version", "create", "mod", "value", "lease")
+_OPERANDS = ("version", "create_revision", "mod_revision", "value", "lease")
+_PART_KEYS = 256
+_RESPONSE_FIELDS = {RangeAnswer: 1, PutAnswer: 2, DeleteAnswer: 3, TransactionAnswer: 4}
+"""Of `ResponseOp`."""
+
+
+# Requests
+
+
+def check_key(request: Any) -> None:
+    """Refuse a request without a key."""
+    if not request.key:
+        raise error("etcdserver: key is not provided")
+
+
+def _chosen(choices: tuple[str, ...], number: int, what: str) -> Any:
+    """Return what a number of an enumeration means; clients may send any."""
+    if 0 <= number < len(choices):
+        return choices[number]
+    raise error(f"etcdserver: invalid {what}")
+
+
+def range_of(request: Any) -> Range:
+    """Return a RangeRequest as the machine's."""
+    check_key(request)
+    return Range(
+        request.key,
+        request.range_end,
+        max(0, request.limit),
+        max(0, request.revision),
+        _chosen(_ORDERS, request.sort_order, "sort option"),
+        _chosen(_SORT_TARGETS, request.sort_target, "sort option"),
+        request.keys_only,
+        request.count_only,
+        max(0, request.min_mod_revision),
+        max(0, request.max_mod_revision),
+        max(0, request.min_create_revision),
+        max(0, request.max_create_revision),
+    )
+
+
+def streamed_range_of(request: Any) -> Range:
+    """Return the request of RangeStream, which etcd serves only in key order and unfiltered."""
+    wanted = range_of(request)
+    if wanted.sort_order != "none" and (wanted.sort_order, wanted.sort_target) != ("ascend", "key"):
+        raise RpcError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+    mod = wanted.min_mod_revision or wanted.max_mod_revision
+    if mod or wanted.min_create_revision or wanted.max_create_revision:
+        raise RpcError(Status.UNIMPLEMENTED, "RangeStream does not support revision filters")
+    return wanted
+
+
+def put_of(request: Any) -> Put:
+    """Return a PutRequest as the machine's."""
+    check_key(request)
+    if request.ignore_value and request.value:
+        raise error("etcdserver: value is provided")
+    if request.ignore_lease and request.lease:
+        raise error("etcdserver: lease is provided")
+    if request.lease < 0:
+        raise error("etcdserver: requested lease not found")
+    return Put(
+        request.key,
+        None if request.ignore_value else request.value,
+        lease=None if request.ignore_lease else request.lease,
+        returns_previous=request.prev_kv,
+    )
+
+
+def delete_of(request: Any) -> Delete:
+    """Return a DeleteRangeRequest as the machine's."""
+    check_key(request)
+    return Delete(request.key, request.range_end, request.prev_kv)
+
+
+def transaction_of(request: Any) -> Transaction:
+    """Return a TxnRequest as the machine's."""
+    if max(map(len, (request.compare, request.success, request.failure))) > _MOST_OPERATIONS:
+        raise error("etcdserver: too many operations in txn request")
+    return Transaction(
+        tuple(map(_compare_of, request.compare)),
+        tuple(map(_operation_of, request.success)),
+        tuple(map(_operation_of, request.failure)),
+    )
+
+
+def _compare_of(compare: Any) -> Compare:
+    check_key(compare)
+    return Compare(
+        compare.key,
+        _chosen(_TARGETS, compare.target, "comparison"),
+        _chosen(_RELATIONS, compare.result, "comparison"),
+        getattr(compare, _OPERANDS[compare.target]),
+        compare.range_end,
+    )
+
+
+def _operation_of(operation: Any) -> Operation:
+    match operation.WhichOneof("request"):
+        case "request_range":
+            return range_of(operation.request_range)
+        case "request_put":
+            return put_of(operation.request_put)
+        case "request_delete_range":
+            return delete_of(operation.request_delete_range)
+        case "request_txn":
+            return transaction_of(operation.request_txn)
+    raise error("etcdserver: key not found")
+
+
+# Answers
+
+
+def key_value(one: KeyValue | None) -> Any:
+    """Return a key as etcd's message; None for None."""
+    return None if one is None else _fill(pb.KeyValue(), one)
+
+
+def _fill(message: Any, one: KeyValue) -> Any:
+    message.key = one.key
+    message.value = one.value
+    message.create_revision = one.create_revision
+    message.mod_revision = one.mod_revision
+    message.version = one.version
+    if one.lease > 0:  # those of keys with a time to live of their own are private
+        message.lease = one.lease
+    return message
+
+
+def encode_entry(one: KeyValue | None) -> bytes:
+    """Return the `RangeResponse` for one key, encoded and without a header."""
+    if one is None:
+        return b""
+    response = pb.RangeResponse(count=1)
+    _fill(response.kvs.add(), one)
+    encoded: bytes = response.SerializeToString()
+    return encoded
+
+
+def _key_values(entries: Iterable[KeyValue]) -> list[Any]:
+    return [key_value(one) for one in entries]
+
+
+def range_response(answer: RangeAnswer, header: Any = None) -> Any:
+    """Return an answer as etcd's."""
+    return pb.RangeResponse(
+        header=header, kvs=_key_values(answer.entries), more=answer.more, count=answer.count
+    )
+
+
+def range_chunk(answer: RangeAnswer, header: Any = None) -> Any:
+    """Return an answer as a message of RangeStream."""
+    return pb.RangeStreamResponse(range_response=range_response(answer, header))
+
+
+def encode_range(response: Any, entries: list[KeyValue]) -> bytes:
+    """Return a `RangeResponse` with more entries, encoded; the list is empty afterwards."""
+    return encode_long(response, entries, lambda some: pb.RangeResponse(kvs=_key_values(some)))
+
+
+def put_response(answer: PutAnswer, header: Any = None) -> Any:
+    """Return an answer as etcd's."""
+    return pb.PutResponse(header=header, prev_kv=key_value(answer.previous))
+
+
+def delete_response(answer: DeleteAnswer, header: Any = None) -> Any:
+    """Return an answer as etcd's."""
+    return pb.DeleteRangeResponse(
+        header=header, deleted=answer.deleted, prev_kvs=_key_values(answer.previous)
+    )
+
+
+def transaction_response(answer: TransactionAnswer, header: Any = None) -> Any:
+    """Return an answer as etcd's. Inner headers have a revision at most."""
+    responses = []
+    for one in answer.answers:
+        inner = pb.ResponseHeader(revision=one.revision)
+        match one:
+            case RangeAnswer():
+                response = pb.ResponseOp(response_range=range_response(one, inner))
+            case PutAnswer():
+                response = pb.ResponseOp(response_put=put_response(one, inner))
+            case DeleteAnswer():
+                response = pb.ResponseOp(response_delete_range=delete_response(one, inner))
+            case TransactionAnswer():
+                response = pb.ResponseOp(
+                    response_txn=transaction_response(one, pb.ResponseHeader())
+                )
+        responses.append(response)
+    return pb.TxnResponse(header=header, succeeded=answer.succeeded, responses=responses)
+
+
+def encode_in_parts(answer: Answer, header: Any) -> list[bytes]:
+    """Return a long answer as etcd's, encoded. As one message it would be copied at each level."""
+    match answer:
+        case RangeAnswer():
+            rest = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
+            parts = [pb.RangeResponse(kvs=one).SerializeToString() for one in _cut(answer.entries)]
+        case DeleteAnswer():
+            rest = pb.DeleteRangeResponse(header=header, deleted=answer.deleted)
+            parts = [
+                pb.DeleteRangeResponse(prev_kvs=one).SerializeToString()
+                for one in _cut(answer.previous)
+            ]
+        case TransactionAnswer():
+            rest, parts = pb.TxnResponse(header=header, succeeded=answer.succeeded), []
+            for one in answer.answers:
+                revision = 0 if isinstance(one, TransactionAnswer) else one.revision
+                inner = encode_in_parts(one, pb.ResponseHeader(revision=revision))
+                parts += _as_field(3, _as_field(_RESPONSE_FIELDS[type(one)], inner))
+        case _:
+            assert isinstance(answer, PutAnswer)
+            rest, parts = put_response(answer, header), []
+    return [rest.SerializeToString(), *parts]
+
+
+def _cut(entries: Sequence[KeyValue]) -> Iterator[list[Any]]:
+    return (_key_values(entries[at : at + _PART_KEYS]) for at in range(0, len(entries), _PART_KEYS))
+
+
+def _as_field(number: int, parts: list[bytes]) -> list[bytes]:
+    """Put the tag and the length before an encoded message."""
+    head, size = bytearray([number << 3 | 2]), sum(map(len, parts))
+    while size > 0x7F:
+        head.append(size & 0x7F | 0x80)
+        size >>= 7
+    return [bytes([*head, size]), *parts]

@@ -1,0 +1,183 @@
+"""Long answers of etcd's calls: made one at a time, so that their memory is bounded."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from contextvars import ContextVar
+from itertools import pairwise
+from typing import Any
+
+import attrs
+
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.errors import RevisionError
+from dengine_sm.etcd._store import Store
+from dengine_sm.kv import Delete, DeleteAnswer, Put, Range, Transaction, TransactionAnswer
+from dengine_sm.kv._commands import Operation, is_in_range
+from dengine_sm.kv._reads import operations_in
+from dengine_sm.rpc import RpcError, Status
+
+Make = Callable[[int], Awaitable[bytes | None]]
+"""Returns an encoded answer; None if its keys and values have more bytes than it is given."""
+
+_EVENTUAL = ReadConsistency.EVENTUAL
+
+convert_answer: ContextVar[Callable[[bytes], bytes] | None] = ContextVar("convert", default=None)
+"""Gives a long answer the form in which it is sent, before the next one is made."""
+
+
+class LongAnswers:
+    """Two queues, so that answers of the usual size never wait for an oversized one.
+
+    Args:
+        usual_bytes: the most that an answer in the first queue has.
+        wait_for_room: returns when the last oversized answer is sent.
+    """
+
+    def __init__(self, usual_bytes: int, wait_for_room: Callable[[], Awaitable[None]]) -> None:
+        self._usual_bytes = usual_bytes
+        self._wait_for_room = wait_for_room
+        self._usual, self._oversized = asyncio.Lock(), asyncio.Lock()
+        self._making: set[asyncio.Task[Any]] = set()
+
+    async def make(self, make: Make, most_bytes: int) -> bytes | None:
+        """Return an answer of any size; None if it exceeds both `usual_bytes` and `most_bytes`."""
+        await self._usual.acquire()
+        answer = await self._finish(self._usual, make, self._usual_bytes)
+        if answer is None and most_bytes > self._usual_bytes:
+            return await self.make_oversized(make, most_bytes)
+        return answer
+
+    async def make_oversized(self, make: Make, most_bytes: int) -> bytes | None:
+        """Return an answer that is known to be large; None if it exceeds `most_bytes`."""
+        await self._oversized.acquire()
+        try:
+            await self._wait_for_room()
+        except BaseException:
+            self._oversized.release()
+            raise
+        return await self._finish(self._oversized, make, most_bytes)
+
+    async def _finish(self, lock: asyncio.Lock, make: Make, most_bytes: int) -> bytes | None:
+        """Make an answer and release the lock. Cancelling would not stop the threads."""
+
+        async def run() -> bytes | None:
+            try:
+                answer, convert = await make(most_bytes), convert_answer.get()
+                if answer is None or convert is None:
+                    return answer
+                return await asyncio.to_thread(convert, answer)
+            finally:
+                lock.release()
+
+        task = asyncio.create_task(run())
+        self._making.add(task)
+        task.add_done_callback(self._making.discard)
+        return await asyncio.shield(task)
+
+
+def _reads(branch: tuple[Operation, ...]) -> Iterator[Range]:
+    """Yield the keys that operations may return."""
+    for one in operations_in(Transaction((), branch)):
+        if isinstance(one, Range) and not one.count_only:
+            yield one
+        elif isinstance(one, Delete) and one.returns_previous:
+            yield Range(one.key, one.end)
+
+
+def repeats_keys(transaction: Transaction) -> bool:
+    """Tell whether ranges overlap, which lets an answer be many times as large as the store."""
+    return any(
+        is_in_range(second.key, first.key, first.end)
+        for branch in (transaction.success, transaction.failure)
+        for first, second in pairwise(
+            sorted(
+                (one for one in _reads(branch) if is_in_range(one.key, one.key, one.end)),
+                key=lambda one: one.key,
+            )
+        )
+    )
+
+
+async def transact_and_read(
+    store: Store, transaction: Transaction, most_bytes: int
+) -> TransactionAnswer | None:
+    """Execute a transaction that returns more than the result of a log entry can hold.
+
+    It is logged without its reads, which are then answered from the history.
+
+    Returns:
+        None, with nothing written, if the reads exceed `most_bytes` or none can be dropped.
+    """
+    logged = _without_reads(transaction)
+    if logged == transaction:
+        return None
+    for branch in (transaction.success, transaction.failure):
+        left = most_bytes
+        for wanted in _reads(branch):
+            with suppress(RevisionError):  # the log tells that, if this branch is taken
+                found = await store.node.range(wanted, max_bytes=left)
+                if found.more and not found.entries:
+                    return None
+                left -= sum(len(one.key) + len(one.value) for one in found.entries)
+                del found
+    answer = await store.transact(*logged.success, compares=logged.compares, failure=logged.failure)
+    try:
+        whole: TransactionAnswer = await _with_reads(
+            store, transaction, logged, answer, answer.revision
+        )
+    except RevisionError as exc:
+        text = "the request is committed, but the keys that it returns were compacted meanwhile"
+        raise RpcError(Status.INTERNAL, text) from exc
+    return whole
+
+
+def _writes(operation: Operation) -> bool:
+    inner = operations_in(Transaction((), (operation,)))
+    return any(isinstance(one, Put | Delete) for one in inner)
+
+
+def _without_reads(
+    transaction: Transaction, writes_before: bool = False, writes_after: bool = False
+) -> Transaction:
+    """Drop the reads that the history can answer: it has no state from between two writes."""
+
+    def branch(operations: tuple[Operation, ...]) -> Iterator[Operation]:
+        writes = [*map(_writes, operations)]
+        for at, one in enumerate(operations):
+            before = writes_before or any(writes[:at])
+            after = writes_after or any(writes[at + 1 :])
+            match one:
+                case Transaction():
+                    yield _without_reads(one, before, after)
+                case Range() if not (before and after):
+                    yield attrs.evolve(one, count_only=True)
+                case Delete() if not before:
+                    yield attrs.evolve(one, returns_previous=False)
+                case _:
+                    yield one
+
+    success, failure = branch(transaction.success), branch(transaction.failure)
+    return Transaction(transaction.compares, tuple(success), tuple(failure))
+
+
+async def _with_reads(store: Store, wanted: Any, logged: Any, answer: Any, revision: int) -> Any:
+    """Return the answer to an operation, given that to what was logged in its place."""
+    if wanted == logged:
+        return answer
+    if isinstance(answer, TransactionAnswer):
+        taken = [one.success if answer.succeeded else one.failure for one in (wanted, logged)]
+        inner = zip(taken[0], taken[1], answer.answers, strict=True)
+        answers = [await _with_reads(store, *one, revision) for one in inner]
+        return attrs.evolve(answer, answers=tuple(answers))
+    if isinstance(answer, DeleteAnswer):
+        if not answer.deleted:
+            return answer
+        before = Range(wanted.key, wanted.end, revision=revision - 1)
+        found = await store.node.range(before, consistency=_EVENTUAL)
+        return attrs.evolve(answer, previous=found.entries)
+    seen = attrs.evolve(wanted, revision=wanted.revision or answer.revision)
+    found = await store.node.range(seen, consistency=_EVENTUAL)
+    return attrs.evolve(found, revision=answer.revision)

@@ -1,0 +1,173 @@
+"""etcd's services Lock and Election.
+
+Callers queue up under a prefix. The key that was created first has the lock, or leads; the others
+wait until the one before theirs is deleted.
+"""
+
+# ruff: noqa: N802 - the names are those of the calls
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from typing import Any
+
+from dengine_sm.errors import RevisionError
+from dengine_sm.etcd._access import check_again
+from dengine_sm.etcd._errors import error
+from dengine_sm.etcd._feed import Watcher
+from dengine_sm.etcd._kv import check_key, key_value
+from dengine_sm.etcd._store import Store
+from dengine_sm.etcd.messages import pb
+from dengine_sm.kv import (
+    Compare,
+    Delete,
+    GrantLease,
+    KeyValue,
+    Put,
+    PutAnswer,
+    Range,
+    RangeAnswer,
+)
+from dengine_sm.kv._state import end_of_prefix
+
+_DEFAULT_TTL_MS = 60_000
+
+
+class Recipes:
+    """Answers the calls of Lock and Election."""
+
+    _store: Store
+
+    async def _join(self, name: bytes, lease: int, value: bytes) -> tuple[KeyValue, int]:
+        """Queue up, unless this lease has; return the key as it was created or found, and lease."""
+        if lease <= 0:
+            lease = secrets.randbits(62) + 1
+            await self._store.execute(GrantLease(_DEFAULT_TTL_MS, lease))
+        key = b"%s/%x" % (name, lease)
+        answer = await self._store.transact(
+            Put(key, value, lease=lease),
+            compares=(Compare(key, "create", "=", 0),),
+            failure=(Range(key),),
+        )
+        match answer.answers[0]:
+            case RangeAnswer(entries=(found,)):
+                return found, lease
+            case PutAnswer(revision):
+                return KeyValue(key, value, revision, revision, 1, lease), lease
+        raise AssertionError(answer)
+
+    async def _wait_for_turn(self, name: bytes, mine: KeyValue) -> int:
+        """Return the store's revision when no older key is left; take ours back if cancelled."""
+        woken = asyncio.Event()
+        try:
+            async with self._store.feed.use(woken.set):
+                while True:
+                    older = await self._store.first_created(name + b"/", mine.create_revision)
+                    if not older.entries:
+                        break
+                    key, since = older.entries[0].key, older.revision + 1
+                    await self._wait_changed(key, b"", since, woken, puts=False)
+            if (checking := check_again.get()()) is not None:
+                await checking
+            now = await self._store.node.range(Range(mine.key))
+            if not now.entries:
+                raise error("mutex: session is expired")
+        except BaseException:
+            await asyncio.shield(self._store.execute(Delete(mine.key)))
+            raise
+        return now.revision
+
+    async def _wait_changed(
+        self, key: bytes, end: bytes, revision: int, woken: asyncio.Event, *, puts: bool
+    ) -> None:
+        """Return when something in a range was deleted, or put if `puts`."""
+        feed = self._store.feed
+        watcher = Watcher(key, end, revision, woken.set, puts=puts)
+        feed.add(watcher)
+        try:
+            await feed.wait(watcher, woken)
+        except RevisionError:
+            pass  # compacted meanwhile: the caller looks again
+        finally:
+            feed.remove(watcher)
+
+    # Lock
+
+    async def Lock(self, request: Any) -> Any:
+        """Return when the lock is held."""
+        mine, _ = await self._join(request.name, request.lease, b"")
+        revision = await self._wait_for_turn(request.name, mine)
+        return pb.LockResponse(header=self._store.header(revision), key=mine.key)
+
+    async def Unlock(self, request: Any) -> Any:
+        """Release a lock."""
+        check_key(request)
+        answer = await self._store.transact(Delete(request.key))
+        return pb.UnlockResponse(header=self._store.header(answer.revision))
+
+    # Election
+
+    async def Campaign(self, request: Any) -> Any:
+        """Return when the caller leads."""
+        mine, lease = await self._join(request.name, request.lease, request.value)
+        leader = pb.LeaderKey(
+            name=request.name, key=mine.key, rev=mine.create_revision, lease=lease
+        )
+        if mine.value != request.value:
+            await self._proclaim(leader, request.value)
+        revision = await self._wait_for_turn(request.name, mine)
+        return pb.CampaignResponse(header=self._store.header(revision), leader=leader)
+
+    async def _proclaim(self, leader: Any, value: bytes) -> int:
+        answer = await self._store.transact(
+            Put(leader.key, value, lease=leader.lease),
+            compares=(Compare(leader.key, "create", "=", leader.rev),),
+        )
+        if not answer.succeeded:
+            raise error("election: not leader")
+        return answer.revision
+
+    async def Proclaim(self, request: Any) -> Any:
+        """Change what the leader says."""
+        _check_leader(request)
+        revision = await self._proclaim(request.leader, request.value)
+        return pb.ProclaimResponse(header=self._store.header(revision))
+
+    async def Leader(self, request: Any) -> Any:
+        """Return the leader's key."""
+        found = await self._store.first_created(request.name + b"/")
+        if not found.entries:
+            raise error("election: no leader")
+        header = self._store.header(found.revision)
+        return pb.LeaderResponse(header=header, kv=key_value(found.entries[0]))
+
+    async def Observe(self, call: Any) -> None:
+        """Tell the leader's key whenever it is another one, or has another value."""
+        woken = asyncio.Event()
+        async for request in call:
+            prefix, seen = request.name + b"/", 0
+            async with self._store.feed.use(woken.set):
+                while True:
+                    found = await self._store.first_created(prefix)
+                    for one in found.entries:
+                        if one.mod_revision != seen:
+                            header = self._store.header(found.revision)
+                            await call.send(pb.LeaderResponse(header=header, kv=key_value(one)))
+                            seen = one.mod_revision
+                    end, since = end_of_prefix(prefix), found.revision + 1
+                    await self._wait_changed(prefix, end, since, woken, puts=True)
+
+    async def Resign(self, request: Any) -> Any:
+        """Let the next one lead."""
+        _check_leader(request)
+        key, revision = request.leader.key, request.leader.rev
+        answer = await self._store.transact(
+            Delete(key), compares=(Compare(key, "create", "=", revision),)
+        )
+        return pb.ResignResponse(header=self._store.header(answer.revision))
+
+
+def _check_leader(request: Any) -> None:
+    if not request.HasField("leader"):
+        raise error('"leader" field must be provided')

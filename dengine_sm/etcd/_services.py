@@ -1,0 +1,467 @@
+"""etcd's services. A method has the name of its call, and takes and returns etcd's messages."""
+
+# ruff: noqa: N802 - the names are those of the calls
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+import zlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import attrs
+from google.protobuf.text_format import MessageToString
+
+from dengine_sm.contract import ApplyResult, ReadConsistency
+from dengine_sm.etcd._auth import Auth, Logins
+from dengine_sm.etcd._errors import error, rejection
+from dengine_sm.etcd._kv import (
+    delete_of,
+    delete_response,
+    encode_entry,
+    encode_in_parts,
+    encode_range,
+    put_of,
+    put_response,
+    range_chunk,
+    range_of,
+    range_response,
+    streamed_range_of,
+    transaction_of,
+    transaction_response,
+)
+from dengine_sm.etcd._large_responses import LongAnswers, repeats_keys, transact_and_read
+from dengine_sm.etcd._recipes import Recipes
+from dengine_sm.etcd._snapshot import snapshot
+from dengine_sm.etcd._store import Store, number_of, value_of
+from dengine_sm.etcd._watch import WatchStream
+from dengine_sm.etcd.messages import pb
+from dengine_sm.kv import (
+    Compact,
+    DeleteAnswer,
+    GrantLease,
+    KeepAlive,
+    LeaseAnswer,
+    PutAnswer,
+    Range,
+    RangeAnswer,
+    RevokeLease,
+    Transaction,
+    TransactionAnswer,
+    decode_answer,
+    revision_of,
+)
+from dengine_sm.kv._commands import encode_put
+from dengine_sm.kv._reads import operations_in
+from dengine_sm.kv._results import TOO_LARGE, Answer
+from dengine_sm.node import Node
+from dengine_sm.node._internal import read_barrier
+from dengine_sm.rpc import Later, RpcError, Status
+
+VERSION = "3.7.0"
+"""The etcd whose behaviour ours has; clients choose by it what they use."""
+_SHORT_RANGE_BYTES = 64 << 10
+_TRANSACTION_BYTES = 32 << 20
+"""A transaction that writes may return so much, so one that only reads may, too."""
+_CHUNK_BYTES = 1 << 20
+"""Of a streamed range, in one message."""
+_PIECE_BYTES = 256 << 10
+"""Of a snapshot, in one message."""
+_LONGEST_TTL_S = 9_000_000_000
+_SHORTEST_TTL_S = 2
+_MEMBERS_S = 1.0
+"""For the log to name the nodes, if it has done so before."""
+_EVENTUAL = ReadConsistency.EVENTUAL
+
+
+def consistency_of(is_serializable: bool) -> ReadConsistency:
+    """Return the consistency of a read, given whether it may be stale."""
+    return _EVENTUAL if is_serializable else ReadConsistency.LINEARIZABLE
+
+
+class Etcd(Recipes, Auth):
+    """Answers etcd's calls from a node.
+
+    Args:
+        node: runs a key-value machine; may stop and start meanwhile.
+        logins: checks passwords.
+        max_answer_bytes: above which an answer is oversized; those are sent one at a time.
+        wait_for_room: returns when an oversized answer can be sent.
+        max_range_bytes: of the keys and values in an oversized answer; more is refused.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        logins: Logins,
+        max_answer_bytes: int,
+        wait_for_room: Callable[[], Awaitable[None]],
+        max_range_bytes: int = 1 << 30,
+    ) -> None:
+        self._long = LongAnswers(max_answer_bytes, wait_for_room)
+        self._max_answer_bytes = max_answer_bytes
+        self._max_range_bytes = max(max_range_bytes, max_answer_bytes)
+        self._hashing = asyncio.Lock()
+        self._logins = logins
+        self._node = node
+        self._store = Store(node)
+        self.feed = self._store.feed
+        """Other services watch keys through it, too."""
+        self.space = self._store.space
+        """Other services obey its quota, too."""
+        self._url = ""
+        self._nodes: Sequence[Mapping[str, Any]] = ()
+        """As the shared log named them last."""
+
+    def announce(self, address: str, *, is_encrypted: bool) -> None:
+        """Set where clients reach this node."""
+        self._url = f"http{'s' * is_encrypted}://{address}"
+        self._store.member_id = self.space.member_id = number_of(address)
+
+    # KV
+
+    def Range(self, request: Any) -> Any:
+        """Read keys; one key without options at once."""
+        key, is_eventual = request.key, request.serializable
+        consistency = ReadConsistency.EVENTUAL if is_eventual else ReadConsistency.LINEARIZABLE
+        if key and len(request.ListFields()) == 1 + is_eventual:
+            found = self._node.entry_at_once(key, consistency)
+            if found is not None:
+                revision, entry = found
+                return self._store.encoded_header(revision) + encode_entry(entry)
+            if not is_eventual:
+                return self._entry_after_barrier(request)
+        return self._range(request, consistency)
+
+    async def _entry_after_barrier(self, request: Any) -> Any:
+        """Read one key in a cluster; a thread would take longer than the barrier."""
+        await read_barrier(self._node)
+        found = self._node.entry_at_once(request.key, ReadConsistency.EVENTUAL)
+        if found is None:
+            return await self._range(request, ReadConsistency.EVENTUAL)
+        return self._store.encoded_header(found[0]) + encode_entry(found[1])
+
+    async def _range(self, request: Any, consistency: ReadConsistency) -> Any:
+        wanted = range_of(request)
+
+        async def read(max_bytes: int) -> RangeAnswer | None:
+            answer = await self._node.range(wanted, max_bytes=max_bytes, consistency=consistency)
+            return None if answer.more and not answer.entries else answer
+
+        answer = await read(_SHORT_RANGE_BYTES)
+        if answer is not None:
+            return range_response(answer, self._store.header(answer.revision))
+
+        async def encode(max_bytes: int) -> bytes | None:
+            answer = await read(max_bytes)
+            if answer is None:
+                return None
+            header = self._store.header(answer.revision)
+            response = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
+            entries = [*answer.entries]
+            del answer  # see `encode_long`
+            return await asyncio.to_thread(encode_range, response, entries)
+
+        encoded = await self._long.make(encode, most := self._max_range_bytes)
+        if encoded is None:
+            advice = "lower the limit" if wanted.limit else "set a limit"
+            text = f"the range has more than {most} bytes: {advice}, or raise max_range_bytes"
+            raise RpcError(Status.RESOURCE_EXHAUSTED, text)
+        return encoded
+
+    async def RangeStream(self, call: Any) -> None:
+        """Send a range of any size in chunks, all as of one revision."""
+        request = await anext(call, pb.RangeRequest())
+        wanted, consistency = streamed_range_of(request), consistency_of(request.serializable)
+        count, more = 0, False
+        if wanted.count_only:
+            page = await self._node.range(wanted, consistency=consistency)
+        else:
+            page = await self._node.range_page(wanted, _CHUNK_BYTES, consistency=consistency)
+        revision = page.revision
+        rest = attrs.evolve(wanted, revision=wanted.revision or revision)
+        while True:
+            count += page.count
+            if not page.more:
+                break
+            rest = attrs.evolve(rest, key=page.entries[-1].key + b"\0")
+            if more := count == wanted.limit:
+                uncounted = attrs.evolve(rest, count_only=True)
+                count += (await self._node.range(uncounted, consistency=_EVENTUAL)).count
+                break
+            await call.send(range_chunk(RangeAnswer(0, 0, False, page.entries)))
+            rest = attrs.evolve(rest, limit=wanted.limit and wanted.limit - count)
+            page = await self._node.range_page(rest, _CHUNK_BYTES, consistency=_EVENTUAL)
+        last = RangeAnswer(revision, count, more, page.entries)
+        await call.send(range_chunk(last, self._store.header(revision)))
+
+    def Put(self, request: Any) -> Any:
+        """Write a key."""
+        key = request.key
+        has_options = (
+            request.lease or request.prev_kv or request.ignore_value or request.ignore_lease
+        )
+        if key and not has_options:
+            if self.space.is_limited:
+                self.space.admit(request.ByteSize())
+            return Later(self._node.submit(encode_put(key, request.value)), self._answer_put)
+        return self._put(put_of(request))
+
+    def _answer_put(self, done: asyncio.Future[ApplyResult]) -> bytes:
+        return self._store.encoded_header(revision_of(value_of(done.result())))
+
+    async def _put(self, command: Any) -> Any:
+        try:
+            (answer,) = (await self._store.transact(command)).answers
+        except RpcError as exc:
+            # If key and lease are missing, etcd tells the lease, unlike in a transaction.
+            is_missing = exc.status in (Status.NOT_FOUND, Status.INVALID_ARGUMENT)
+            if not (is_missing and command.lease) or await self._node.lease(command.lease):
+                raise
+            raise error("etcdserver: requested lease not found") from exc
+        assert isinstance(answer, PutAnswer)
+        return put_response(answer, self._store.header(answer.revision))
+
+    async def DeleteRange(self, request: Any) -> Any:
+        """Delete keys."""
+        delete = delete_of(request)
+        try:
+            (answer,) = (await self._store.transact(delete)).answers
+        except RpcError as exc:
+            return await self._transact_large(exc, Transaction((), (delete,)), is_delete=True)
+        assert isinstance(answer, DeleteAnswer)
+        return delete_response(answer, self._store.header(answer.revision))
+
+    async def _transact_large(
+        self, refusal: RpcError, transaction: Transaction, *, is_delete: bool = False
+    ) -> bytes:
+        """Execute a transaction that the log refused for the size of its answer; else raise."""
+        if refusal.message != rejection(TOO_LARGE).message or repeats_keys(transaction):
+            raise refusal
+
+        async def encode(max_bytes: int) -> bytes | None:
+            answer = await transact_and_read(self._store, transaction, max_bytes)
+            if answer is None:
+                return None
+            return await self._encode(answer.answers[0] if is_delete else answer)
+
+        if encoded := await self._long.make_oversized(encode, self._max_range_bytes):
+            return encoded
+        raise refusal
+
+    async def _encode(self, answer: Answer) -> bytes:
+        """Encode a long answer in a thread."""
+        header = self._store.header(answer.revision)
+        return await asyncio.to_thread(lambda: b"".join(encode_in_parts(answer, header)))
+
+    async def Txn(self, request: Any) -> Any:
+        """Execute a transaction; one that only reads bypasses the log."""
+        transaction = transaction_of(request)
+        if all(isinstance(one, Range) for one in operations_in(transaction)):
+            operations = [*request.success, *request.failure]
+            is_eventual = {one.request_range.serializable for one in operations} == {True}
+            with suppress(NotImplementedError):
+                return await self._read_transaction(transaction, consistency_of(is_eventual))
+        try:
+            answer = decode_answer(await self._store.execute(transaction))
+        except RpcError as exc:
+            return await self._transact_large(exc, transaction)
+        assert isinstance(answer, TransactionAnswer)
+        return transaction_response(answer, self._store.header(answer.revision))
+
+    async def _read_transaction(
+        self, transaction: Transaction, consistency: ReadConsistency
+    ) -> Any:
+        read = partial(self._node.read_transaction, transaction, consistency=consistency)
+        if answer := await read(_SHORT_RANGE_BYTES):
+            return transaction_response(answer, self._store.header(answer.revision))
+
+        async def encode(max_bytes: int) -> bytes | None:
+            answer = await read(max_bytes)
+            return None if answer is None else await self._encode(answer)
+
+        most = self._max_answer_bytes if repeats_keys(transaction) else self._max_range_bytes
+        if encoded := await self._long.make(encode, max(most, _TRANSACTION_BYTES)):
+            return encoded
+        raise rejection(TOO_LARGE)
+
+    async def Compact(self, request: Any) -> Any:
+        """Forget the history before a revision."""
+        revision = revision_of(await self._store.execute(Compact(max(0, request.revision))))
+        return pb.CompactionResponse(header=self._store.header(revision))
+
+    # Watch
+
+    async def Watch(self, call: Any) -> None:
+        """Tell changes, on as many watches as the client asks for."""
+        woken = asyncio.Event()
+        async with self._store.feed.use(woken.set):
+            await WatchStream(call, self._store, woken).run()
+
+    # Lease
+
+    async def _change_lease(self, command: GrantLease | KeepAlive | RevokeLease) -> LeaseAnswer:
+        answer = decode_answer(await self._store.execute(command))
+        assert isinstance(answer, LeaseAnswer)
+        return answer
+
+    async def LeaseGrant(self, request: Any) -> Any:
+        """Create a lease."""
+        if request.TTL > _LONGEST_TTL_S:
+            raise error("etcdserver: too large lease TTL")
+        # By chance: a number that comes again could be taken for the lease that had it before.
+        lease = request.ID or secrets.randbits(62) + 1
+        ttl_ms = max(_SHORTEST_TTL_S, request.TTL) * 1000
+        answer = await self._change_lease(GrantLease(ttl_ms, lease))
+        header = self._store.header(answer.revision)
+        return pb.LeaseGrantResponse(header=header, ID=answer.lease, TTL=answer.ttl_ms // 1000)
+
+    async def LeaseRevoke(self, request: Any) -> Any:
+        """End a lease."""
+        if request.ID <= 0:
+            raise error("etcdserver: requested lease not found")
+        answer = await self._change_lease(RevokeLease(request.ID))
+        return pb.LeaseRevokeResponse(header=self._store.header(answer.revision))
+
+    async def LeaseKeepAlive(self, call: Any) -> None:
+        """Renew leases as long as the client asks for it."""
+        async for request in call:
+            try:
+                if request.ID <= 0:
+                    raise error("etcdserver: requested lease not found")
+                answer = await self._change_lease(KeepAlive(request.ID))
+                header, ttl_s = self._store.header(answer.revision), answer.ttl_ms // 1000
+            except RpcError as exc:
+                if exc.status is not Status.NOT_FOUND:
+                    raise
+                header, ttl_s = await self._store.header_now(), 0
+            await call.send(pb.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s))
+
+    async def LeaseTimeToLive(self, request: Any) -> Any:
+        """Describe a lease."""
+        lease = await self._node.lease(request.ID) if request.ID > 0 else None
+        header = await self._store.header_now()
+        if lease is None:
+            return pb.LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=-1)
+        return pb.LeaseTimeToLiveResponse(
+            header=header,
+            ID=lease.lease,
+            TTL=lease.remaining_ms // 1000,
+            grantedTTL=lease.ttl_ms // 1000,
+            keys=lease.keys if request.keys else (),
+        )
+
+    async def LeaseLeases(self, _: Any) -> Any:
+        """List leases."""
+        leases = [pb.LeaseStatus(ID=lease) for lease in await self._node.leases()]
+        return pb.LeaseLeasesResponse(header=await self._store.header_now(), leases=leases)
+
+    # Cluster
+
+    async def _members(self) -> list[Any]:
+        """Return all nodes, with addresses that clients can use, in the same order on each."""
+        scheme, _, address = self._url.partition("://")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_MEMBERS_S if self._nodes else None):
+                self._nodes = (await self._node.describe_log() or {}).get("nodes", self._nodes)
+        names = {one["address"]: one.get("node") for one in self._nodes if one.get("address")}
+        names.setdefault(address, self._node.config.node.name)
+        return [
+            pb.Member(ID=number_of(where), name=names[where], peerURLs=[url], clientURLs=[url])
+            for where in sorted(names)
+            for url in [f"{scheme}://{where}"]
+        ]
+
+    async def MemberList(self, _: Any) -> Any:
+        """Name all nodes."""
+        members = await self._members()
+        return pb.MemberListResponse(header=await self._store.local_header(), members=members)
+
+    # Maintenance
+
+    async def Status(self, _: Any) -> Any:
+        """Describe this node. Each node takes writes; all name the same one as the leader."""
+        leader = (await self._members())[0].ID
+        status = self._node.status()
+        size = max(1, self._node.state_bytes())  # `etcdctl` divides by it
+        header = await self._store.local_header()
+        errors = ["etcdserver: no leader"] if status.outage else []
+        errors += [
+            MessageToString(pb.AlarmMember(memberID=member, alarm=kind), as_one_line=True)
+            for member, kind in self.space.alarms()
+        ]
+        return pb.StatusResponse(
+            header=header,
+            version=VERSION,
+            storageVersion=VERSION,
+            dbSize=size,
+            dbSizeInUse=size,
+            dbSizeQuota=self.space.quota_bytes,
+            errors=errors,
+            leader=0 if status.outage else leader,
+            raftIndex=status.commit_index,
+            raftTerm=header.raft_term,
+            raftAppliedIndex=status.last_applied.index,
+        )
+
+    async def Alarm(self, request: Any) -> Any:
+        """List, raise or disarm the alarms of this node; they end with the process."""
+        one = request.memberID, request.alarm
+        found = []
+        if request.action == pb.AlarmRequest.GET:
+            found = [alarm for alarm in self.space.alarms() if request.alarm in (0, alarm[1])]
+        elif request.action == pb.AlarmRequest.DEACTIVATE:
+            found = [one] if self.space.deactivate(*one) else []
+        elif request.alarm:
+            self.space.activate(*one)
+            found = [one]
+        alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in found]
+        return pb.AlarmResponse(header=await self._store.local_header(), alarms=alarms)
+
+    async def Defragment(self, _: Any) -> Any:
+        """Give unused disk space back. etcd sends no header here either."""
+        await self._node.defragment()
+        return pb.DefragmentResponse()
+
+    async def Hash(self, _: Any) -> Any:
+        """Return a checksum of all keys, which is the same on all nodes."""
+        answer = await self.HashKV(pb.HashKVRequest())
+        return pb.HashResponse(header=answer.header, hash=answer.hash)
+
+    async def HashKV(self, request: Any) -> Any:
+        """Return a checksum of all keys as of a revision."""
+        everything = Range(b"\0", b"\0", revision=max(0, request.revision))
+        async with self._hashing:
+            answer = await self._node.range(everything)
+            revision, entries = answer.revision, [*answer.entries]
+            del answer  # see `encode_long`
+            data = await asyncio.to_thread(encode_range, pb.RangeResponse(), entries)
+        _, compacted = await self._node.revisions()
+        return pb.HashKVResponse(
+            header=self._store.header(revision),
+            hash=zlib.crc32(data, 1),  # 0 would look like no answer
+            compact_revision=compacted,
+            hash_revision=request.revision or revision,
+        )
+
+    async def Snapshot(self, call: Any) -> None:
+        """Send the store as a database of etcd, and its checksum."""
+        async for _ in call:
+            applied = self._node.last_applied
+            answer = await self._node.range(Range(b"\0", b"\0"))
+            leases = [await self._node.lease(lease) for lease in await self._node.leases()]
+            known = [lease for lease in leases if lease is not None]
+            data = await asyncio.to_thread(
+                snapshot, answer.entries, known, answer.revision, applied.index, applied.term
+            )
+            header = self._store.header(answer.revision)
+            pieces = [data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES)]
+            left = len(data)
+            for piece in [*pieces, hashlib.sha256(data).digest()]:
+                left = max(0, left - len(piece))
+                response = pb.SnapshotResponse(header=header, remaining_bytes=left, blob=piece)
+                await call.send(response)

@@ -1,0 +1,111 @@
+"""The quota and the alarms: refuses writes that add data while space is short."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import time
+
+from dengine_sm.errors import CommitLogError
+from dengine_sm.kv import CompareAndSwap, GrantLease, InSession, Put, Transaction
+from dengine_sm.kv._commands import Command
+from dengine_sm.kv._reads import operations_in
+from dengine_sm.node import Node
+from dengine_sm.rpc import RpcError, Status
+
+NOSPACE = 1
+"""The number of the alarm in etcd's `AlarmType`."""
+NO_SPACE_TEXT = "etcdserver: mvcc: database space exceeded"
+_MEASURE_S = 1.0
+_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+
+logger = logging.getLogger("dengine_sm.server")
+
+
+def is_disk_full(problem: BaseException | None) -> bool:
+    """Tell whether the log refused a command because its disk is full."""
+    if not isinstance(problem, CommitLogError):
+        return False
+    while problem is not None and getattr(problem, "errno", None) not in _FULL:
+        problem = problem.__cause__
+    return problem is not None
+
+
+def adds_data(command: Command) -> bool:
+    """Tell whether a command can enlarge the store; as in etcd, either branch counts."""
+    match command:
+        case InSession():
+            return adds_data(command.command)
+        case Transaction():
+            return any(isinstance(one, Put) for one in operations_in(command))
+        case CompareAndSwap():
+            return command.new is not None
+    return isinstance(command, Put | GrantLease)
+
+
+class Space:
+    """Keeps the alarms of one node, and enforces its `[server] quota_bytes`.
+
+    Args:
+        node: may stop and start meanwhile.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.quota_bytes = node.config.server.quota_bytes
+        self.member_id = 0
+        self.is_limited = self.quota_bytes > 0
+        """Whether writes have to call `admit`."""
+        self._node = node
+        self._raised: dict[tuple[int, int], None] = {}
+        self._full_at: int | None = None
+        """The applied index when the disk last refused a write."""
+        self._room_bytes = 0
+        self._measured_s = 0.0
+
+    def admit(self, size_bytes: int) -> None:
+        """Count a write that adds data.
+
+        Raises:
+            RpcError: the alarm NOSPACE is active, or this write has raised it.
+        """
+        if any(kind == NOSPACE for _, kind in self._raised):
+            raise RpcError(Status.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
+        self._room_bytes -= size_bytes
+        if self._room_bytes >= 0 and time.monotonic() < self._measured_s + _MEASURE_S:
+            return
+        used, self._measured_s = self._node.state_bytes(), time.monotonic()
+        room = self.quota_bytes - used - size_bytes
+        self._room_bytes = room // 8  # the state grows by more than the size of a request
+        if self.quota_bytes and room < 0:
+            logger.error(
+                "writes are refused: the state has %d bytes, and quota_bytes is %d; delete keys, "
+                "compact and defragment, then run 'etcdctl alarm disarm' or restart the node",
+                used,
+                self.quota_bytes,
+            )
+            self.activate(self.member_id, NOSPACE)
+            raise RpcError(Status.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
+
+    def note(self, problem: Exception) -> None:
+        """Report NOSPACE until the next commit, if a call failed because the disk is full."""
+        if is_disk_full(problem):
+            self._full_at = self._node.last_applied.index
+
+    def alarms(self) -> list[tuple[int, int]]:
+        """Return member id and type of each active alarm."""
+        is_full = self._full_at == self._node.last_applied.index
+        return [*self._raised | ({(self.member_id, NOSPACE): None} if is_full else {})]
+
+    def activate(self, member_id: int, kind: int) -> None:
+        """Raise an alarm."""
+        self._raised[member_id, kind] = None
+        self.is_limited |= kind == NOSPACE
+
+    def deactivate(self, member_id: int, kind: int) -> bool:
+        """Disarm an alarm, and tell whether it was active."""
+        was_active = (member_id, kind) in self.alarms()
+        self._raised.pop((member_id, kind), None)
+        if (member_id, kind) == (self.member_id, NOSPACE):
+            self._full_at = None
+        self.is_limited = self.quota_bytes > 0 or any(one == NOSPACE for _, one in self._raised)
+        return was_active

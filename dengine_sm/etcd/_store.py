@@ -1,0 +1,121 @@
+"""The node as etcd's services see it."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+from dengine_sm.contract import ApplyResult
+from dengine_sm.etcd._errors import error, rejection
+from dengine_sm.etcd._feed import Feed
+from dengine_sm.etcd._space import Space, adds_data
+from dengine_sm.etcd.messages import pb
+from dengine_sm.kv import (
+    Change,
+    Range,
+    RangeAnswer,
+    Transaction,
+    TransactionAnswer,
+    decode_answer,
+    encode_command,
+)
+from dengine_sm.kv._commands import Operation
+from dengine_sm.kv._state import end_of_prefix
+from dengine_sm.node import Node
+from dengine_sm.node._internal import local_revisions
+
+
+def number_of(text: str) -> int:
+    """Return an id that is the same on all nodes."""
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") | 1
+
+
+def value_of(result: ApplyResult) -> bytes | None:
+    """Return the value of a result.
+
+    Raises:
+        RpcError: the machine rejected the command.
+    """
+    if not result.succeeded:
+        raise rejection(result.value)
+    return result.value
+
+
+class Store:
+    """Executes commands, and knows what headers say.
+
+    Args:
+        node: runs a key-value machine; may stop and start meanwhile.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.feed = Feed(node)
+        self.space = Space(node)
+        self.member_id = 0
+        self._answer = pb.PutResponse()
+        """Has only a header, and is used again and again, which takes a third of the time."""
+        self._answer_header = self._answer.header
+
+    def header(self, revision: int) -> Any:
+        """Return the header of an answer at a revision."""
+        return self._fill(pb.ResponseHeader(), revision)
+
+    def _fill(self, header: Any, revision: int) -> Any:
+        header.cluster_id = self.node.cluster_id
+        header.member_id = self.member_id
+        header.revision = revision
+        header.raft_term = self.node.last_applied.term or 1
+        return header
+
+    def encoded_header(self, revision: int) -> bytes:
+        """Return the header as a part of any answer: all have it as their first field."""
+        self._fill(self._answer_header, revision)
+        encoded: bytes = self._answer.SerializeToString()
+        return encoded
+
+    async def header_now(self) -> Any:
+        """Return the header of an answer that has no revision of its own."""
+        return self.header((await self.node.revisions())[0])
+
+    async def local_header(self) -> Any:
+        """Return the header of an answer that needs no other node."""
+        return self.header((await local_revisions(self.node))[0])
+
+    async def execute(self, command: Change) -> bytes | None:
+        """Execute a command, and return the value of its result.
+
+        Raises:
+            RpcError: the machine rejected it.
+        """
+        try:
+            encoded = encode_command(command)
+        except ValueError as exc:  # a number that etcd allows and we do not
+            raise error(f"etcdserver: {exc}") from exc
+        if self.space.is_limited and adds_data(command):
+            self.space.admit(len(encoded))
+        return value_of(await self.node.submit(encoded))
+
+    async def transact(
+        self,
+        *success: Operation,
+        compares: tuple[Any, ...] = (),
+        failure: tuple[Operation, ...] = (),
+    ) -> TransactionAnswer:
+        """Execute a transaction."""
+        answer = decode_answer(await self.execute(Transaction(compares, success, failure)))
+        assert isinstance(answer, TransactionAnswer)
+        return answer
+
+    async def first_created(self, prefix: bytes, before: int = 0) -> RangeAnswer:
+        """Return the key under a prefix that was created first; `before` a revision, the last."""
+        return await self.node.range(
+            Range(
+                prefix,
+                end_of_prefix(prefix),
+                limit=1,
+                sort_order="descend" if before else "ascend",
+                sort_target="create",
+                max_create_revision=max(0, before - 1),
+            )
+        )

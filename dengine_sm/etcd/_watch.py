@@ -1,0 +1,279 @@
+"""etcd's service Watch: many watches on one stream."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Any
+
+import attrs
+
+from dengine_sm.errors import RevisionError
+from dengine_sm.etcd._errors import refusal, rejection
+from dengine_sm.etcd._feed import Watcher
+from dengine_sm.etcd._store import Store
+from dengine_sm.etcd.messages import pb
+from dengine_sm.kv import Event
+from dengine_sm.kv._results import COMPACTED
+from dengine_sm.node._internal import known_revisions
+from dengine_sm.rpc import RpcError, Status
+
+_RESPONSE_BYTES = 1 << 20
+"""A larger response has one revision only, or a fragment of it if the client takes fragments."""
+_FRAGMENT = pb.WatchResponse(fragment=True).SerializeToString()
+_NOTICE_S = 1.0
+"""Time between progress notices to a watch that has nothing to tell."""
+
+
+class _Watch(Watcher):
+    """A watch with its options."""
+
+    encoded_id = b""
+    """As a field of its responses."""
+    takes_fragments = False
+    wants_notices = False
+    first_revision = 0
+    """As the client asked; progress before it is not told, or the client would resume there."""
+    is_idle = False
+    """Nothing was sent since the last time for notices."""
+    _compacted = 0
+
+    def start_at_compacted(self) -> None:
+        """Omit previous values in the first revision: etcd has compacted them."""
+        self._compacted = self.revision
+        self._format = self._format, self.revision
+
+    def encode(self, event: Event) -> bytes:
+        if event.revision == self._compacted:
+            event = attrs.evolve(event, previous=None)
+        return super().encode(event)
+
+
+class WatchStream:
+    """Answers one client.
+
+    Args:
+        call: yields WatchRequests, and sends WatchResponses.
+        store: its feed is in use.
+        woken: set by the feed.
+    """
+
+    def __init__(self, call: Any, store: Store, woken: asyncio.Event) -> None:
+        self._call = call
+        self._node = store.node
+        self._feed = store.feed
+        self._new_header = store.header
+        self._encoded_header = store.encoded_header
+        self._woken = woken
+        self._watches: dict[int, _Watch] = {}
+        self._next_id = 0
+        self._answers: asyncio.Queue[Any] = asyncio.Queue()
+        self._ready: dict[int, _Watch] = {}
+        """Watches with something to tell."""
+        self._asks_for_progress = False
+        self._is_waiting = False
+
+    async def run(self) -> None:
+        """Serve until the client leaves."""
+        tasks = [asyncio.create_task(work) for work in (self._receive(), self._send())]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+            for task in done:
+                task.result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            for watch in self._watches.values():
+                self._feed.remove(watch)
+
+    # Requests
+
+    async def _receive(self) -> None:
+        while True:
+            await self._answers.join()  # a client that does not read them is not read either
+            try:
+                request = await anext(self._call)
+            except StopAsyncIteration:
+                return
+            except RpcError as exc:
+                if exc.status not in (Status.UNAUTHENTICATED, Status.PERMISSION_DENIED):
+                    raise
+                await self._refuse(exc)  # the client's other watches go on
+                continue
+            match request.WhichOneof("request_union"):
+                case "create_request":
+                    self._create(
+                        request.create_request, *await self._revisions(request.create_request)
+                    )
+                case "cancel_request":
+                    watch_id = request.cancel_request.watch_id
+                    if watch_id in self._watches:
+                        self._remove(watch_id)
+                        self._answer(self._feed.revision, watch_id=watch_id, canceled=True)
+                case "progress_request":
+                    self._asks_for_progress = True
+            self._woken.set()
+
+    async def _revisions(self, create: Any) -> tuple[int, int]:
+        """Return the revisions for a new watch, which a node that is cut off also creates."""
+        if create.start_revision and create.prev_kv and create.progress_notify:
+            # `Client` resumes so, and takes a revision below one that it has seen for a restore.
+            return await self._node.revisions()
+        return await known_revisions(self._node)
+
+    async def _refuse(self, problem: RpcError) -> None:
+        told = refusal(problem) or problem
+        revision, _ = await known_revisions(self._node)
+        self._refuse_new(revision, f"rpc error: code = {told.status.go_name} desc = {told.message}")
+
+    def _refuse_new(self, revision: int, reason: str) -> None:
+        self._answer(revision, watch_id=-1, created=True, canceled=True, cancel_reason=reason)
+        self._woken.set()
+
+    def _answer(self, revision: int, **fields: Any) -> None:
+        self._answers.put_nowait(pb.WatchResponse(header=self._new_header(revision), **fields))
+
+    def _create(self, request: Any, revision: int, compacted: int) -> None:
+        key, end = request.key or b"\0", request.range_end
+        problem = ""
+        if request.start_revision < 0:
+            problem = rejection(COMPACTED).message
+        elif end > b"\0" and key >= end:
+            problem = "mvcc: watcher range is empty"
+        elif request.watch_id in self._watches and request.watch_id:
+            problem = "mvcc: duplicate watch ID provided on the WatchStream"
+        if problem:
+            self._refuse_new(revision, problem)
+            return
+        watch_id = request.watch_id or self._free_id()
+        start = request.start_revision if request.start_revision > 0 else revision + 1
+        watch = _Watch(
+            key,
+            end,
+            start,
+            partial(self._wake, watch_id),
+            with_previous=request.prev_kv,
+            puts=pb.WatchCreateRequest.NOPUT not in request.filters,
+            deletes=pb.WatchCreateRequest.NODELETE not in request.filters,
+        )
+        if start == compacted:
+            watch.start_at_compacted()
+        watch.encoded_id = pb.WatchResponse(watch_id=watch_id).SerializeToString()
+        watch.first_revision = request.start_revision
+        watch.takes_fragments = request.fragment
+        watch.wants_notices = request.progress_notify
+        self._watches[watch_id] = watch
+        self._feed.add(watch)
+        if watch.is_behind:
+            self._wake(watch_id)
+        self._answer(revision, watch_id=watch_id, created=True)
+
+    def _wake(self, watch_id: int) -> None:
+        """Tell the client at once if nothing is in the way, and leave the rest to `_send`."""
+        watch = self._watches[watch_id]
+        is_idle = self._is_waiting and not self._woken.is_set()
+        if is_idle and self._call.has_room and not watch.is_behind:
+            for response in self._responses(watch):
+                self._call.send_soon(response)
+        if watch.unread or watch.is_behind:
+            self._ready[watch_id] = watch
+            self._woken.set()
+
+    def _remove(self, watch_id: int) -> None:
+        self._feed.remove(self._watches.pop(watch_id))
+        self._ready.pop(watch_id, None)
+
+    def _free_id(self) -> int:
+        while self._next_id in self._watches:
+            self._next_id += 1
+        self._next_id += 1
+        return self._next_id - 1
+
+    # Responses
+
+    async def _send(self) -> None:
+        loop = asyncio.get_running_loop()
+        notices_at = loop.time() + _NOTICE_S
+        while True:
+            self._woken.clear()
+            self._feed.check()
+            while not self._answers.empty():
+                await self._call.send(self._answers.get_nowait())
+                self._answers.task_done()
+            if self._ready:
+                watch_id = next(iter(self._ready))
+                await self._deliver(watch_id, self._ready.pop(watch_id))
+                continue
+            if self._asks_for_progress:
+                self._asks_for_progress = False
+                await self._send_progress(-1, self._watches.values())
+            if loop.time() >= notices_at:
+                notices_at = loop.time() + _NOTICE_S
+                await self._notify()
+            await self._wait(notices_at)
+
+    async def _wait(self, until: float) -> None:
+        has_notices = any(watch.wants_notices for watch in self._watches.values())
+        self._is_waiting = True
+        try:
+            async with asyncio.timeout_at(until if has_notices else None):
+                await self._woken.wait()
+        except TimeoutError:
+            pass
+        finally:
+            self._is_waiting = False
+
+    async def _deliver(self, watch_id: int, watch: _Watch) -> None:
+        """Send some of what a watch has to tell."""
+        if watch.is_behind and not watch.unread:
+            try:
+                await self._feed.catch_up(watch)
+            except RevisionError as exc:
+                if watch_id in self._watches:
+                    self._remove(watch_id)
+                    fields = {"canceled": True, "compact_revision": exc.compacted}
+                    self._answer(exc.revision, watch_id=watch_id, **fields)
+                return
+        for response in self._responses(watch):
+            await self._call.send(response)
+        if (watch.unread or watch.is_behind) and self._watches.get(watch_id) is watch:
+            self._ready[watch_id] = watch
+
+    def _responses(self, watch: _Watch) -> Iterator[bytes]:
+        """Yield some of what a watch has to tell: one response, or its fragments."""
+        watch.is_idle = False
+        revision, changes = watch.read(_RESPONSE_BYTES)
+        header = self._encoded_header(max(revision, self._feed.revision))
+        if watch.takes_fragments:
+            *fragments, changes = _parts(changes)
+            for part in fragments:
+                yield b"".join((header, watch.encoded_id, _FRAGMENT, *part))
+        if changes:
+            yield b"".join((header, watch.encoded_id, *changes))
+
+    async def _send_progress(self, watch_id: int, watches: Iterable[_Watch]) -> None:
+        if any(one.first_revision > self._feed.revision + 1 for one in watches):
+            return
+        header = self._new_header(self._feed.revision)
+        await self._call.send(pb.WatchResponse(header=header, watch_id=watch_id))
+
+    async def _notify(self) -> None:
+        for watch_id, watch in list(self._watches.items()):
+            if watch.wants_notices and not watch.unread and not watch.is_behind:
+                if watch.is_idle:
+                    await self._send_progress(watch_id, [watch])
+                watch.is_idle = True
+
+
+def _parts(changes: list[bytes]) -> Iterator[list[bytes]]:
+    """Split changes into fragments."""
+    part: list[bytes] = []
+    size = 0
+    for change in changes:
+        if part and size + len(change) > _RESPONSE_BYTES:
+            yield part
+            part, size = [], 0
+        part.append(change)
+        size += len(change)
+    yield part

@@ -1,0 +1,720 @@
+"""Executes the commands of one chunk into rows that are written together."""
+
+from __future__ import annotations
+
+import heapq
+import operator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice, repeat
+from struct import Struct
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.contract import ApplyResult
+from dengine_sm.entries import EntryBlock, Results
+from dengine_sm.kv._commands import (
+    NO_USERS,
+    Command,
+    Compact,
+    Compare,
+    CompareAndSwap,
+    Configure,
+    Delete,
+    GrantLease,
+    InSession,
+    KeepAlive,
+    Limits,
+    OpenSession,
+    PlainPuts,
+    Put,
+    Range,
+    RevokeLease,
+    SetUsers,
+    Transaction,
+    changes_a_key_twice,
+    decode_command,
+    encode_command,
+    follows,
+    plain_puts,
+)
+from dengine_sm.kv._results import (
+    COMPACTED,
+    DUPLICATE_KEY,
+    KEY_NOT_FOUND,
+    LEASE_EXISTS,
+    LEASE_NOT_FOUND,
+    SEQUENCE_PASSED,
+    SESSION_UNKNOWN,
+    TOO_LARGE,
+    Answer,
+    DeleteAnswer,
+    KeyValue,
+    LeaseAnswer,
+    PutAnswer,
+    TransactionAnswer,
+    encode_answer,
+)
+from dengine_sm.kv._state import (
+    ATTACHED,
+    DEADLINES,
+    HEADER,
+    HEADER_BYTES,
+    HISTORY_ROW_BYTES,
+    LEASE,
+    PLAIN,
+    USERS,
+    HistoryRow,
+    Refused,
+    State,
+    after,
+    check_revision,
+    compare_rows,
+    history_key,
+    key_value,
+    lease_bytes,
+    next_headers,
+    read_range,
+    rows_in,
+    stored_key,
+)
+from dengine_sm.storage._deadlines import NEVER
+from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._overlay import Patched
+from dengine_sm.storage._rows import STATE
+from dengine_sm.storage._store import StoredEngine
+from dengine_sm.storage.engine import View
+
+_SESSION_MS = 3_600_000
+"""Time without a command after which a session expires."""
+_EXPIRE_PER_ENTRY = 128
+"""Leases and keys that go with the time; the last lease goes with all its keys."""
+_SEARCHED_RANGES = 16
+"""A command with more ranges ends all leases that are due: each search may read every key."""
+_RECORD_BYTES = 128
+"""What a record of the history or an answer takes beside its key and row, roughly."""
+_ANSWER_BYTES = 32 << 20
+"""Most that a transaction returns."""
+_KEPT_ANSWER_BYTES = 256 << 10
+"""The same in a session, which keeps the answer."""
+_MOST_ROWS = 1 << 20
+"""A transaction that has looked at more reads nothing else."""
+_LARGE_BYTES = 64 << 10
+"""Larger answers count against the limit of `SupportsAnswerLimit`."""
+_MOST_PUTS = 1024
+_COLUMNS_PAY = 16
+"""Fewer puts are faster one by one."""
+_REVISION = Struct(">Q")
+_NEW_HEADER = Struct(">Q24s")
+_NEW = HEADER.pack(0, 0, 1, 0)[8:]
+"""The header of a new key behind its revision."""
+_TRIMMED_ROWS = 16
+"""Rows of the history that a chunk deletes at most."""
+
+
+class Values:
+    """The values of results by position; those of plain puts are made when one is read."""
+
+    def __init__(self, length: int) -> None:
+        self.given: dict[int, bytes] = {}
+        self.revisions: list[tuple[int, list[int]]] = []
+        """Of plain puts, with the position of the first one."""
+        self._length = length
+        self._column: list[bytes | None] = []
+
+    @property
+    def get(self) -> Callable[[int], bytes | None]:
+        """Returns the value at a position."""
+        if not self._column:
+            column: list[bytes | None] = [None] * self._length
+            for start, revisions in self.revisions:
+                column[start : start + len(revisions)] = map(_REVISION.pack, revisions)
+            for position, value in self.given.items():
+                column[position] = value
+            self._column = column
+        return self._column.__getitem__
+
+
+class LongChunkError(Exception):
+    """A chunk scans more rows than its execution may."""
+
+
+class _Start:
+    """The rows before the chunk; a view is opened when something is scanned."""
+
+    def __init__(self, engine: StoredEngine | MemoryEngine, most_rows: int | None) -> None:
+        self._rows_left = most_rows
+        self.get = engine.get
+        self.get_many = engine.get_many
+        self._engine = engine
+        self._view: View | None = None
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        if self._rows_left == 0:
+            raise LongChunkError
+        if self._view is None:
+            self._view = self._engine.view()
+        if self._rows_left is None:
+            return self._view.scan(start, stop)
+        if isinstance(self._engine, MemoryEngine):
+            self._spend(self._engine.unsorted_keys(stop))
+        return self._counted(self._view.scan(start, stop))
+
+    def _counted(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        for row in rows:
+            self._spend(1)
+            yield row
+
+    def _spend(self, rows: int) -> None:
+        assert self._rows_left is not None
+        self._rows_left -= rows
+        if self._rows_left < 0:
+            raise LongChunkError
+
+    def close(self) -> None:
+        if self._view is not None:
+            self._view.close()
+
+
+class Execution:
+    """One chunk on top of a state. Nothing is written: `rows` has the changes afterwards.
+
+    Reads look at the changes first and at the engine second, so that an entry sees what earlier
+    ones of its chunk did (APPLY-4). `run` raises `LongChunkError` after scanning `most_rows`.
+    """
+
+    def __init__(
+        self,
+        engine: StoredEngine | MemoryEngine,
+        state: State,
+        next_due: tuple[int, bytes],
+        trimmed: bytes,
+        large_answers_bytes: int,
+        most_rows: int | None = None,
+    ) -> None:
+        self.state = state.copy()
+        self.rows: dict[bytes, bytes | None] = {}
+        self.rejected: set[int] = set()
+        self.next_due = next_due
+        """No deadline is earlier; there may be none at it any more."""
+        self.trimmed = trimmed
+        """The history before this key is deleted."""
+        self._start = _Start(engine, most_rows)
+        self._patched = Patched(self._start, self.rows)
+        self._get = self._patched.get
+        self._history = HistoryRow(engine.pack)
+        """Records that are not in `rows` yet."""
+        self._number = -1
+        """Of the latest change within its revision; -1: the command has changed nothing yet."""
+        self._left = 0
+        """Bytes that the transaction may still return."""
+        self._rows_read = 0
+        """Rows and changes that the transaction has looked at."""
+        self._ranges = 0
+        """Ranges of more than one key that the command has met."""
+        self._room_bytes = large_answers_bytes
+        """What is left for large answers."""
+        self._new_due: list[tuple[int, bytes]] = []
+        self._stored_due: Iterator[tuple[int, bytes]] | None = None
+        self._next_stored: tuple[int, bytes] | None = None
+
+    def run(self, block: EntryBlock) -> None:
+        """Execute entries in order."""
+        length = len(block.payloads)
+        self.last_id = block.last_id
+        self.values = Values(length)
+        self.results: Sequence[ApplyResult] = Results(
+            block.first_index, length, self.rejected, self.values
+        )
+        try:
+            self._run(block)
+            self._store_history()
+            self._trim()
+            self.rows[STATE] = self.state.pack()
+        finally:
+            self._start.close()
+
+    def _run(self, block: EntryBlock) -> None:
+        payloads, times = block.payloads, block.times
+        puts = plain_puts(payloads)
+        position = 0
+        while position < len(payloads):
+            self._advance(*times[position])
+            stop = self._end_of_puts(puts, times, position)
+            if stop > position:
+                self._put_many(position, puts.keys[position:stop], puts.values[position:stop])
+                position = stop
+                continue
+            self._number = -1
+            if payloads[position]:
+                self._execute(payloads[position], position)
+            self._limit_history(self.state.revision)
+            position += 1
+        self.state.term, self.state.index = block.term, block.last_id.index
+
+    def _advance(self, time_ms: int, elapsed_ms: int) -> None:
+        state = self.state
+        state.time_ms = max(state.time_ms, time_ms)
+        state.elapsed_ms = max(state.elapsed_ms, elapsed_ms)
+        if self.next_due[0] <= state.elapsed_ms:
+            self._expire(_EXPIRE_PER_ENTRY)
+
+    # Puts without options, which are most of all commands: several at a time
+
+    def _end_of_puts(self, puts: PlainPuts, times: list[tuple[int, int]], start: int) -> int:
+        """Return where the plain puts end that can be executed together, from `start` on."""
+        keys, values, limits = puts.keys, puts.values, self.state.limits
+        if keys[start] is None or self.next_due[0] <= self.state.elapsed_ms:
+            return start
+        stop = min(len(keys), start + _MOST_PUTS)
+        if not all(run := keys[start:stop]) and None in run:  # `all` is the faster test
+            stop = keys.index(None, start)
+        time = times[start]
+        if times[start:stop].count(time) < stop - start:
+            stop = next(at for at in range(start, stop) if times[at] != time)
+        most_key, most_value = limits.max_key_bytes, limits.max_value_bytes
+        if puts.longest_key > most_key or puts.longest_value > most_value:
+            for at in range(start, stop):
+                if len(keys[at]) > most_key or len(values[at]) > most_value:
+                    return at
+        return stop
+
+    def _put_many(self, position: int, keys: list[Any], values: list[bytes]) -> None:
+        """Do what `_set` does for each, with one read of the engine."""
+        state = self.state
+        if min(keys) < PLAIN:
+            keys = [*map(stored_key, keys)]
+        before = self._start.get_many(keys)
+        revisions = [*range(state.revision + 1, state.revision + 1 + len(keys))]
+        if rows := self._put_distinct(revisions, keys, values, before):
+            self.rows.update(rows)
+        else:
+            self._put_each(revisions, keys, values, before)
+        existing = [*filter(None, before)]
+        state.revision = revisions[-1]
+        state.keys += len(keys) - len(existing)
+        self.values.revisions.append((position, revisions))
+        size = _RECORD_BYTES * len(keys) + len(b"".join(keys)) + sum(map(len, existing))
+        if size < HISTORY_ROW_BYTES and state.recent_bytes + size <= _half(state.limits):
+            state.recent_bytes += size
+            if self._history.add_many(revisions, keys, before):
+                self._store_history()
+            return
+        for revision, stored, row in zip(revisions, keys, before, strict=True):
+            self._record(revision, 0, stored, row)
+            self._limit_history(revision)
+
+    def _put_distinct(
+        self, revisions: list[int], keys: list[bytes], values: list[bytes], before: list[Any]
+    ) -> dict[bytes, bytes] | None:
+        """Return the new rows of many keys, unless one has a lease or is changed twice."""
+        if len(keys) < _COLUMNS_PAY or len(distinct := {*keys}) < len(keys):
+            return None
+        if not self.rows.keys().isdisjoint(distinct):
+            return None
+        headers: Iterable[bytes] | None = map(_NEW_HEADER.pack, revisions, repeat(_NEW))
+        if any(before):
+            rows = before if all(before) else [row or b"" for row in before]
+            headers = next_headers(rows, revisions)
+        if headers is None:
+            return None
+        return dict(zip(keys, map(operator.add, headers, values), strict=True))
+
+    def _put_each(
+        self,
+        revisions: list[int],
+        keys: list[bytes],
+        values: list[bytes],
+        before: list[bytes | None],
+    ) -> None:
+        """Put keys that may exist; `before` gets what the chunk has made of them."""
+        rows, pack, unpack = self.rows, HEADER.pack, HEADER.unpack_from
+        puts = zip(revisions, keys, values, before, strict=True)
+        for at, (revision, stored, value, row) in enumerate(puts):
+            if stored in rows:
+                before[at] = row = rows[stored]
+            if row is None:
+                rows[stored] = pack(revision, 0, 1, 0) + value
+                continue
+            changed, age, version, lease = unpack(row)
+            if lease:
+                self._detach(lease, stored)
+            rows[stored] = pack(revision, revision - changed + age, version + 1, 0) + value
+
+    def _revision(self) -> bytes:
+        return self.state.revision.to_bytes(8, "big")
+
+    def _execute(self, data: bytes, position: int) -> None:
+        """Execute any command."""
+        try:
+            command = decode_command(data)
+        except ValueError:
+            self.rejected.add(position)
+            return
+        self._left, self._rows_read, self._ranges = _ANSWER_BYTES, 0, 0
+        if isinstance(command, InSession):
+            succeeded, value = self._execute_once(command)
+        else:
+            succeeded, value = self._attempt(command)
+        if not succeeded:
+            self.rejected.add(position)
+        if value is not None and self._has_room(value):
+            self.values.given[position] = value
+
+    def _has_room(self, value: bytes) -> bool:
+        """Tell whether a value can be returned; `decode_answer` tells if it was not."""
+        if len(value) <= _LARGE_BYTES:
+            return True
+        self._room_bytes -= len(value)
+        return self._room_bytes >= 0
+
+    def _attempt(self, command: Command) -> tuple[bool, bytes | None]:
+        """Execute a command; return whether it succeeded, and the value of its result."""
+        try:
+            return True, self._change(command)
+        except Refused as refusal:
+            return False, refusal.reason or None
+
+    def _change(self, command: Command) -> bytes | None:
+        state = self.state
+        match command:
+            case Put() | Delete():
+                self._check(command)
+                self._left = NEVER  # the answer is only a revision
+                self._operate(command)
+            case CompareAndSwap(key, expected, new):
+                self._check(Put(key, new or b""))
+                row = self._get(stored_key(key))
+                if (None if row is None else row[HEADER_BYTES:]) != expected:
+                    raise Refused(b"")
+                self._operate(Delete(key) if new is None else Put(key, new))
+            case Transaction():
+                if changes_a_key_twice(command):
+                    raise Refused(DUPLICATE_KEY)
+                return encode_answer(self._transact_or_undo(self._choose(command)))
+            case Compact(revision):
+                check_revision(revision, state)
+                if revision <= state.compacted:
+                    raise Refused(COMPACTED)
+                state.compacted = revision
+            case GrantLease() | KeepAlive() | RevokeLease():
+                return encode_answer(self._change_lease(command))
+            case OpenSession():
+                if state.sessions >= state.limits.max_sessions:
+                    raise Refused(b"")
+                state.sessions += 1
+                session = self._new_private_lease(_SESSION_MS, 0, True, None)
+                return (-session).to_bytes(8, "big")
+            case Configure():
+                state.limits = Limits(*attrs.astuple(command))
+                return None
+            case SetUsers():
+                present = self._get(USERS) or NO_USERS
+                if not follows(command, present):
+                    raise Refused(present)
+                self.rows[USERS] = encode_command(command)
+                return None
+        return self._revision()
+
+    def _execute_once(self, command: InSession) -> tuple[bool, bytes | None]:
+        """Execute a command unless its session has; a repetition answers what that gave."""
+        session = lease_bytes(-command.session_id)
+        self._expire_lease(session)
+        row = self._get(LEASE + session)
+        newest = [] if row is None else decode_prefix(row)[2:]
+        if not newest or command.sequence < newest[0]:
+            return False, SEQUENCE_PASSED if newest else SESSION_UNKNOWN
+        if command.sequence > newest[0]:
+            self._left = _KEPT_ANSWER_BYTES
+            newest = [command.sequence, *self._attempt(command.command)]
+            self._end_lease(session)
+            self._begin_lease(session, _SESSION_MS, *newest)
+        return newest[1], newest[2]
+
+    # Keys
+
+    def _begin_change(self, stored: bytes, row: bytes | None) -> None:
+        """Note what a key was; the first change of a command begins a revision."""
+        if self._number < 0:
+            self.state.revision += 1
+        self._number += 1
+        self._record(self.state.revision, self._number, stored, row)
+
+    def _set(self, stored: bytes, value: bytes | None, lease: int | None) -> bytes | None:
+        """Put a key; None keeps what it has. Return its row before."""
+        row = self._get(stored)
+        self._begin_change(stored, row)
+        revision = self.state.revision
+        changed, age, version, before = revision, 0, 0, 0
+        if row is not None:
+            changed, age, version, before = HEADER.unpack_from(row)
+        if value is None:
+            value = (row or b"")[HEADER_BYTES:]
+        if lease is None:
+            lease = before
+        if lease != before:
+            self._detach(before, stored)
+            if lease:
+                self.rows[ATTACHED + lease_bytes(lease) + stored] = b""
+        header = HEADER.pack(revision, revision - changed + age, version + 1, lease)
+        self.rows[stored] = header + value
+        self.state.keys += row is None
+        return row
+
+    def _delete(self, stored: bytes, row: bytes) -> None:
+        self._begin_change(stored, row)
+        self._detach(HEADER.unpack_from(row)[3], stored)
+        self.rows[stored] = None
+        self.state.keys -= 1
+
+    # Transactions
+
+    def _choose(self, transaction: Transaction) -> tuple[bool, list[Any]]:
+        """Return whether the comparisons hold, and what to execute; refuse what cannot be."""
+        holds = all(map(self._holds, transaction.compares))
+        steps: list[Any] = []
+        for operation in transaction.success if holds else transaction.failure:
+            if isinstance(operation, Transaction):
+                steps.append(self._choose(operation))
+            else:
+                self._check(operation)
+                steps.append(operation)
+        return holds, steps
+
+    def _holds(self, compare: Compare) -> bool:
+        self._expire_range(compare.key, compare.end)
+        self._check_rows_read()
+        holds, count = compare_rows(self._patched, compare)
+        self._rows_read += count
+        return holds
+
+    def _check(self, operation: Put | Delete | Range) -> None:
+        """Refuse an operation that is not possible in the present state."""
+        limits = self.state.limits
+        match operation:
+            case Put(key, value, _, lease):
+                self._expire_range(key, b"")
+                self._expire_lease(lease_bytes(lease or 0))
+                if len(key) > limits.max_key_bytes or len(value or b"") > limits.max_value_bytes:
+                    raise Refused(TOO_LARGE)
+                if None in (value, lease) and self._get(stored_key(key)) is None:
+                    raise Refused(KEY_NOT_FOUND)
+                if lease and self._get(LEASE + lease_bytes(lease)) is None:
+                    raise Refused(LEASE_NOT_FOUND)
+            case Delete(key, end):
+                self._expire_range(key, end)
+            case Range(key, end, revision=revision):
+                self._expire_range(key, end)
+                check_revision(revision, self.state)
+
+    def _transact_or_undo(self, chosen: tuple[bool, list[Any]]) -> TransactionAnswer:
+        """Execute a transaction; if its answer is too large, leave everything as it was."""
+        state, history = self.state.copy(), self._history.copy()
+        rows, patched = self.rows, self._patched
+        self.rows = {}
+        self._patched = Patched(patched, self.rows)
+        self._get = self._patched.get
+        try:
+            answer = self._transact(chosen)
+            rows.update(self.rows)
+        except Refused:
+            self.state, self._history = state, history
+            raise
+        finally:
+            self.rows, self._patched, self._get = rows, patched, patched.get
+        return answer
+
+    def _transact(self, chosen: tuple[bool, list[Any]]) -> TransactionAnswer:
+        holds, steps = chosen
+        answers = tuple(
+            self._transact(step) if isinstance(step, tuple) else self._operate(step)
+            for step in steps
+        )
+        return TransactionAnswer(self.state.revision, holds, answers)
+
+    def _operate(self, operation: Put | Delete | Range) -> Answer:
+        match operation:
+            case Put(key, value, ttl_ms, lease, returns_previous):
+                if ttl_ms is not None:
+                    lease = self._new_private_lease(ttl_ms)
+                stored = stored_key(key)
+                row = self._set(stored, value, lease)
+                if row is None or not returns_previous:
+                    return PutAnswer(self.state.revision, None)
+                return PutAnswer(self.state.revision, *self._previous([(stored, row)]))
+            case Delete(key, end, returns_previous):
+                found = list(rows_in(self._patched, key, end))
+                for stored, row in found:
+                    self._delete(stored, row)
+                before = self._previous(found) if returns_previous else ()
+                return DeleteAnswer(self.state.revision, len(found), before)
+            case Range():
+                self._check_rows_read()
+                self._store_history()
+                answer, left, count = read_range(self._patched, self.state, operation, self._left)
+                self._rows_read += count
+                self._spend(self._left - left + _RECORD_BYTES * len(answer.entries))
+                return answer
+
+    def _previous(self, rows: list[tuple[bytes, bytes]]) -> tuple[KeyValue, ...]:
+        self._spend(sum(_RECORD_BYTES + len(stored) + len(row) for stored, row in rows))
+        return tuple(key_value(*row) for row in rows)
+
+    def _spend(self, size: int) -> None:
+        """Count what a transaction returns."""
+        self._left -= size
+        if self._left < 0:
+            raise Refused(TOO_LARGE)
+
+    def _check_rows_read(self) -> None:
+        """Refuse to read on: a small transaction could keep every node busy for hours."""
+        if self._rows_read > _MOST_ROWS:
+            raise Refused(TOO_LARGE)
+
+    # Leases
+
+    def _change_lease(self, command: GrantLease | KeepAlive | RevokeLease) -> LeaseAnswer:
+        state, number = self.state, command.lease
+        lease = lease_bytes(number)
+        self._expire_lease(lease)
+        row = self._get(LEASE + lease)
+        if isinstance(command, GrantLease):
+            if row is not None:
+                raise Refused(LEASE_EXISTS)
+            self._begin_lease(lease, command.ttl_ms)
+            return LeaseAnswer(state.revision, number, command.ttl_ms)
+        if row is None:
+            raise Refused(LEASE_NOT_FOUND)
+        ttl_ms = decode_prefix(row)[0]
+        if isinstance(command, KeepAlive):
+            self._end_lease(lease)
+            self._begin_lease(lease, ttl_ms)
+        else:
+            self._revoke(lease)
+        return LeaseAnswer(state.revision, number, ttl_ms)
+
+    def _new_private_lease(self, ttl_ms: int, *newest: Any) -> int:
+        self.state.private_leases += 1
+        number = -self.state.private_leases
+        self._begin_lease(lease_bytes(number), ttl_ms, *newest)
+        return number
+
+    def _begin_lease(self, lease: bytes, ttl_ms: int, *newest: Any) -> None:
+        deadline = min(self.state.elapsed_ms + ttl_ms, NEVER - 1)
+        self.rows[LEASE + lease] = encode([ttl_ms, deadline, *newest])
+        self.rows[DEADLINES.key(deadline, lease)] = b""
+        self.state.leases += 1
+        heapq.heappush(self._new_due, (deadline, lease))
+        self.next_due = min(self.next_due, (deadline, lease))
+
+    def _end_lease(self, lease: bytes) -> None:
+        """End a lease, unless its key has ended it."""
+        row = self._get(LEASE + lease)
+        if row is not None:
+            self.rows[LEASE + lease] = None
+            self.rows[DEADLINES.key(decode_prefix(row)[1], lease)] = None
+            self.state.leases -= 1
+
+    def _detach(self, lease: int, stored: bytes) -> None:
+        """Take a key from its lease; a private one ends with that."""
+        if lease:
+            self.rows[ATTACHED + lease_bytes(lease) + stored] = None
+        if lease < 0:
+            self._end_lease(lease_bytes(lease))
+
+    def _revoke(self, lease: bytes) -> None:
+        """End a lease, and delete its keys in one revision."""
+        attached = ATTACHED + lease
+        for row, _ in list(self._patched.scan(attached, after(attached))):
+            stored = row[len(attached) :]
+            before = self._get(stored)
+            assert before is not None
+            self._delete(stored, before)
+        self._end_lease(lease)
+
+    # Expiry: an entry ends some of the leases that are due, and those that its command meets.
+
+    def _expire(self, most: int) -> None:
+        """End leases that are due, the earliest first, until so many leases and keys are gone."""
+        least = self.state.keys + self.state.leases - most
+        while (due := self._peek_due())[0] <= self.state.elapsed_ms:
+            if self.state.keys + self.state.leases <= least:
+                break
+            deadline, lease = self._pop_due(due)
+            if self._get(DEADLINES.key(deadline, lease)) is not None:
+                self._expire_lease(lease)  # the chunk has not renewed it
+        self.next_due = due
+
+    def _expire_lease(self, lease: bytes) -> None:
+        """End a lease if it is due."""
+        if self.next_due[0] > self.state.elapsed_ms:
+            return
+        row = self._get(LEASE + lease)
+        if row is not None and decode_prefix(row)[1] <= self.state.elapsed_ms:
+            self.state.sessions -= len(decode_prefix(row)) > 2
+            self._number = -1
+            self._revoke(lease)
+            self._number = -1
+
+    def _expire_range(self, key: bytes, end: bytes) -> None:
+        """End the leases of a range's keys that are due, in key order."""
+        self._ranges += bool(end)
+        if self.next_due[0] > self.state.elapsed_ms:
+            return
+        if self._ranges > _SEARCHED_RANGES:
+            self._expire(NEVER)
+            return
+        leases = (HEADER.unpack_from(row)[3] for _, row in rows_in(self._patched, key, end))
+        for lease in dict.fromkeys(filter(None, leases)):
+            self._expire_lease(lease_bytes(lease))
+
+    def _peek_due(self) -> tuple[int, bytes]:
+        """Return the earliest deadline that was not popped: of this chunk, or of the engine."""
+        if self._stored_due is None:
+            self._stored_due = DEADLINES.scan(self._start, *self.next_due)
+        if self._next_stored is None:
+            self._next_stored = next(self._stored_due, (NEVER, b""))
+        new = self._new_due[0] if self._new_due else (NEVER, b"")
+        return min(new, self._next_stored)
+
+    def _pop_due(self, due: tuple[int, bytes]) -> tuple[int, bytes]:
+        if self._next_stored == due:
+            self._next_stored = None
+        if self._new_due and self._new_due[0] == due:
+            heapq.heappop(self._new_due)
+        return due
+
+    # The history
+
+    def _record(self, revision: int, number: int, stored: bytes, row: bytes | None) -> None:
+        self.state.recent_bytes += _RECORD_BYTES + len(stored) + len(row or b"")
+        if self._history.add(revision, number, stored, row):
+            self._store_history()
+
+    def _limit_history(self, revision: int) -> None:
+        """Forget the older part of the history when the newer one has half of what is allowed."""
+        state = self.state
+        if state.recent_bytes > _half(state.limits):
+            state.compacted = max(state.compacted, state.middle)
+            state.middle, state.recent_bytes = revision, 0
+
+    def _store_history(self) -> None:
+        """Make a row of the new records. Where rows are cut says nothing about the state."""
+        if self._history.revisions:
+            self.rows.update([self._history.take_row()])
+
+    def _trim(self) -> None:
+        """Delete rows of the history that nothing can read any more, some for each chunk."""
+        stop = history_key(max(self.state.compacted, 0))
+        if self.trimmed < stop:
+            # A scan of `_patched` would sort all changes, holding the interpreter lock.
+            new = {key: row for key, row in self.rows.items() if self.trimmed <= key < stop}
+            rows = Patched(self._start, new).scan(self.trimmed, stop)
+            old = [key for key, _ in islice(rows, _TRIMMED_ROWS)]
+            self.rows.update(dict.fromkeys(old))
+            self.trimmed = old[-1] if len(old) == _TRIMMED_ROWS else stop
+
+
+def _half(limits: Limits) -> int:
+    return limits.history_bytes // 2

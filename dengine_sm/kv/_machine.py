@@ -1,0 +1,567 @@
+"""The key-value state machine: everything but the storage, which is an `Engine`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any, NoReturn
+
+import attrs
+
+from dengine_sm._base.codec import decode
+from dengine_sm.contract import (
+    OLDEST_CONTRACT_VERSION,
+    ApplyResult,
+    Entry,
+    LogId,
+    ScanResult,
+    Survives,
+)
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import ConfigError, RevisionError, StorageFormatError
+from dengine_sm.kv import _reads
+from dengine_sm.kv._commands import NO_USERS, Configure, Limits, Range, Transaction, encode_command
+from dengine_sm.kv._execution import Execution, LongChunkError
+from dengine_sm.kv._puts import upgrade_all
+from dengine_sm.kv._renewals import Renewals
+from dengine_sm.kv._results import TOO_LARGE, Event, KeyValue, Lease, RangeAnswer, TransactionAnswer
+from dengine_sm.kv._state import (
+    ATTACHED,
+    FIRST_PRIVATE_LEASE,
+    HEADER_BYTES,
+    HISTORY,
+    LEASE,
+    PLAIN,
+    ROW_OVERHEAD_BYTES,
+    USER,
+    USERS,
+    Refused,
+    State,
+    Unexpired,
+    after,
+    complete_rows,
+    first_due,
+    key_value,
+    lease_bytes,
+    read_events,
+    stored_key,
+    user_key,
+)
+from dengine_sm.plugins import Backend
+from dengine_sm.storage._deadlines import NEVER
+from dengine_sm.storage._machine import MachineOnEngine, Storage
+from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, Rows, read_rows
+from dengine_sm.storage._store import refuse
+from dengine_sm.storage.engine import Engine, ExternalEngine, View
+
+_FEW = 16
+"""Results that are made while the log syncs; more would take longer than that."""
+_SHORT_ROWS = 4096
+"""A chunk that scans more is applied in a thread; deleting so many takes about 30 ms."""
+_HUGE_ROWS, _WARY_CHUNKS = 50_000, 10_000
+"""After a chunk that changes so many rows, so many chunks that scan anything count as long.
+
+RocksDB takes 0.4 s for a scan of one row next to a million deleted ones, until it compacts them.
+"""
+_KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
+
+
+@attrs.frozen
+class KeyValueOptions:
+    """`[state_machine.options]` of every key-value backend; engines may add their own.
+
+    The limits are part of the replicated state: a node that starts with other ones changes them
+    for all replicas, from then on.
+    """
+
+    max_key_bytes: int | None = None
+    """Longer keys are rejected; None keeps what the state has, at first 65,536."""
+    max_value_bytes: int | None = None
+    """Longer values are rejected; None keeps what the state has, at first 16 MiB."""
+    max_sessions: int | None = None
+    """Most open sessions; None keeps what the state has, at first 65,536."""
+    history_bytes: int | None = None
+    """Most that is kept of earlier changes; None keeps what the state has, at first 64 MiB."""
+
+
+class KeyValueStateMachine(MachineOnEngine):
+    """A state machine for the command set `kv/3`, with etcd's model of revisions and leases.
+
+    Args:
+        directory: private to the machine.
+        engine: the storage, in the same directory, not open.
+        options: limits that this node asks for.
+    """
+
+    snapshot_format = "kv/3"
+    repeats_settings = False
+    """Nodes with different limits would overwrite each other's every minute."""
+    upgrade_commands = staticmethod(upgrade_all)
+    """Rewrites the commands of old clients; a node passes each batch before it appends it."""
+
+    def __init__(
+        self, directory: Path, engine: Engine, options: KeyValueOptions | None = None
+    ) -> None:
+        self._storage = Storage(directory, engine, self._long_key_error)
+        super().__init__(self._storage, complete_rows, _applied_in)
+        self._engine = self._storage.store
+        self._external = engine if isinstance(engine, ExternalEngine) else None
+        self._options = options or KeyValueOptions()
+        self._get: Callable[[bytes], bytes | None] = refuse
+        self._value: Callable[[bytes, int], bytes | None] = refuse
+        self._state = State()
+        self._state_row: tuple[bytes | None, State] = (None, State())
+        self._last_applied = (self._state, LogId.ZERO)
+        self._next_due = (0, b"")
+        self._has_expired_keys = False
+        self._trimmed = HISTORY
+        self._users = NO_USERS
+        self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
+        """What was executed before it is applied; None in its place if the chunk is long."""
+        self._answers_bytes = NEVER
+        self._wary_chunks = 0
+
+    # Starting and stopping
+
+    def _open(self) -> None:
+        if self._external:  # it takes no catalog, and `_begin` checks it
+            self._engine.open()
+        else:
+            self.directory.mkdir(exist_ok=True)  # also for an engine in memory
+            super()._open()
+
+    def _begin(self) -> None:
+        if self._external and (name := self._external.other_format()):
+            self._refuse_until_reset(name)
+            return
+        if self._external and not self._external.has_checksums:
+            self._engine.check(self.directory, complete_rows)
+        self._read_state()
+        self._get, self._value = self._engine.get, self._engine.value
+
+    def _refuse_until_reset(self, format: str) -> None:
+        """Fail reads and writes. `start` must succeed: a node resets an instance after it."""
+        text = (
+            f"{self.directory}: holds {format}, expected {self.snapshot_format}; nothing was "
+            "changed. Start the machine in its node, which rebuilds it from snapshots and log"
+        )
+
+        def fail(*_: object) -> NoReturn:
+            raise StorageFormatError(text, path=self.directory)
+
+        self._get = self._value = fail
+        self._storage.failure = StorageFormatError(text, path=self.directory)
+
+    async def reset(self) -> None:
+        """Stop, delete all rows, and start again."""
+        if self._external is None:
+            await super().reset()
+            return
+        if not self._storage.is_open:
+            refuse()
+        self.stop()
+        with self._storage.errors("reset"):
+            self._external.clear()
+        self._newest_snapshot = None
+        self.start()
+
+    def _read_state(self) -> None:
+        with closing(self._engine.view()) as view:
+            self._state = State.unpack(view.get(STATE))
+            self._next_due = first_due(view, self._state)
+            self._users = view.get(USERS) or NO_USERS
+        self._has_expired_keys = self._next_due[0] <= self._state.elapsed_ms
+        self._trimmed = HISTORY
+        self._prepared = None
+
+    def _end(self) -> None:
+        self._get = self._value = refuse
+
+    def _long_key_error(self, rows: Mapping[bytes, Any]) -> ConfigError | None:
+        longest, key = self._engine.max_key_bytes, max(rows, key=len, default=b"")
+        if longest is None or len(key) <= longest:
+            return None
+        return ConfigError(
+            f"{self.directory}: this backend stores keys of at most "
+            f"{longest - _KEY_OVERHEAD_BYTES} bytes, and the data has a longer one that "
+            f"ends with {key[-40:]!r}; delete such keys on the present backend, and then "
+            "run 'dengine-sm snapshot'; or choose another"
+        )
+
+    # Applying
+
+    def limit_answers(self, max_bytes: int) -> None:
+        """Omit the answers over 64 KiB that exceed `max_bytes` in one chunk."""
+        self._answers_bytes = max_bytes
+
+    def prepare(self, chunk: Sequence[Entry]) -> None:
+        """Execute entries that may be applied next; nothing is written."""
+        self._prepared = None
+        with suppress(Exception):  # applying them will tell
+            execution = self._execute_short(chunk)
+            if execution is not None and len(chunk) <= _FEW:
+                execution.results = [*execution.results]
+            self._prepared = chunk, execution
+
+    def renewals_during(self, chunk: Sequence[Entry]) -> Renewals | None:
+        """Prepare the next chunk; if it is long, return what answers renewals meanwhile."""
+        if self._prepared is None or self._prepared[0] is not chunk:
+            self.prepare(chunk)
+        if self._prepared is None or self._prepared[1] is not None:
+            return None
+        return Renewals(self._state, self._engine.get)
+
+    def _execute_short(self, chunk: Sequence[Entry]) -> Execution | None:
+        try:
+            return self._execute(chunk, 0 if self._wary_chunks else _SHORT_ROWS)
+        except LongChunkError:
+            return None
+
+    def _execute_long(self, chunk: Sequence[Entry]) -> Execution:
+        execution = self._execute(chunk)
+        is_huge = len(execution.rows) >= _HUGE_ROWS
+        self._wary_chunks = _WARY_CHUNKS if is_huge else max(0, self._wary_chunks - 1)
+        return execution
+
+    def _execute(self, chunk: Sequence[Entry], most_rows: int | None = None) -> Execution:
+        execution = Execution(
+            self._engine, self._state, self._next_due, self._trimmed, self._answers_bytes, most_rows
+        )
+        execution.run(EntryBlock.of(chunk))
+        return execution
+
+    async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
+        """Execute entries, and write what they change at once; a long chunk in a thread."""
+        self._storage.require_sound()
+        prepared, execution = self._prepared or (None, None)
+        self._prepared = None
+        if prepared is not chunk:
+            with self._storage.errors("apply"):
+                execution = self._execute_short(chunk)
+        is_long = execution is None
+        if execution is None:
+            with self._storage.errors("apply"):
+                execution = await asyncio.to_thread(self._execute_long, chunk)
+        state = execution.state
+        # Readers in other threads look closely while either state has expired keys.
+        has_expired_keys = execution.next_due[0] <= state.elapsed_ms
+        self._has_expired_keys |= has_expired_keys
+        try:
+            if is_long:
+                write = getattr(self._engine, "write_in_steps", self._engine.write)
+                await asyncio.to_thread(write, execution.rows)
+            else:
+                self._engine.write(execution.rows)
+        except BaseException as exc:
+            self._storage.fail(exc, execution.rows)
+        self._state = state
+        self._state_row = (execution.rows[STATE], state)
+        self._last_applied = (state, execution.last_id)
+        self._next_due = execution.next_due
+        self._has_expired_keys = has_expired_keys
+        self._trimmed = execution.trimmed
+        self._users = execution.rows.get(USERS) or self._users
+        return execution.results
+
+    def next_deadline(self) -> int | None:
+        """Return the elapsed time at which something expires next."""
+        return self._next_due[0] if self._state.leases else None
+
+    def times(self) -> tuple[int, int]:
+        """Return the times after the last entry applied."""
+        return self._state.time_ms, self._state.elapsed_ms
+
+    def settings_command(self, node: str) -> bytes | None:
+        """Return the command that puts this node's limits into the log, if they are not there."""
+        limits, wanted = self._state.limits, self._options
+        changes = {
+            field.name: value
+            for field in attrs.fields(Limits)
+            if (value := getattr(wanted, field.name)) is not None
+        }
+        longest = self._engine.max_key_bytes
+        if longest is not None:
+            longest -= _KEY_OVERHEAD_BYTES
+            if not self._state.index:
+                changes.setdefault("max_key_bytes", min(longest, limits.max_key_bytes))
+            if changes.get("max_key_bytes", limits.max_key_bytes) > longest:
+                raise ConfigError(
+                    f"max_key_bytes: the state accepts keys of {limits.max_key_bytes} bytes, this "
+                    f"backend stores at most {longest}; set [state_machine.options] "
+                    f"max_key_bytes = {longest} on the present backend first, or choose another"
+                )
+        new = attrs.evolve(limits, **changes)
+        return None if new == limits else encode_command(Configure(*attrs.astuple(new)))
+
+    # Reading
+
+    def get(self, key: bytes) -> bytes | None:
+        """Read one value."""
+        if self._has_expired_keys:
+            return self.get_many([key])[0]
+        try:
+            # What `stored_key` does, without the cost of a call.
+            return self._value(key if key >= PLAIN else USER + key, HEADER_BYTES)
+        except Exception:
+            with self._storage.errors("read"):
+                raise
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Read several values, at one point in time."""
+        with self._live_rows() as (live, _):
+            rows = [live.get(stored_key(key)) for key in keys]
+            return [None if row is None else row[HEADER_BYTES:] for row in rows]
+
+    def scan_prefix(
+        self,
+        prefix: bytes,
+        *,
+        limit: int | None = None,
+        start_after: bytes | None = None,
+        max_bytes: int | None = None,
+    ) -> ScanResult:
+        """List entries in key order, at one point in time."""
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit: expected 0 or more, observed {limit}")
+        start = stored_key(prefix)
+        if start_after is not None and start_after >= prefix:
+            start = stored_key(start_after + b"\0")
+        with self._live_rows() as (live, state):
+            stop = after(stored_key(prefix)) if prefix else None
+            rows = islice(live.scan(max(start, USER), stop), limit)
+            entries = ((user_key(key), row[HEADER_BYTES:]) for key, row in rows)
+            found = tuple(entries if max_bytes is None else _up_to(max_bytes, entries))
+            is_cut = next(rows, None) is not None
+            return ScanResult(found, state.last_applied, is_cut, state.revision)
+
+    def len(self) -> int:
+        """Count the user's keys."""
+        self.last_applied()
+        if self._has_expired_keys:
+            with self._live_rows() as (live, _):
+                return sum(1 for _ in live.scan(USER, None))
+        return self._state_row[1].keys
+
+    def range(self, request: Range, max_bytes: int | None = None) -> RangeAnswer:
+        """Read keys with their revisions, also as they were; see `Node.range`.
+
+        Raises:
+            RevisionError: the revision cannot be read.
+        """
+        with self._live_rows(request.revision) as (live, state), _revision_errors(state):
+            return _reads.select(live, state, request, NEVER if max_bytes is None else max_bytes)
+
+    def range_page(self, request: Range, max_bytes: int) -> RangeAnswer:
+        """Read the first keys of a range; see `Node.range_page`."""
+        with self._live_rows(request.revision) as (live, state), _revision_errors(state):
+            return _reads.range_page(live, state, request, max_bytes)
+
+    def read_transaction(
+        self, transaction: Transaction, max_bytes: int
+    ) -> TransactionAnswer | None:
+        """Answer a read-only transaction; see `Node.read_transaction`."""
+        with self._view() as (view, state), _revision_errors(state):
+            live = _unexpired(view, state)
+            try:
+                return _reads.read_transaction(
+                    lambda at: view if 0 < at < state.revision else live,
+                    state,
+                    transaction,
+                    max_bytes,
+                )
+            except Refused as exc:
+                if exc.reason != TOO_LARGE:
+                    raise
+                return None
+
+    def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None:
+        """Return the store's revision and one key, without a view; None if it takes one."""
+        state = self._present()
+        stored = stored_key(key)
+        row = self._value(stored, 0)
+        if self._has_expired_keys or self._present() is not state:
+            return None
+        return state.revision, None if row is None else key_value(stored, row)
+
+    def events(
+        self, revision: int, key: bytes = b"", end: bytes = b"\0"
+    ) -> tuple[int, list[Event]]:
+        """Return the store's revision, and what changed in a range from another revision on.
+
+        Args:
+            revision: of the first changes to return; 0 for all that are kept.
+            key: begins the range.
+            end: as in `Range`.
+
+        Raises:
+            RevisionError: the history does not reach back so far.
+        """
+        with self._view() as (view, state), _revision_errors(state):
+            return state.revision, read_events(view, state, revision, key, end)
+
+    def events_at_once(
+        self, revision: int, key: bytes, end: bytes
+    ) -> tuple[int, list[Event]] | None:
+        """Do what `events` does; None if that is too slow for the event loop."""
+        with self._view() as (view, state), _revision_errors(state):
+            events = _reads.few_events(view, state, revision, key, end)
+            return None if events is None else (state.revision, events)
+
+    def events_page(
+        self, revision: int, key: bytes, end: bytes, max_bytes: int
+    ) -> tuple[int, list[Event]]:
+        """Do what `events` does for about `max_bytes`, and return the last revision read."""
+        with self._view() as (view, state), _revision_errors(state):
+            return _reads.events_page(view, state, revision, key, end, max_bytes)
+
+    def leases(self) -> list[int]:
+        """Return the leases that were granted and have not ended; the next to end is first."""
+        with self._view() as (view, state):
+            leases = [
+                (decode(value)[1], int.from_bytes(row[len(LEASE) :], "big"))
+                for row, value in view.scan(LEASE, FIRST_PRIVATE_LEASE)
+            ]
+            return [lease for deadline, lease in sorted(leases) if deadline > state.elapsed_ms]
+
+    def lease(self, lease: int) -> Lease | None:
+        """Return a lease with its keys, as of the last entry applied; None if it has ended."""
+        number = lease_bytes(lease)
+        with self._view() as (view, state):
+            row = view.get(LEASE + number)
+            ttl_ms, deadline_ms = decode(row)[:2] if row else (0, 0)
+            if deadline_ms <= state.elapsed_ms:
+                return None
+            attached = ATTACHED + number
+            rows = view.scan(attached, after(attached))
+            keys = tuple(user_key(key[len(attached) :]) for key, _ in rows)
+            return Lease(lease, ttl_ms, deadline_ms - state.elapsed_ms, keys)
+
+    def users(self) -> bytes:
+        """Return the latest `SetUsers`; the same object until there is another one."""
+        return self._users
+
+    def revisions(self) -> tuple[int, int]:
+        """Return the store's revision, and the oldest one that can be read."""
+        state = self._present()
+        return state.revision, state.compacted
+
+    def last_applied(self) -> LogId:
+        """Return the applied id: a row of the engine, so that it changes with the data."""
+        state = self._present()
+        known, last = self._last_applied
+        return last if state is known else state.last_applied
+
+    def _present(self) -> State:
+        row = self._get(STATE)
+        known, state = self._state_row
+        if row != known:
+            state = State.unpack(row)
+            self._state_row = (row, state)
+        return state
+
+    @contextmanager
+    def _view(self) -> Iterator[tuple[View, State]]:
+        self.last_applied()
+        with self._storage.errors("read"), closing(self._engine.view()) as view:
+            yield view, State.unpack(view.get(STATE))
+
+    @contextmanager
+    def _live_rows(self, revision: int = 0) -> Iterator[tuple[Rows, State]]:
+        """Pin the present state without keys that have expired and wait for their removal.
+
+        Args:
+            revision: that will be read; an earlier one still had these keys.
+        """
+        with self._view() as (view, state):
+            yield view if 0 < revision < state.revision else _unexpired(view, state), state
+
+
+def _unexpired(view: View, state: State) -> Rows:
+    has_expired_keys = first_due(view, state)[0] <= state.elapsed_ms
+    return Unexpired(view, state.elapsed_ms) if has_expired_keys else view
+
+
+def _applied_in(row: bytes | None) -> LogId:
+    return State.unpack(row).last_applied
+
+
+@contextmanager
+def _revision_errors(state: State) -> Iterator[None]:
+    try:
+        yield
+    except Refused as exc:
+        raise RevisionError(
+            f"{exc}: the store is at revision {state.revision}, and keeps those from "
+            f"{state.compacted} on",
+            revision=state.revision,
+            compacted=state.compacted,
+        ) from None
+
+
+def _up_to(size: int, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield entries until they have `size` bytes."""
+    for key, value in entries:
+        yield key, value
+        size -= len(key) + len(value)
+        if size <= 0:
+            return
+
+
+def read_snapshot(directory: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
+    """Yield keys, values and remaining times to live, in milliseconds, of a key-value snapshot.
+
+    Raises:
+        SnapshotError: it is damaged.
+    """
+    state, deadlines = State(), {}
+    for rows in read_rows(directory / SNAPSHOT_FILE):
+        for stored, row in zip(*rows, strict=True):
+            if stored == STATE:
+                state = State.unpack(row)
+            elif stored.startswith(LEASE):  # these come before the keys
+                deadlines[stored.removeprefix(LEASE)] = decode(row)[1]
+            elif stored >= USER:
+                entry = key_value(stored, row)
+                lease = lease_bytes(entry.lease)
+                ttl_ms = deadlines[lease] - state.elapsed_ms if entry.lease else None
+                if ttl_ms is None or ttl_ms > 0:
+                    yield entry.key, entry.value, ttl_ms
+
+
+def key_value_backend(
+    name: str,
+    engine: Callable[..., Engine],
+    *,
+    survives: Survives,
+    options: type[KeyValueOptions] = KeyValueOptions,
+    summary: str = "",
+    contract_version: int = OLDEST_CONTRACT_VERSION,
+) -> Backend:
+    """Return a backend for the hook `dengine_sm_backends`.
+
+    Args:
+        name: what users write in the configuration.
+        engine: called with the directory, and with the options if they are a class of its own.
+        survives: what the engine's files survive.
+        options: a subclass of `KeyValueOptions` if the engine has options of its own.
+        summary: one line for `dengine-sm backends`.
+        contract_version: that the engine was written for, as a literal number.
+    """
+
+    def create(directory: Path, given: KeyValueOptions) -> KeyValueStateMachine:
+        if type(given) is KeyValueOptions:  # limits alone are valid for every engine
+            given = options(**attrs.asdict(given))
+        arguments = () if options is KeyValueOptions else (given,)
+        return KeyValueStateMachine(directory, engine(directory, *arguments), given)
+
+    return Backend(
+        name,
+        create,
+        survives=survives,
+        options=options,
+        summary=summary,
+        contract_version=contract_version,
+    )

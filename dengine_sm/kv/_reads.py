@@ -1,0 +1,224 @@
+"""Reads of the key-value state that bypass the log.
+
+`state.read_range` answers the ranges of logged transactions. Its limits decide which entries are
+rejected, so they can never change; the limits here count only what is returned.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from operator import itemgetter
+from typing import Any
+
+from dengine_sm.kv._commands import Compare, Delete, Put, Range, Transaction
+from dengine_sm.kv._results import (
+    TOO_LARGE,
+    Answer,
+    Event,
+    KeyValue,
+    RangeAnswer,
+    TransactionAnswer,
+)
+from dengine_sm.kv._state import (
+    HEADER,
+    HEADER_BYTES,
+    SORT_KEYS,
+    Record,
+    Refused,
+    State,
+    at_revision,
+    check_revision,
+    compare_rows,
+    events_of,
+    in_range,
+    kept_records,
+    key_value,
+    latest_events,
+    rows_in,
+)
+from dengine_sm.storage._deadlines import NEVER
+from dengine_sm.storage._rows import Rows
+
+_OVERHEAD_BYTES = 128
+"""What an entry or event takes beside its key and value, roughly."""
+_FEW_RECORDS = 1000
+_MOST_ROWS = 1 << 20
+"""A transaction that has looked at more reads nothing else."""
+
+
+def _rows_at(rows: Rows, state: State, revision: int) -> Rows:
+    check_revision(revision, state)
+    return at_revision(rows, revision)[0] if 0 < revision < state.revision else rows
+
+
+def _size(entry: KeyValue) -> int:
+    return len(entry.key) + len(entry.value)
+
+
+def select(rows: Rows, state: State, request: Range, max_bytes: int = NEVER) -> RangeAnswer:
+    """Answer a `Range`; if the result exceeds `max_bytes`, with no entries and `more` set."""
+    rows = _rows_at(rows, state, request.revision)
+    count = 0
+
+    def scan() -> Iterator[tuple[bytes, bytes]]:
+        nonlocal count
+        for row in rows_in(rows, request.key, request.end):
+            count += 1
+            yield row
+
+    found, limit = scan(), min(request.limit or NEVER, 1 << 62)
+    row_end = HEADER_BYTES if request.keys_only else None
+    entries: list[KeyValue] = []
+    more = False
+    for stored, row in () if request.count_only else _in_order(rows, found, request, limit + 1):
+        if more := len(entries) == limit:
+            break
+        entries.append(key_value(stored, row[:row_end]))
+        max_bytes -= _size(entries[-1])
+        if max_bytes < 0:
+            return RangeAnswer(state.revision, 0, True, ())
+    for _ in found:
+        pass
+    return RangeAnswer(state.revision, count, more, tuple(entries))
+
+
+def _in_order(
+    rows: Rows, found: Iterable[tuple[bytes, bytes]], request: Range, most: int
+) -> Iterable[tuple[bytes, bytes]]:
+    """Filter and sort rows; the first `most` are returned at least."""
+    mod = request.min_mod_revision, request.max_mod_revision or NEVER
+    create = request.min_create_revision, request.max_create_revision or NEVER
+
+    def passes(row: tuple[bytes, bytes]) -> bool:
+        revision, age, _, _ = HEADER.unpack_from(row[1])
+        return bool(mod[0] <= revision <= mod[1] and create[0] <= revision - age <= create[1])
+
+    if not mod == create == (0, NEVER):
+        found = filter(passes, found)
+    elif request.sort_order == "none":
+        found = islice(found, most)  # etcd applies the limit before it sorts in this case
+    is_descending = request.sort_order == "descend"
+    if request.sort_target == "key" and not is_descending:
+        return found
+    # Only keys are sorted, so that values which the limit drops take no memory.
+    rank = SORT_KEYS[request.sort_target]
+    ranked = ((rank(key_value(stored, row)), stored) for stored, row in found)
+    first = heapq.nlargest if is_descending else heapq.nsmallest
+    if request.limit:
+        chosen = first(most, ranked, key=itemgetter(0))
+    else:
+        chosen = sorted(ranked, key=itemgetter(0), reverse=is_descending)
+    return ((stored, rows.get(stored) or b"") for _, stored in chosen)
+
+
+def range_page(rows: Rows, state: State, request: Range, max_bytes: int) -> RangeAnswer:
+    """Return the first entries of a range in key order, about `max_bytes`; count only these."""
+    row_end = HEADER_BYTES if request.keys_only else None
+    entries: list[KeyValue] = []
+    for stored, row in rows_in(_rows_at(rows, state, request.revision), request.key, request.end):
+        if entries and (max_bytes <= 0 or len(entries) == request.limit):
+            return RangeAnswer(state.revision, len(entries), True, tuple(entries))
+        entries.append(key_value(stored, row[:row_end]))
+        max_bytes -= _OVERHEAD_BYTES + _size(entries[-1])
+    return RangeAnswer(state.revision, len(entries), False, tuple(entries))
+
+
+def operations_in(transaction: Transaction) -> Iterator[Put | Delete | Range]:
+    """Yield the operations of both branches, and those of nested transactions."""
+    for one in (*transaction.success, *transaction.failure):
+        if isinstance(one, Transaction):
+            yield from operations_in(one)
+        else:
+            yield one
+
+
+def read_transaction(
+    rows_for: Callable[[int], Rows], state: State, transaction: Transaction, max_bytes: int
+) -> TransactionAnswer:
+    """Answer a transaction that has only comparisons and ranges.
+
+    Args:
+        rows_for: returns the rows from which to read a revision; 0 is the newest.
+        state: of these rows.
+        transaction: what to read.
+        max_bytes: of all keys and values in the answer.
+
+    Raises:
+        Refused: a revision cannot be read, or the transaction reads or returns too much.
+    """
+    rows_read = 0
+
+    def holds(compare: Compare) -> bool:
+        nonlocal rows_read
+        if rows_read > _MOST_ROWS:
+            raise Refused(TOO_LARGE)
+        is_true, count = compare_rows(rows_for(0), compare)
+        rows_read += count
+        return is_true
+
+    def read(request: Any) -> Answer:
+        nonlocal rows_read, max_bytes
+        if isinstance(request, Transaction):
+            return transact(request)
+        if rows_read > _MOST_ROWS:
+            raise Refused(TOO_LARGE)
+        answer = select(rows_for(request.revision), state, request, max_bytes)
+        if answer.more and not answer.entries:
+            raise Refused(TOO_LARGE)
+        rows_read += answer.count + state.revision - (request.revision or state.revision)
+        max_bytes -= sum(map(_size, answer.entries))
+        return answer
+
+    def transact(one: Transaction) -> TransactionAnswer:
+        succeeded = all(map(holds, one.compares))
+        answers = tuple(map(read, one.success if succeeded else one.failure))
+        return TransactionAnswer(state.revision, succeeded, answers)
+
+    return transact(transaction)
+
+
+def few_events(
+    rows: Rows, state: State, revision: int, key: bytes, end: bytes
+) -> list[Event] | None:
+    """Do what `read_events` does; None if so many keys have changed that it takes long."""
+    records = [*islice(kept_records(rows, state, revision), _FEW_RECORDS + 1)]
+    if len(records) > _FEW_RECORDS:
+        return None
+    return latest_events(rows, [*in_range(records, key, end)])
+
+
+def events_page(
+    rows: Rows, state: State, revision: int, key: bytes, end: bytes, max_bytes: int
+) -> tuple[int, list[Event]]:
+    """Return the last revision read, and the changes of whole revisions, about `max_bytes`.
+
+    Raises:
+        Refused: the history does not reach back so far.
+    """
+    records = in_range(kept_records(rows, state, revision), key, end)
+    page: list[Record] = []
+    after: dict[bytes, bytes | None] = {}
+    for record in records:
+        changed_at, stored, before = record
+        if page and max_bytes <= 0 and changed_at > page[-1][0]:
+            break
+        page.append(record)
+        if stored not in after:
+            after[stored] = rows.get(stored)
+        max_bytes -= _OVERHEAD_BYTES + len(stored) + len(before or b"") + len(after[stored] or b"")
+    else:
+        return state.revision, events_of(page, after)
+    # If a key changed again after the page, its next record has the row that the page left.
+    open_keys = {
+        one for one, row in after.items() if not row or HEADER.unpack_from(row)[0] >= changed_at
+    }
+    following: Record | None = record
+    while open_keys and following:
+        _, stored, before = following
+        if stored in open_keys:
+            open_keys.remove(stored)
+            after[stored] = before
+        following = next(records, None)
+    return changed_at - 1, events_of(page, after)

@@ -1,0 +1,67 @@
+"""Answers lease renewals that are committed, and wait for a long chunk to be applied."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from dengine_sm._base.codec import decode_prefix
+from dengine_sm.entries import EntryBlock
+from dengine_sm.kv._commands import (
+    GrantLease,
+    InSession,
+    KeepAlive,
+    RevokeLease,
+    decode_command,
+    plain_puts,
+)
+from dengine_sm.kv._results import LeaseAnswer, encode_answer
+from dengine_sm.kv._state import LEASE, State, lease_bytes
+
+_UNCERTAIN = (0, 0)
+
+
+class Renewals:
+    """Follows leases through entries that are not applied yet, and changes nothing.
+
+    A granted lease ends only by its time or by `RevokeLease`, so that a renewal's outcome does not
+    depend on other commands.
+
+    Args:
+        state: before the first of these entries.
+        get: reads a row of that state.
+    """
+
+    def __init__(self, state: State, get: Callable[[bytes], bytes | None]) -> None:
+        self._revision, self._elapsed_ms = state.revision, state.elapsed_ms
+        self._get = get
+        self._leases: dict[int, tuple[int, int]] = {}
+        """Time to live and deadline of the leases that the entries have named."""
+
+    def answers(self, block: EntryBlock) -> Iterator[tuple[int, bytes]]:
+        """Yield position and value of each renewal that will succeed; blocks come in log order."""
+        for position, key in enumerate(plain_puts(block.payloads).keys):
+            self._elapsed_ms = max(self._elapsed_ms, block.times[position][1])
+            if key is not None:
+                continue
+            try:
+                command = decode_command(block.payloads[position])
+            except ValueError:
+                continue
+            match command:
+                case KeepAlive(lease) if lease > 0 and (ttl_ms := self._renew(lease)):
+                    yield position, encode_answer(LeaseAnswer(self._revision, lease, ttl_ms))
+                case GrantLease() | RevokeLease():
+                    self._leases[command.lease] = _UNCERTAIN
+                case InSession(command=GrantLease() | RevokeLease() as change):
+                    self._leases[change.lease] = _UNCERTAIN
+
+    def _renew(self, lease: int) -> int:
+        """Return the time to live of a lease; 0 if it may have ended."""
+        if lease not in self._leases:
+            row = self._get(LEASE + lease_bytes(lease))
+            self._leases[lease] = tuple(decode_prefix(row)[:2]) if row else _UNCERTAIN
+        ttl_ms, deadline_ms = self._leases[lease]
+        if deadline_ms <= self._elapsed_ms:
+            return 0
+        self._leases[lease] = ttl_ms, self._elapsed_ms + ttl_ms
+        return ttl_ms

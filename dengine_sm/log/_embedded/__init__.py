@@ -1,0 +1,1 @@
+"""The commit log `embedded`, which keeps its entries in local files."""

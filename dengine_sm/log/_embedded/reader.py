@@ -1,0 +1,185 @@
+"""Reads the log `embedded` from outside the node that has it; `files.py` has the format."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from io import FileIO
+from pathlib import Path
+from weakref import finalize
+
+from dengine_sm._base.codec import decode_prefix
+from dengine_sm._base.platform import boot_time_ns
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import DataLossError
+from dengine_sm.files import storage_errors
+from dengine_sm.log._embedded.writer import (
+    _FRAME,
+    _SYNCED,
+    _frames,
+    _lost,
+    _read_header,
+    _Segment,
+    _unpack_synced,
+    segment_paths,
+)
+from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
+
+_LOOK_S = 0.002
+"""Least time between two looks at the path; no node starts on another log so fast."""
+_BLOCK_BYTES = 1 << 20
+
+
+class SyncedEnd:
+    """The file SYNCED, whose content changes with each commit."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = str(directory / "SYNCED")
+        with storage_errors(directory, "read"):
+            self._fd = os.open(self.path, os.O_RDONLY)
+            finalize(self, os.close, self._fd).atexit = False  # other threads may still read
+            self.status = os.fstat(self._fd)
+        self._next_look_s = 0.0
+
+    def read(self) -> bytes:
+        """Return its content; nothing if another file has taken its place."""
+        if (now_s := time.monotonic()) >= self._next_look_s:
+            try:
+                if not os.path.samestat(os.stat(self.path), self.status):
+                    return b""
+            except (FileNotFoundError, NotADirectoryError):
+                return b""
+            self._next_look_s = now_s + _LOOK_S
+        return os.pread(self._fd, _SYNCED.size, 0)
+
+
+class Tail:
+    """Follows a log that another process may be writing, up to the end in SYNCED; changes nothing.
+
+    Args:
+        directory: of the log.
+        last: the entry after which it begins.
+    """
+
+    def __init__(self, directory: Path, last: LogId = LogId.ZERO) -> None:
+        self._directory, self._synced, self._first = directory, SyncedEnd(directory), last
+        self.index = last.index
+        """Of the last entry that was read or skipped."""
+        self._seen: bytes | None = None
+        self._frame: tuple[int, bytes] = 0, b""
+        """Offset and head of the last frame read. A restored copy lacks it."""
+        self._segment: _Segment | None = None
+
+    def has_news(self) -> bool:
+        """Tell whether `read` has anything to do."""
+        return self._synced.read() != self._seen
+
+    def read(self, after: int = 0) -> Iterator[EntryBlock]:
+        """Yield what is new, at least all that was acknowledged. After an error, make another.
+
+        Args:
+            after: entries up to this index may be left out.
+
+        Raises:
+            PurgedError: the next entry was purged, or the log was replaced.
+            StorageError: it is damaged.
+        """
+        synced, newest, end = self._read_synced()
+        # After a power failure SYNCED may be too old, until a node has opened the log.
+        booted_ns = time.time_ns() - boot_time_ns()
+        reads_all = self._seen is None and self._synced.status.st_mtime_ns < booted_ns
+        segment = self._segment or self._open(self._first_path())
+        if segment.first_index < newest <= after + 1:
+            segment = self._open(self._path_of(newest))
+        while segment.first_index < newest or reads_all:
+            yield from self._read_to(segment, None, after)
+            following = self._path_of(segment.next_index)
+            is_last = segment.first_index >= newest and not following.exists()
+            if is_last or following == segment.path:
+                break
+            segment = self._open(following)
+        else:
+            end_here = end if segment.first_index == newest else segment.end
+            yield from self._read_to(segment, end_here, after)
+        if (segment.first_index, segment.end) < (newest, end):
+            raise _lost(segment.path, f"damaged at offset {segment.end}")
+        if segment.next_index <= max(self.index, after):
+            raise PurgedError(f"the log ends before index {max(self.index, after)}")
+        self._segment, self._seen, self.index = segment, synced, segment.next_index - 1
+
+    def _read_synced(self) -> tuple[bytes, int, int]:
+        torn = None
+        while synced := self._synced.read():
+            try:
+                return synced, *_unpack_synced(synced, self._directory)
+            except DataLossError:
+                if torn == (torn := synced):  # otherwise it was being written
+                    raise _lost(Path(self._synced.path), "damaged") from None
+                time.sleep(_LOOK_S)
+        raise PurgedError("the log was replaced")
+
+    def _path_of(self, first_index: int) -> Path:
+        return self._directory / f"{first_index:020}.log"
+
+    def _first_path(self) -> Path:
+        paths = [one for one in segment_paths(self._directory) if int(one.stem) <= self.index + 1]
+        if not paths:
+            raise PurgedError(f"the log no longer has the entry after {self._first}")
+        return paths[-1]
+
+    def _open(self, path: Path) -> _Segment:
+        segment, self._frame = _read_header(path), (0, b"")
+        if segment.before.index == self._first.index and segment.before != self._first:
+            raise PurgedError(f"the log does not follow {self._first}")
+        return segment
+
+    def _read_to(self, segment: _Segment, end: int | None, after: int) -> Iterator[EntryBlock]:
+        """Yield the entries of a file that were not read yet, up to an offset."""
+        try:
+            with FileIO(segment.path) as file:
+                fd, (at, head), base = file.fileno(), self._frame, segment.end
+                end = os.fstat(fd).st_size if end is None else end
+                if end < base or os.pread(fd, len(head), at) != head:
+                    raise PurgedError("the log was replaced")
+                yield from self._blocks(fd, segment, os.pread(fd, end - base, base), after)
+        except OSError:
+            with storage_errors(segment.path, "read"):
+                raise
+
+    def _blocks(self, fd: int, segment: _Segment, data: bytes, after: int) -> Iterator[EntryBlock]:
+        base = begun = segment.end
+        after, block = max(after, self.index), None
+        for offset, count, payload in _frames(data, segment, base, base):
+            index, skipped = segment.next_index, max(0, after + 1 - segment.next_index)
+            segment.next_index, segment.end = index + count, offset + _FRAME.size + len(payload)
+            self._frame = offset, data[offset - base : offset - base + _FRAME.size]
+            if skipped >= count:
+                continue
+            time_ms, elapsed_ms, parts = decode_prefix(payload)
+            commands = [
+                one if type(one) is bytes else _joined(fd, segment, one) for one in parts[skipped:]
+            ]
+            times = [(time_ms, elapsed_ms)] * len(commands)
+            new = EntryBlock(index + skipped, segment.term, times, commands)
+            if block and len(block) + count <= MAX_BATCH_COMMANDS and offset - begun < _BLOCK_BYTES:
+                block.extend(new)
+                continue
+            if block:
+                yield block
+            block, begun = new, offset
+        if block:
+            yield block
+
+
+def _joined(fd: int, segment: _Segment, offsets: list[int]) -> bytes:
+    """Return a large command, whose pieces may have been passed in an earlier read."""
+    pieces = []
+    for offset in offsets:
+        size = int.from_bytes(os.pread(fd, 4, offset), "big")
+        data = os.pread(fd, _FRAME.size + min(size, _BLOCK_BYTES), offset)
+        if (frame := next(_frames(data, segment, offset, offset), None)) is None:
+            raise _lost(segment.path, f"damaged at offset {offset}")
+        pieces.append(frame[2])
+    return b"".join(pieces)

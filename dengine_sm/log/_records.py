@@ -1,0 +1,275 @@
+"""From the records of a store to log entries: counts them, the same on every node.
+
+    log       "DSM2", CRC-32, CBOR [key, time, elapsed, [command, ...]]
+    mark      all nodes take a snapshot here; nothing, or the position that its node had read
+    state     CBOR [node, index, checksum]: a node has taken it
+    barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
+
+The store numbers records, each of which may have many commands, so an entry's index is known only
+by counting on from a `Position`.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections import Counter
+from collections.abc import Sequence
+
+import attrs
+
+from dengine_sm._base.clock import LogClock
+from dengine_sm._base.codec import decode, decode_prefix, encode
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import CorruptionError, StateDivergenceError
+from dengine_sm.log._local_metadata import unknown_format
+from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, SnapshotMark
+from dengine_sm.log.store import Record
+
+_MAGIC = b"DSM2"
+_CHECKSUM_BYTES = 32
+_MARKS_KEPT = 8
+_FOREIGN = "record %d of the log is not from dengine-sm: ignored"
+_CLOCKS_DIFFER_MS = 100
+"""Between nodes, before it counts as time that one of them has missed."""
+_STORED_BYTES = 100
+"""About what the servers store with a record beside its data."""
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+@attrs.frozen
+class Position:
+    """What was counted up to and including a record; the same on every node."""
+
+    sequence: int = 0
+    """Of the record; 0 before the first."""
+    index: int = 0
+    """Of the last entry."""
+    time_ms: int = 0
+    elapsed_ms: int = 0
+    lead_ms: int = 0
+    """How far the servers' wall clock is ahead of the latest elapsed time there may be."""
+
+
+def pack_commands(number: int, times: tuple[int, int], commands: Sequence[bytes]) -> bytes:
+    """Return the record for commands.
+
+    Args:
+        number: by which the sender knows the record again.
+        times: of the entries.
+        commands: all of one batch.
+    """
+    body = encode([number, *times, commands])
+    return _MAGIC + zlib.crc32(body).to_bytes(4, "big") + body
+
+
+def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
+    """Return number, times and commands of a record; None if it is not from dengine-sm.
+
+    Raises:
+        CorruptionError: it arrived damaged.
+    """
+    if record.data[:4] != _MAGIC:
+        logger.warning(_FOREIGN, record.position)
+        return None
+    body = memoryview(record.data)[8:]
+    if zlib.crc32(body).to_bytes(4, "big") != record.data[4:8]:
+        raise CorruptionError(f"record {record.position} of the log arrived damaged")
+    number, time_ms, elapsed_ms, commands = decode_prefix(body)
+    return number, time_ms, elapsed_ms, commands
+
+
+def pack_mark(read: int) -> bytes:
+    """Return the record of a mark, given up to where its node has read."""
+    return read.to_bytes(8, "big")
+
+
+def pack_state(node: str, index: int, checksum: bytes) -> bytes:
+    """Return the record that tells the checksum of a node's snapshot, or that it has one.
+
+    A checksum with a format is told under a negative index. Release 0.2.0 has no such mark, and
+    ignores it; it would take the checksum for a sign that its own state has diverged.
+    """
+    return encode([node, ~index if len(checksum) > _CHECKSUM_BYTES else index, checksum])
+
+
+@attrs.define
+class Mark:
+    """A place where all nodes take a snapshot."""
+
+    position: Position
+    """Of the newest mark after this entry; reads may lie between marks."""
+    bytes_before: int = 0
+    """That were read before it."""
+    uploader: str = ""
+    """The first node to tell its checksum since then."""
+    checksum: bytes | None = None
+    """Of this node's snapshot."""
+    told: dict[str, bytes] = attrs.field(factory=dict)
+    """Checksums by node: empty, 32 bytes, or for a custom machine these and its format."""
+
+    def comparable(self, checksum: bytes) -> list[bytes]:
+        """Return the checksums of the same kind; others differ during an upgrade."""
+        kind = bool(checksum), checksum[_CHECKSUM_BYTES:]
+        return [one for one in self.told.values() if (bool(one), one[_CHECKSUM_BYTES:]) == kind]
+
+
+class Counting:
+    """Reads the records after a position.
+
+    Args:
+        start: the position.
+        first_index: of the first entry wanted.
+        term: of all entries.
+        node: name of this node.
+        clock: told the times of entries.
+        sent: batches of this node by number; they are taken out when they are read.
+    """
+
+    def __init__(
+        self,
+        start: Position,
+        first_index: int,
+        term: int,
+        node: str,
+        clock: LogClock,
+        sent: dict[int, Batch],
+    ) -> None:
+        self.position = start
+        """Up to where everything was read."""
+        self.read_bytes = 0
+        self.marks = {start.index: Mark(start)}
+        """The newest ones, by the index of the last entry before them."""
+        self._first_index = first_index
+        self._term = term
+        self._node = node
+        self._clock = clock
+        self._sent = sent
+
+    def read(self, records: Sequence[Record]) -> list[Committed | SnapshotMark]:
+        """Return the entries and marks in some records.
+
+        Raises:
+            CorruptionError: a record arrived damaged.
+            CommitLogError: a record has a newer format.
+            StateDivergenceError: this node's state has diverged from the others.
+        """
+        items: list[Committed | SnapshotMark] = []
+        for record in records:
+            _refuse_newer(record)
+            self.read_bytes += len(record.data) + _STORED_BYTES
+            self.position = attrs.evolve(self.position, sequence=record.position)
+            match record.kind:
+                case "log" if record.data:
+                    if committed := self._read_commands(record):
+                        _add(items, committed)
+                case "mark" if self._counts(record):
+                    self._read_mark()
+                    if self.position.index >= self._first_index - 1:
+                        items.append(SnapshotMark(self.position.index))
+                case "state":
+                    self._read_state(record)
+                case kind if kind not in ("log", "mark", "barrier", "fence"):
+                    logger.warning(_FOREIGN, record.position)
+        return items
+
+    def _read_commands(self, record: Record) -> Committed | None:
+        fields = unpack_commands(record)
+        if fields is None:
+            return None
+        number, time_ms, stamped_ms, commands = fields
+        before = self.position
+        elapsed_ms, lead_ms = self._limit(stamped_ms, record.stored_ms)
+        times = max(before.time_ms, time_ms), elapsed_ms
+        self.position = Position(record.position, before.index + len(commands), *times, lead_ms)
+        self._clock.observe(*times)
+        batch = self._sent.pop(number, None)
+        if batch is not None and stamped_ms > elapsed_ms:
+            self._clock.set_back(elapsed_ms)
+        new = commands[max(0, self._first_index - 1 - before.index) :]
+        if not new:
+            return None
+        first_index = self.position.index + 1 - len(new)
+        return Committed(EntryBlock(first_index, self._term, [times] * len(new), new), batch)
+
+    def _limit(self, stamped_ms: int, stored_ms: int) -> tuple[int, int]:
+        """Return the elapsed time of a record, and the servers' lead over the latest possible.
+
+        The clock of a node that started alone lags the others'. If one of those wrote next,
+        time would jump, and leases would end early. So no more time passes between two records
+        than by the clock of the servers, nor than by those of the nodes: servers' clocks are set.
+        """
+        last_ms = self.position.elapsed_ms
+        stamped_ms = max(stamped_ms, last_ms)
+        latest_ms = max(stored_ms - self.position.lead_ms, last_ms)
+        latest_ms = min(latest_ms, stamped_ms + _CLOCKS_DIFFER_MS)
+        return min(stamped_ms, latest_ms), stored_ms - latest_ms
+
+    def _counts(self, mark: Record) -> bool:
+        """Tell whether a mark's node had read the last one: nodes ask at about the same time."""
+        read = int.from_bytes(mark.data, "big")
+        return not mark.data or read >= max(one.position.sequence for one in self.marks.values())
+
+    def bytes_since(self, index: int) -> int:
+        """Return about how many bytes were read after the mark at an index."""
+        mark = self.marks.get(index)
+        return self.read_bytes - (mark.bytes_before if mark else 0)
+
+    def _read_mark(self) -> None:
+        for mark in self.marks.values():
+            self._compare(mark, is_last=True)
+        mark = self.marks.setdefault(self.position.index, Mark(self.position))
+        mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
+        while len(self.marks) > _MARKS_KEPT:
+            del self.marks[min(self.marks)]
+
+    def _read_state(self, record: Record) -> None:
+        try:
+            node, index, checksum = decode(record.data)
+        except (ValueError, TypeError):
+            logger.warning(_FOREIGN, record.position)
+            return
+        if mark := self.marks.get(~index if type(index) is int and index < 0 else index):
+            mark.told[node] = checksum
+            mark.uploader = mark.uploader or node
+            if node == self._node:
+                mark.checksum = checksum
+            self._compare(mark, is_last=False)
+
+    def _compare(self, mark: Mark, *, is_last: bool) -> None:
+        """Stop when more nodes hold another state than this node's; at last also when as many."""
+        if mark.checksum is None:
+            return
+        counts = Counter(mark.comparable(mark.checksum))
+        own = counts.pop(mark.checksum, 0)
+        others = max(counts.values(), default=0)
+        if others < own + (not is_last) or not others:
+            return
+        told = ", ".join(f"{node} {one.hex()[:12]}" for node, one in sorted(mark.told.items()))
+        log_id = LogId(self._term, mark.position.index)
+        raise StateDivergenceError(
+            f"the state of this node ({self._node}) at {log_id} has diverged from the others: its "
+            f"snapshot has checksum {mark.checksum.hex()[:12]}, observed {told}. Keep a copy of "
+            "its data directory, delete it, and start again: the node installs their snapshot",
+            log_id=log_id,
+        )
+
+
+def _refuse_newer(record: Record) -> None:
+    """Stop at another version: nodes that can read it would apply what this one skips."""
+    magic = record.data[:4]
+    if magic != _MAGIC and magic[:3] == _MAGIC[:3] and magic[3:].isdigit():
+        what = f"record {record.position} of the log"
+        raise unknown_format(what, magic.decode(), _MAGIC.decode())
+
+
+def _add(items: list[Committed | SnapshotMark], new: Committed) -> None:
+    """Add entries; join those of other nodes, since large chunks are applied faster."""
+    if items and new.batch is None and isinstance(last := items[-1], Committed):
+        block = last.entries
+        if last.batch is None and len(block) + len(new.entries) <= MAX_BATCH_COMMANDS:
+            block.extend(new.entries)
+            return
+    items.append(new)

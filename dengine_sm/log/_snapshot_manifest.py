@@ -1,0 +1,170 @@
+"""Snapshots that nodes publish to each other: blobs of a store, and its manifest.
+
+The manifest names the retained snapshots, the newest first, and one only when all of it is stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing, closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.threads import in_thread
+from dengine_sm.contract import LogId, SnapshotMetadata
+from dengine_sm.errors import CommitLogError
+from dengine_sm.files import storage_errors
+from dengine_sm.log._local_metadata import unknown_format
+from dengine_sm.log._records import Position
+from dengine_sm.log._retry import Patience
+from dengine_sm.log.store import LogStore
+from dengine_sm.snapshots import receive_files, send_files
+
+_CHUNK_BYTES = 512 << 10
+_MOST_KEPT = 200
+"""So that the manifest fits into the smallest record."""
+
+
+@attrs.frozen
+class Published:
+    """A snapshot in the store."""
+
+    metadata: SnapshotMetadata
+    position: Position
+    """Where reading the log resumes after it."""
+    origin: LogId
+    """Where the first snapshot ended; that of a seeded log has the term of another one."""
+    blob: Any
+    """The store's reference to its files, as a tar archive."""
+
+
+class SnapshotBoard:
+    """The published snapshots of one log; `count_retained` gets their times."""
+
+    def __init__(
+        self,
+        store: LogStore,
+        patience: Patience,
+        count_retained: Callable[[Sequence[int]], int] = lambda _: 2,
+    ) -> None:
+        self._store, self._ask, self._count_retained = store, patience.ask, count_retained
+
+    def retained(self, published: list[Published]) -> int:
+        """Return how many are kept; one more than there are if the log before them is, too."""
+        return min(self._count_retained([one.position.time_ms for one in published]), _MOST_KEPT)
+
+    async def cut(self) -> list[Published]:
+        """Delete the snapshots that are no longer retained, and return the others."""
+        published, version = await self._read()
+        while (count := self.retained(published)) < len(published):
+            swap = partial(self._store.swap_manifest, _pack(published[:count]), version)
+            await self._ask("delete old snapshots", swap)
+            published, version = await self._read()
+            await self._trim_blobs(published[-1])
+        return published
+
+    async def _trim_blobs(self, oldest: Published) -> None:
+        await self._ask("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))
+
+    async def published(self) -> list[Published]:
+        """Return what is published, the newest first."""
+        return (await self._read())[0]
+
+    async def _read(self) -> tuple[list[Published], int]:
+        data, version = await self._ask("read which snapshots there are", self._store.read_manifest)
+        return (_unpack(data) if data else []), version
+
+    async def upload(
+        self, metadata: SnapshotMetadata, directory: Path, position: Position
+    ) -> Published:
+        """Store the files of a snapshot; other nodes see it after `commit`."""
+        size = min(_CHUNK_BYTES, self._store.max_record_bytes // 2)
+
+        async def chunks(pieces: Any) -> AsyncIterator[bytes]:
+            while piece := await in_thread(next, pieces, b""):
+                for start in range(0, len(piece), size):
+                    yield piece[start : start + size]
+
+        async def write() -> Any:
+            with storage_errors(directory, "publish a snapshot"):
+                pieces: Any = send_files(directory)
+                with closing(pieces):
+                    return await self._store.write_blob(chunks(pieces))
+
+        blob = await self._ask("upload a snapshot", write, may_be_long=True)
+        return Published(metadata, position, metadata.last_included, blob)
+
+    async def commit(self, new: Published, *, only_as_first: bool = False) -> bool:
+        """Make an uploaded snapshot the newest, unless another is at least as new; tell which."""
+        while True:
+            published, version = await self._read()
+            if published and (
+                only_as_first or published[0].position.sequence >= new.position.sequence
+            ):
+                break  # it is there now, or another node was faster with a newer one
+            if published:
+                new = attrs.evolve(new, origin=published[0].origin)
+            kept = [new, *published][: self.retained([new, *published])]
+            swap = partial(self._store.swap_manifest, _pack(kept), version)
+            await self._ask("publish a snapshot", swap)
+        await self._trim_blobs(published[-1])
+        return encode(published[0].blob) == encode(new.blob)
+
+    async def fetch(self, published: Published, directory: Path) -> None:
+        """Download a snapshot into an empty directory.
+
+        Raises:
+            SnapshotError: its files are not readable.
+            PurgedError: it was replaced by newer ones.
+            CommitLogError: the servers did not answer.
+        """
+
+        async def download() -> None:
+            with (
+                storage_errors(directory, "fetch a snapshot"),
+                tempfile.TemporaryFile(dir=directory.parent) as file,
+            ):
+                async with aclosing(self._store.read_blob(published.blob)) as chunks:
+                    async for chunk in chunks:
+                        await asyncio.to_thread(file.write, chunk)
+                file.seek(0)
+                await in_thread(receive_files, file, directory)
+
+        await self._ask("download a snapshot", download, may_be_long=True)
+
+
+def _pack(published: list[Published]) -> bytes:
+    return encode(
+        [
+            [
+                [*attrs.astuple(one.metadata.last_included)],
+                [one.metadata.checksum, one.metadata.format],
+                [*attrs.astuple(one.position)],
+                [*attrs.astuple(one.origin)],
+                one.blob,
+            ]
+            for one in published
+        ]
+    )
+
+
+def _unpack(record: bytes) -> list[Published]:
+    try:
+        fields = decode(record)
+        match fields:
+            case [str(format), *_]:
+                raise unknown_format("the record of published snapshots", format, "a list")
+        return [
+            Published(
+                SnapshotMetadata(LogId(*last), *rest), Position(*position), LogId(*origin), blob
+            )
+            for last, rest, position, origin, blob in fields
+        ]
+    except (ValueError, TypeError) as exc:
+        raise CommitLogError(f"the record of published snapshots is not readable: {exc}") from exc

@@ -1,0 +1,260 @@
+"""Follows the log: applies what is committed, and rebuilds or reopens a state that fails."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import aclosing, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any, TypeAlias, TypeVar
+
+from dengine_sm._base.loop_guard import cancel_all, settle
+from dengine_sm.contract import ApplyResult, LogId, Outcome
+from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
+from dengine_sm.files import has_room, is_full_disk
+from dengine_sm.log.contract import Coming, CommitLog, Committed, PurgedError, SnapshotMark
+from dengine_sm.node._capabilities import Renewals
+from dengine_sm.node._lifecycle import MachineManager, StateDamagedError
+from dengine_sm.node._proposer import Proposer
+
+T = TypeVar("T")
+_Item: TypeAlias = Coming | Committed | SnapshotMark
+
+_RETRY_S = 1.0
+_AHEAD_BYTES = 64 << 20
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+class _ReadAhead:
+    """The items of a log; reads on while a long chunk is applied, to answer lease renewals.
+
+    A client gives up its lock when a renewal has no answer within the time to live.
+    """
+
+    def __init__(self, items: AsyncIterator[_Item]) -> None:
+        self._items = items
+        self._read: deque[_Item] = deque()
+        self._reading: asyncio.Future[_Item | None] | None = None
+
+    def next(self) -> Awaitable[_Item | None]:
+        """Return the next item; None when the log is closed."""
+        return self._take() if self._read or self._reading else anext(self._items, None)
+
+    async def _take(self) -> _Item | None:
+        if self._read:
+            return self._read.popleft()
+        assert self._reading is not None
+        item = await self._reading
+        self._reading = None
+        return item
+
+    async def during(self, applying: Awaitable[T], chunk: Committed, renewals: Renewals) -> T:
+        """Apply a chunk, and answer the renewals in it and after it meanwhile."""
+        task = asyncio.ensure_future(applying)
+        try:
+            with suppress(Exception):  # of the log or the state: it comes again in its turn
+                size = sum(_answer_renewals(item, renewals) for item in (chunk, *self._read))
+                while size < _AHEAD_BYTES and (item := await self._read_until(task)):
+                    size += _answer_renewals(item, renewals)
+            return await task
+        finally:
+            task.cancel()
+
+    async def _read_until(self, task: asyncio.Future[Any]) -> _Item | None:
+        reading = self._reading = self._reading or asyncio.ensure_future(anext(self._items, None))
+        await asyncio.wait([task, reading], return_when=asyncio.FIRST_COMPLETED)
+        if task.done() or (item := reading.result()) is None:
+            return None
+        self._read.append(item)
+        self._reading = None
+        return item
+
+    async def aclose(self) -> None:
+        """Stop reading."""
+        if self._reading is not None:
+            await cancel_all([self._reading])
+
+
+def _answer_renewals(item: _Item, renewals: Renewals) -> int:
+    """Answer the renewals of an item that are certain, and return its size."""
+    if not isinstance(item, Committed):
+        return 0
+    for position, value in renewals.answers(item.entries):
+        caller = item.batch.callers[position] if item.batch else None
+        if caller is not None and not caller.done():
+            index = item.entries.first_index + position
+            caller.set_result(ApplyResult(index, Outcome.APPLIED, value))
+    return sum(map(len, item.entries.payloads))
+
+
+class Follower:
+    """Applies the log to the machine of one run of a node.
+
+    Args:
+        host: has the machine.
+        log: open before `run`.
+        proposer: gets the results.
+        data_dir: on the disk that may fill up.
+        spawn: runs work until the node stops.
+    """
+
+    def __init__(
+        self,
+        host: MachineManager,
+        log: CommitLog,
+        proposer: Proposer,
+        data_dir: Path,
+        spawn: Callable[[Coroutine[Any, Any, Any]], object],
+    ) -> None:
+        self._host, self._log, self._proposer = host, log, proposer
+        self._data_dir, self._spawn = data_dir, spawn
+        self.applied = LogId.ZERO
+        self.times = (0, 0)
+        """Of the last entry applied."""
+        self.long_index = 0
+        """Where the latest long chunk ends; it may have changed very many keys."""
+        self.is_stopping = False
+        self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
+        """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
+        self.timer_ms = math.inf
+        self.has_earlier_deadline = asyncio.Event()
+        """Set when something is due before `timer_ms`."""
+        self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._waiter_numbers = count()
+        self._refusal: DEngineError | None = None
+        self._damage: CorruptionError | None = None
+        self._rebuilt_at = self._reopened_at = -1
+
+    async def run(self) -> None:
+        """Apply until the log is closed."""
+        while True:
+            try:
+                return await self._follow()
+            except (StateDamagedError, PurgedError) as exc:
+                await self._rebuild(exc)
+            except StorageError as exc:
+                # While the node starts or stops, nobody waits for room.
+                if not is_full_disk(exc) or not self._proposer.is_accepting:
+                    raise
+                await self._reopen(exc)
+
+    async def _follow(self) -> None:
+        """Apply what the log yields, until it is closed."""
+        host = self._host
+        self.applied = host.applied
+        is_live = await self._note_progress()
+        async with (
+            aclosing(self._log.follow(self.applied.index + 1)) as committed,
+            aclosing(_ReadAhead(committed)) as ahead,
+        ):
+            while (item := await ahead.next()) is not None:
+                if self._damage is not None:
+                    raise StateDamagedError(str(self._damage)) from self._damage
+                if isinstance(item, Coming):
+                    host.prepare(item.entries)
+                    continue
+                if isinstance(item, SnapshotMark):
+                    if self.at_mark is not None:
+                        await self.at_mark()
+                    continue
+                if renewals := host.renewals_during(item.entries):
+                    self.long_index = item.entries.last_id.index
+                    results = await ahead.during(host.apply(item.entries), item, renewals)
+                else:
+                    results = await host.apply(item.entries)
+                self.applied = item.entries.last_id
+                if item.batch is not None:
+                    self._proposer.resolve(item.batch, results)
+                self.times = item.entries.times[-1]
+                if not is_live or self._waiters:
+                    is_live = await self._note_progress()
+                if is_live and self.next_deadline() < self.timer_ms:
+                    self.has_earlier_deadline.set()
+
+    async def _note_progress(self) -> bool:
+        """Note progress; return whether the machine that answers reads is the one applied to."""
+        was_rebuilding = self._host.is_rebuilding
+        if not await self._host.finish_rebuild():
+            return False
+        if was_rebuilding:
+            self._proposer.resume()
+        while self._waiters and self._waiters[0][0] <= self.applied.index:
+            settle([heapq.heappop(self._waiters)[2]], None)
+        return True
+
+    async def _rebuild(self, cause: Exception) -> None:
+        """Begin a new state beside the present one, which answers reads until then."""
+        if self._rebuilt_at == self.applied.index and not isinstance(cause, PurgedError):
+            raise cause  # the same entry again: it is not the storage
+        self._rebuilt_at = self.applied.index
+        self._proposer.pause("the state had to be rebuilt")
+        await self._host.rebuild(str(cause), max(self.applied.index, self._log.last_log_id.index))
+        self._damage = None
+
+    async def _reopen(self, cause: StorageError) -> None:
+        """Refuse commands until the disk has room, and open the state again (CRASH-4)."""
+        if self._reopened_at == self.applied.index:
+            raise cause  # the same entry again: it is not the room
+        self._reopened_at = self.applied.index
+        logger.error("commands are refused: %s", cause)
+        self._proposer.fail(CommitLogError(f"nothing was committed: {cause}"), "the disk was full")
+        while not self.is_stopping:
+            await asyncio.sleep(_RETRY_S)
+            if has_room(self._data_dir):
+                break
+        try:
+            await self._host.reopen()
+        except CorruptionError as exc:
+            await self._rebuild(exc)
+        if not self.is_stopping:
+            logger.info("commands are accepted again")
+            self._proposer.accept()
+
+    def on_damage(self, damage: CorruptionError) -> None:
+        """Have the state rebuilt; an empty entry wakes the follower."""
+        if self._damage is None and not self._host.is_rebuilding:
+            self._damage = damage
+            self._spawn(self._wake_follower())
+
+    async def _wake_follower(self) -> None:
+        with suppress(DEngineError):  # its outcome is unknown: the state is rebuilt first
+            await self._proposer.propose(b"")
+
+    async def repair(self, damage: CorruptionError, machine: Any) -> None:
+        """Return when a damaged machine was replaced."""
+        if self._host.machine is machine:
+            self.on_damage(damage)
+        while self._host.machine is machine:
+            self.require_running()
+            await asyncio.sleep(0.01)
+
+    def next_deadline(self) -> float:
+        """Return the elapsed time at which something is due next."""
+        can = self._host.can
+        deadline = can.next_deadline() if can and can.next_deadline else None
+        return math.inf if deadline is None else deadline
+
+    def require_running(self) -> None:
+        """Raise once the node has stopped or failed."""
+        if self._refusal is not None:
+            raise self._refusal.with_traceback(None)
+
+    async def wait_applied(self, index: int) -> None:
+        """Return when the machine that answers reads has applied an index."""
+        self.require_running()
+        if self.applied.index < index or self._host.is_rebuilding:
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            heapq.heappush(self._waiters, (index, next(self._waiter_numbers), waiter))
+            await waiter
+
+    def fail(self, refusal: DEngineError) -> None:
+        """End all waiting, now and later."""
+        self._refusal = refusal
+        settle([waiter for _, _, waiter in self._waiters], refusal)
+        self._waiters.clear()

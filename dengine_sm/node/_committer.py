@@ -1,0 +1,170 @@
+"""Queues commands for a machine that evaluates them before they are logged."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.histogram import Durations
+from dengine_sm._base.loop_guard import require_loop, running_loop
+from dengine_sm.contract import ApplyResult, Evaluator
+from dengine_sm.errors import (
+    CommitLogError,
+    CorruptionError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    StorageError,
+)
+from dengine_sm.log.contract import MAX_BATCH_COMMANDS
+from dengine_sm.node._proposer import all_or_unknown, not_bytes
+
+_RETRY_S = 1.0
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+@attrs.define
+class Host:
+    """The parts of a node as an `EvaluationHost`."""
+
+    node: str
+    directory: Path
+    max_entry_bytes: int
+    machine: Callable[[], Any]
+    stamp: Callable[[], tuple[int, int]]
+    present: Callable[[], tuple[int, int]]
+    """Like `stamp`, but with what the wall clock shows."""
+    append: Callable[[bytes], Awaitable[ApplyResult]]
+    is_rebuilding: Callable[[], bool]
+    wait_applied: Callable[[int], Any]
+    repair: Callable[[CorruptionError, Any], Any]
+    processes: Any = None
+    """Those that share the node through `connect`."""
+
+
+class Committer:
+    """Hands waiting requests to an evaluator, a batch at a time; stands in for the `Proposer`."""
+
+    def __init__(self, evaluator: Evaluator) -> None:
+        self.evaluator = evaluator
+        self.durations = Durations()
+        self.failed = 0
+        self._loop = asyncio.get_running_loop()
+        self._requests: list[Any] = []
+        self._callers: list[asyncio.Future[Any]] = []
+        self._handed = 0
+        """How many of the first requests the evaluator has."""
+        self._began_s = 0.0
+        self._wake: asyncio.Future[None] | None = None
+        self._refusal: DEngineError | None = None
+
+    @property
+    def pending(self) -> int:
+        """Commands without a result yet."""
+        return len(self._requests)
+
+    def enqueue(self, request: Any) -> asyncio.Future[Any]:
+        """Commit a request; the future gets its outcome."""
+        if self._refusal is not None:
+            raise self._refusal.with_traceback(None)
+        if running_loop() is not self._loop:
+            require_loop(self._loop)
+        if self._wake is not None:
+            self._wake_up()
+        caller = self._loop.create_future()
+        self._requests.append(request)
+        self._callers.append(caller)
+        return caller
+
+    def _wake_up(self) -> None:
+        wake, self._wake, self._began_s = self._wake, None, time.perf_counter()
+        if wake is not None and not wake.done():
+            wake.set_result(None)
+
+    def _parse(self, command: bytes) -> Any:
+        if type(command) is not bytes:
+            raise not_bytes(command)
+        return self.evaluator.parse(command)
+
+    def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
+        """Commit a command; see `Node.submit`."""
+        return self.enqueue(self._parse(command))
+
+    def propose(self, command: bytes) -> Any:
+        """Return a coroutine that commits a command; a wrong one is refused at once."""
+
+        async def commit(request: Any) -> Any:
+            return await self.enqueue(request)
+
+        return commit(self._parse(command))
+
+    async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
+        """Commit commands in order; none, if one is refused."""
+        requests = [*map(self._parse, commands)]
+        return await all_or_unknown([*map(self.enqueue, requests)])
+
+    async def run(self) -> None:
+        """Commit what waits, again and again; what comes meanwhile shares the next batch."""
+        while True:
+            if not self._requests:
+                await self._wait(self.evaluator.idle_s())
+            requests, began_s = self._requests[:MAX_BATCH_COMMANDS], time.perf_counter()
+            self._handed = len(requests)
+            try:
+                outcomes = await self.evaluator.commit(requests)
+            except DEngineError as exc:
+                outcomes = [exc] * len(requests)
+                if not requests:
+                    logger.warning("upkeep is postponed: %s", exc)
+                    await self._wait(_RETRY_S)
+            self._resolve(outcomes)
+            self._began_s = began_s
+
+    async def _wait(self, timeout_s: float) -> None:
+        """Wait for a request."""
+        if self._requests:
+            return
+        self._wake = self._loop.create_future()
+        timer = None if timeout_s == math.inf else self._loop.call_later(timeout_s, self._wake_up)
+        await self._wake
+        if timer is not None:
+            timer.cancel()
+
+    def _resolve(self, outcomes: Sequence[Any]) -> None:
+        count, self._handed = len(outcomes), 0
+        for caller, outcome in zip(self._callers, outcomes, strict=False):
+            if caller.done():
+                continue
+            if isinstance(outcome, BaseException):
+                self.failed += isinstance(outcome, _OF_THE_NODE)
+                caller.set_exception(outcome)
+            else:
+                caller.set_result(outcome)
+        del self._requests[:count], self._callers[:count]
+        self.durations.add(time.perf_counter() - self._began_s, count)
+
+    def refuse(self, refusal: DEngineError) -> None:
+        """Refuse new requests; those that were accepted go on."""
+        self._refusal = refusal
+
+    async def drain(self) -> None:
+        """Wait until all accepted requests have their outcomes."""
+        if callers := [one for one in self._callers if not one.done()]:
+            await asyncio.wait(callers)
+
+    def fail(self, refusal: DEngineError, reason: str) -> None:
+        """Refuse new requests, and end all that wait."""
+        self.refuse(refusal)
+        unknown = ProposalOutcomeUnknown(f"{reason} before the command's outcome was known")
+        self._resolve([unknown] * self._handed + [refusal] * (self.pending - self._handed))
+
+
+_OF_THE_NODE = (NotRunningError, ProposalOutcomeUnknown, CommitLogError, StorageError)

@@ -1,0 +1,321 @@
+"""A node's data directory: its lock, and whether the stored state can be used again.
+
+LOCK           held while a node runs
+CLUSTER_ID     identifies the store, unless its log is shared
+STATE          which state is in use, and how it was left
+STATES         the state directories that a node created; it deletes no others
+state-<n>/     private to the state machine
+log/           private to the commit log
+snapshots/     see `snapshots.py`
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import attrs
+
+from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.platform import boot_id as _boot_id
+from dengine_sm._identity import IDENTITY_FILE as _STATE_ID
+from dengine_sm._identity import identity_of, is_copy
+from dengine_sm.contract import LogId, Survives
+from dengine_sm.errors import DataLossError, StorageError, StorageFormatError
+from dengine_sm.files import (
+    DirectoryLock,
+    is_clutter,
+    make_directory,
+    read_file,
+    storage_errors,
+    sync_path,
+    write_file,
+)
+from dengine_sm.log._embedded.writer import is_unfinished
+from dengine_sm.snapshots import unknown_version
+from dengine_sm.storage._descriptors import sync_state
+
+
+@attrs.frozen
+class _Record:
+    """The content of STATE, version 1."""
+
+    name: str
+    backend: str
+    was_closed: int
+    boot_id: str
+    device: int
+    inode: int
+    format: str = ""
+    """Of the machine's snapshots."""
+    term: int = 0
+    index: int = 0
+    """Of an entry that was applied here."""
+
+
+class DataDirectory:
+    """The directory of one node."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.log = path / "log"
+        self.snapshots = path / "snapshots"
+        self.is_new = False
+        """Whether the directory held nothing when it was opened."""
+        self._lock = DirectoryLock(path)
+        self._record: _Record | None = None
+
+    def open(self, require_data: bool) -> None:
+        """Lock the directory, and find out which state is in use.
+
+        Raises:
+            DataLossError: it is empty, and must not be.
+            StorageError: another node uses it, or the disk refused.
+        """
+        with storage_errors(self.path, "open"):
+            if require_data and self.is_empty():
+                raise DataLossError(
+                    f"{self.path}: holds no data, but [node] require_data is set: is a volume not "
+                    "mounted? Nothing was changed",
+                    path=self.path,
+                )
+            make_directory(self.path)
+            with suppress(PermissionError):  # then it was not created by a node that was killed
+                sync_path(self.path.parent)
+            self._lock.acquire()
+            self.is_new = self.is_empty()  # under the lock: another node may have filled it
+        self._find_state()
+
+    def open_to_read(self) -> None:
+        """Keep nodes out of the directory, and find out which state is in use; write nothing.
+
+        Raises:
+            DataLossError: it is empty.
+            StorageError: a node uses it, or the disk refused.
+        """
+        self.refuse_empty()
+        self._lock.acquire(is_reader=True)
+        self._find_state()
+
+    def refuse_empty(self) -> None:
+        """Raise `DataLossError` if it holds no data."""
+        with storage_errors(self.path, "open"):
+            if self.is_empty():
+                text = f"{self.path}: holds no data, expected a node's directory"
+                raise DataLossError(text, path=self.path)
+
+    def _find_state(self) -> None:
+        # Without a record, the oldest state is the one that was in use: it is kept until another
+        # has taken its place.
+        states = self.states()
+        self._record = _Record(states[0].name, "", 0, "", 0, 0) if states else None
+        self._record = _read_record(self.path) or self._record
+
+    def is_empty(self) -> bool:
+        """Tell whether it holds no data, or does not exist."""
+        return not self.path.is_dir() or not any(map(self._is_data, self.path.iterdir()))
+
+    def _is_data(self, path: Path) -> bool:
+        if path in (self.log, self.snapshots) and path.is_dir():  # such as an empty volume
+            return any(self._is_data(one) and not is_unfinished(one) for one in path.iterdir())
+        return not (path.name == "LOCK" or path.suffix in (".new", ".tmp") or is_clutter(path.name))
+
+    def close(self) -> None:
+        """Release the lock."""
+        self._lock.release()
+
+    def cluster_id(self) -> int:
+        """Return the id of the store; it gets a new one if the file is missing or damaged."""
+        path = self.path / "CLUSTER_ID"
+        with suppress(StorageError, ValueError):
+            match decode(read_file(path)):
+                case [1, int(number)]:
+                    return number
+        number = secrets.randbits(63) or 1
+        with suppress(StorageError):  # a full disk must not keep the node from serving reads
+            write_file(path, encode([1, number]))
+        return number
+
+    # The state
+
+    def states(self) -> list[Path]:
+        """Return the states that a node created; others' directories may have such names too."""
+        listed = self._listed()
+        paths = [
+            path
+            for path in self.path.glob("state-*")
+            if path.name[6:].isdecimal()
+            and (path.name in listed or path == self.state or os.path.exists(path / _STATE_ID))
+        ]
+        return sorted(paths, key=_number_of)
+
+    def _listed(self) -> list[str]:
+        with suppress(StorageError, ValueError):
+            match decode(read_file(self.path / "STATES")):
+                case [1, list(names)]:
+                    return names
+        return []
+
+    def _list(self, states: list[Path]) -> None:
+        if (names := [path.name for path in states]) != self._listed():
+            write_file(self.path / "STATES", encode([1, names]))
+
+    @property
+    def state(self) -> Path | None:
+        """The directory of the state in use."""
+        return self.path / self._record.name if self._record else None
+
+    @property
+    def format(self) -> str:
+        """The format of the snapshots of the machine that was used last; empty if unknown."""
+        return self._record.format if self._record else ""
+
+    @property
+    def reached(self) -> LogId:
+        """An entry that was applied here; a log that ends before it has lost something."""
+        return _reached(self._record)
+
+    def why_not_reusable(
+        self, backend: str, survives: Survives, needs_identity: bool
+    ) -> str | None:
+        """Return why the stored state must be rebuilt; None if it can be used."""
+        record = self._record
+        if record is None:
+            return "there is none"
+        if not record.backend:
+            return "there is no record that it is sound"
+        if record.backend != backend:
+            return f"it was stored by the backend {record.backend!r}"
+        if survives is Survives.NOTHING:
+            return "it is kept in memory"
+        path = self.path / record.name
+        if not path.is_dir():
+            return "its directory is missing"
+        if is_copy(path) or (needs_identity and identity_of(path) is None):
+            return "its directory was copied, or has lost its identity"
+        if record.was_closed:
+            return None
+        # The node crashed. Its files are consistent only if they are the very ones it wrote (a
+        # copy reads them at different times), and, without syncs, if the page cache has survived.
+        status = path.stat()
+        if (status.st_dev, status.st_ino) != (record.device, record.inode):
+            return "its directory was copied while it was in use"
+        if survives is Survives.KILL and (record.boot_id != _boot_id() or not record.boot_id):
+            return "the machine was restarted, and this backend may not survive that"
+        return None
+
+    def readable_state(self, backend: str, survives: Survives, needs_identity: bool) -> Path:
+        """Return the state in use, without the lock.
+
+        Raises:
+            StorageError: a node would rebuild it.
+        """
+        self._record = _read_record(self.path)
+        reason = self.why_not_reusable(backend, survives, needs_identity)
+        if reason or self.state is None:
+            raise StorageError(f"{self.path}: cannot read the state: {reason}", path=self.path)
+        return self.state
+
+    def new_state(self, discard: Callable[[Path], None]) -> Path:
+        """Return an empty directory for another state; unfinished ones are discarded."""
+        self.discard_others(discard)
+        taken = filter(None, [self.state, *self.states()])
+        path = self.path / f"state-{max(map(_number_of, taken), default=0) + 1}"
+        while os.path.lexists(path):
+            path = path.with_name(f"state-{_number_of(path) + 1}")
+        # Listed before it exists: a crash leaves a name without a directory, which is harmless.
+        # In the other order it would leave a directory that no node may delete.
+        self._list([*self.states(), path])
+        with storage_errors(path, "create"):
+            path.mkdir(mode=0o700)
+        return path
+
+    def discard_others(self, discard: Callable[[Path], None]) -> None:
+        """Pass every state but the one in use to `MachineSource.discard`."""
+        with storage_errors(self.path, "delete an old state"):
+            for path in self.states():
+                if path != self.state:
+                    discard(path)
+        # Unlisted only once they are gone, so that an interrupted deletion is finished later.
+        with suppress(StorageError):  # the next start repeats it
+            self._list(self.states())
+
+    def use_state(self, path: Path, backend: str, format: str = "") -> None:
+        """Make a state the one in use, durably."""
+        status = path.stat()
+        place = _boot_id(), status.st_dev, status.st_ino
+        self._write(_Record(path.name, backend, 0, *place, format, *attrs.astuple(self.reached)))
+
+    def expect(self, backend: str, format: str) -> None:
+        """Record what a new directory is for; the first node builds the state."""
+        self._write(_Record("state-0", backend, 0, "", 0, 0, format))
+
+    def note_reached(self, applied: LogId) -> None:
+        """Record that the state in use has applied an entry."""
+        if self._record is not None:
+            self._write(attrs.evolve(self._record, **attrs.asdict(applied)))
+
+    def mark_closed(self, applied: LogId) -> None:
+        """Sync the state in use, and record that it was closed."""
+        if self._record is not None:
+            # The sync comes first: a closed state is trusted even after a power failure.
+            try:
+                with storage_errors(self.path / self._record.name, "sync"):
+                    sync_state(self.path / self._record.name)
+            except StorageError:
+                # Another sync would report no error, and leave what this one did not write.
+                self._write(attrs.evolve(self._record, backend=""))
+                raise
+            self._write(attrs.evolve(self._record, was_closed=1, **attrs.asdict(applied)))
+
+    def _write(self, record: _Record) -> None:
+        write_file(self.path / "STATE", encode(list(attrs.astuple(record))))
+        self._record = record
+
+
+def hand_to_owner(data_dir: Path) -> None:
+    """Give the files that root has created for a node to the owner of its directory."""
+    owner = data_dir.stat()
+    if os.geteuid() or not owner.st_uid:
+        return
+    digits = "[0-9]" * 20
+    names = "LOCK", "STATE", "STATES", "log", "log/SYNCED", f"log/{digits}.log", "snapshots"
+    for pattern in (*names, f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"):
+        for path in data_dir.glob(pattern):
+            if not path.lstat().st_uid:
+                with storage_errors(path, "change the owner"):
+                    os.lchown(path, owner.st_uid, owner.st_gid)
+
+
+def stored_by(data_dir: Path) -> str:
+    """Return the name of the backend that a node's state was stored by; empty if unknown."""
+    record = _read_record(data_dir)
+    return record.backend if record else ""
+
+
+def reached_in(data_dir: Path) -> LogId:
+    """Return `DataDirectory.reached` without a lock."""
+    return _reached(_read_record(data_dir))
+
+
+def _reached(record: _Record | None) -> LogId:
+    return LogId(record.term, record.index) if record else LogId.ZERO
+
+
+def _read_record(data_dir: Path) -> _Record | None:
+    """Return None for a missing or damaged record; refuse an intact one of another version."""
+    path, content = data_dir / "STATE", b""
+    with suppress(StorageError, ValueError, TypeError):
+        match decode(content := read_file(path)):
+            case [str(name), *rest] if name.startswith("state-") and name[6:].isdigit():
+                return _Record(name, *rest)
+    if content:
+        raise StorageFormatError(unknown_version(path, content), path=path)
+    return None
+
+
+def _number_of(state: Path) -> int:
+    return int(state.name[6:])

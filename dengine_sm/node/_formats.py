@@ -1,0 +1,163 @@
+"""Identifies what a data directory holds, before anything in it is locked or written.
+
+Damage is left to the readers, which may fall back or rebuild. An intact file of an unknown
+version must stop the node instead: replaying or replacing it would lose data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+from typing import Any, Protocol
+
+import attrs
+
+from dengine_sm.contract import LogId
+from dengine_sm.errors import (
+    DataLossError,
+    SnapshotError,
+    SnapshotFormatError,
+    StorageError,
+    StorageFormatError,
+)
+from dengine_sm.files import read_file, storage_errors
+from dengine_sm.log._embedded.writer import check_version
+from dengine_sm.node._directory import DataDirectory, _read_record
+from dengine_sm.snapshots import describe
+
+UPGRADING = "upgrade-in-progress"
+
+NEWEST = {"kv": 3, "machine": 2}
+"""Versions of the built-in snapshot formats, for commands that run without a state machine."""
+
+_DIGITS = "[0-9]" * 20
+_SEGMENTS, _SNAPSHOTS = f"log/{_DIGITS}.log", f"snapshots/{_DIGITS}-{_DIGITS}"
+_OWN = (_SEGMENTS, _SNAPSHOTS, "log/SYNCED", "log/NODE")
+
+
+@attrs.frozen
+class Finding:
+    """What is known of a part of a data directory."""
+
+    path: Path
+    last: LogId | None
+    """The entry that it ends with; None if it is damaged."""
+    problem: str | None = None
+
+
+class EarlierDirectory(Protocol):
+    """Handles a data directory for which `is_first_release` holds."""
+
+    def locked(self, data_dir: Path) -> AbstractContextManager[None]:
+        """Keep the nodes of that release out."""
+
+    def check_log_engine(self, data_dir: Path, *, is_embedded: bool) -> None:
+        """Refuse a directory that is in use, or that was written with another kind of log."""
+
+    def verify(self, data_dir: Path) -> Iterator[Finding]:
+        """Read all snapshots and the log; change nothing."""
+
+    def survey(self, data_dir: Path) -> tuple[str, LogId | str, str]:
+        """Return the fields of a recovery's `Survey`."""
+
+    async def migrate(
+        self, data_dir: Path, source: Any, now_ms: int, *, is_recovery: bool = False
+    ) -> Path:
+        """Convert a locked directory with a `MachineSource`; return where the original is kept."""
+
+    def set_aside(self, data_dir: Path) -> None:
+        """Move the old files of a cluster's node away."""
+
+
+def _has(data_dir: Path, *patterns: str) -> bool:
+    with storage_errors(data_dir, "open"):
+        return any(any(data_dir.glob(pattern)) for pattern in patterns)
+
+
+def _is_own(data_dir: Path) -> bool:
+    """Tell whether a node wrote here; the names `STATE` and `state-N` alone do not show it."""
+    if _has(data_dir, *_OWN):
+        return True
+    for name in ("STATE", "STATES"):
+        with suppress(StorageError):
+            if read_file(data_dir / name):
+                return True
+    return False
+
+
+def is_first_release(data_dir: Path) -> bool:
+    """Tell whether release d706cf8 wrote a directory, and its migration is not finished."""
+    if _has(data_dir, f"{UPGRADING}/log"):
+        return True
+    with suppress(OSError):  # a cluster's node has new files before the old ones are moved
+        if (data_dir / "log" / "IDENTITY").read_bytes().startswith(b"DSMC"):
+            return True
+    old = "log/META", "log/entries/*.seg", "snapshots/snapshot-*.dsnap", "state_machine/LOCK"
+    return _has(data_dir, *old) and not _is_own(data_dir)
+
+
+def refuse_foreign(data_dir: Path) -> None:
+    """Refuse a directory that has files, but none of a node."""
+    with storage_errors(data_dir, "open"):
+        if DataDirectory(data_dir).is_empty() or _is_own(data_dir):
+            return
+        names = ", ".join(sorted(repr(path.name) for path in data_dir.iterdir())[:4])
+    raise DataLossError(
+        f"{data_dir}: not a data directory of dengine-sm: it holds {names}, and the commit log is "
+        "missing; expected a node's directory or an empty one; nothing was changed",
+        path=data_dir,
+    )
+
+
+def stored_formats(data_dir: Path) -> dict[Path, str]:
+    """Check the versions of STATE, log and snapshots; return the machine formats that they name.
+
+    Raises:
+        StorageError, SnapshotError: a version is unknown.
+    """
+    found = {}
+    if record := _read_record(data_dir):
+        found[data_dir / "STATE"] = record.format
+    elif _has(data_dir, "STATE"):
+        refuse_foreign(data_dir)  # a node with any log would replace the file
+    with storage_errors(data_dir, "open"):
+        for path in data_dir.glob(_SEGMENTS):
+            with suppress(FileNotFoundError):  # purged by a running node, which the lock reports
+                check_version(path)
+        for path in sorted(data_dir.glob(_SNAPSHOTS)):
+            try:
+                found[path] = describe(path).metadata.format
+            except SnapshotFormatError:
+                raise
+            except (SnapshotError, StorageError):
+                continue
+    return {path: name for path, name in found.items() if name}
+
+
+def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
+    """Refuse another version of a machine's format, unless the machine reads it.
+
+    A user's own machine may also drop an older version: the node then replays the log.
+    """
+    (kind, _, version), (own_kind, _, own) = name.rpartition("/"), readable[0].rpartition("/")
+    if name in readable or not kind or kind != own_kind:
+        return
+    is_older = version.isdecimal() and own.isdecimal() and int(version) < int(own)
+    if not is_older or kind.partition(" ")[0] in NEWEST:
+        raise StorageFormatError(f"{path}: {_unknown(name, readable)}", path=path)
+
+
+def check_known(name: str) -> None:
+    """Refuse a built-in format of a later release."""
+    kind, _, version = name.rpartition("/")
+    newest = NEWEST.get(kind.partition(" ")[0])
+    if newest and not (version.isdecimal() and int(version) <= newest):
+        raise SnapshotFormatError(_unknown(name, [f"{kind}/{newest}"]))
+
+
+def _unknown(name: str, readable: Sequence[str]) -> str:
+    return (
+        f"has format {name!r}, expected {' or '.join(map(repr, readable))}; use the release that "
+        "wrote it; nothing was changed"
+    )

@@ -1,0 +1,609 @@
+"""Keeps one state machine filled: opens, checks, rebuilds, replaces and closes it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import tempfile
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import cast
+
+import attrs
+
+from dengine_sm._base.deprecation import adapter
+from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.threads import in_thread
+from dengine_sm._identity import create_identity, identity_of, states_under
+from dengine_sm.contract import (
+    ApplyResult,
+    LogId,
+    SnapshotMetadata,
+    StateMachine,
+    Survives,
+    destroy_method,
+)
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import (
+    ConfigError,
+    ContractViolationError,
+    CorruptionError,
+    DataLossError,
+    DEngineError,
+    NotRunningError,
+    PluginError,
+    SnapshotError,
+    StorageError,
+)
+from dengine_sm.files import is_full_disk, remove_directory
+from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.node import _formats as formats
+from dengine_sm.node._capabilities import Capabilities, Renewals
+from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._formats import EarlierDirectory
+from dengine_sm.snapshots import SnapshotStore
+from dengine_sm.storage._checks import unseal
+from dengine_sm.storage._store import directory_bytes
+
+_ANSWERS_BYTES = 64 << 20
+"""For the large answers of one chunk: a few small commands must not exhaust the memory."""
+_BACKLOG_BYTES = 256 << 20
+"""Most commands that are kept in memory for the new state of a defragmentation."""
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+class StateDamagedError(DEngineError):
+    """The state in use is damaged or too old; the node rebuilds it."""
+
+
+@attrs.frozen
+class MachineSource:
+    """Where a node's state machine comes from."""
+
+    name: str
+    """Of the backend, or of the class."""
+    create: Callable[[Path], StateMachine]
+    survives: Survives
+    is_one_instance: bool = False
+    """Whether `create` returns the same machine each time."""
+    destroys: bool = False
+    """Whether its machines have `SupportsDestroy`; never for an instance, which `reset` empties."""
+
+    def sample(self) -> StateMachine:
+        """Return a machine to look at; it must not be started."""
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+            return self.create(Path(scratch))
+
+    def formats(self) -> list[str]:
+        """Return the snapshot formats that the machine reads; it writes the first."""
+        return _formats_of(self.sample())
+
+    def for_node(self, directory: Path) -> StateMachine:
+        """Construct a machine that a node applies entries to."""
+        machine = self.create(directory)
+        if limit_answers := Capabilities.of(machine, self.name).limit_answers:
+            limit_answers(_ANSWERS_BYTES)
+        return machine
+
+    def claim(self, directory: Path) -> None:
+        """Give a new state its identity, before anything is stored outside its directory."""
+        if self.destroys:
+            create_identity(directory, self.name)
+
+    def discard(self, directory: Path) -> None:
+        """Destroy a stopped state and remove its directory; keep it for a retry if that fails.
+
+        A copied directory is only removed: its data on the server belongs to the original.
+        """
+        identity = identity_of(directory)
+        if identity and self.destroys and identity.backend == self.name:
+            try:
+                if destroy := destroy_method(self.create(directory)):
+                    destroy()
+            except Exception as exc:
+                logger.warning("%s: cannot destroy the state %s: %s", directory, identity.id, exc)
+                return
+        elif identity:
+            logger.warning(
+                "%s: %r cannot destroy the state %s of the backend %r; delete its data on the "
+                "server manually",
+                *(directory, self.name, identity.id, identity.backend or "unknown"),
+            )
+        remove_directory(directory)
+
+    def discard_tree(self, root: Path) -> None:
+        """Remove a scratch directory, after destroying the states that were left in it."""
+        for directory in states_under(root):
+            self.discard(directory)
+        remove_directory(root)
+
+
+@attrs.define
+class _Rebuild:
+    machine: StateMachine
+    can: Capabilities
+    directory: Path
+    until: int
+    """The old state is deleted when this index is reached."""
+    began_s: float = attrs.field(factory=time.monotonic)
+    progress: ProgressLog = attrs.field(factory=lambda: ProgressLog(logger))
+
+
+@attrs.define
+class _Backlog:
+    """The chunks that were applied since a defragmentation began."""
+
+    chunks: deque[EntryBlock] = attrs.field(factory=deque)
+    size_bytes: int = 0
+
+    def add(self, chunk: EntryBlock) -> None:
+        self.size_bytes += sum(map(len, chunk.payloads))
+        if self.size_bytes > _BACKLOG_BYTES:
+            self.chunks.clear()
+        else:
+            self.chunks.append(chunk)
+
+    async def apply_to(self, machine: StateMachine) -> None:
+        """Apply the chunks that follow the machine's state, until none is left."""
+        while self.chunks:
+            chunk = self.chunks.popleft()
+            self.size_bytes -= sum(map(len, chunk.payloads))
+            if chunk.first_index == machine.last_applied().index + 1:
+                await machine.apply_chunk(chunk)
+                await asyncio.sleep(0)
+
+
+class MachineManager:
+    """Owns the state machine of a node.
+
+    `machine` answers reads. While the state is rebuilt, entries go to a new machine in a directory
+    of its own, which takes the place of the old one when it has caught up (NODE-3, NODE-5).
+    """
+
+    def __init__(
+        self,
+        source: MachineSource,
+        directory: DataDirectory,
+        snapshots: SnapshotStore,
+        log: CommitLog,
+    ) -> None:
+        self.machine: StateMachine | None = None
+        self.can: Capabilities | None = None
+        """What `machine` offers."""
+        self.turn = asyncio.Lock()
+        """Held while the machine is applied to, or pins its state for a snapshot."""
+        self.snapshotting = asyncio.Lock()
+        """Held while a snapshot is taken: the machine that it reads has to keep running."""
+        self._source = source
+        self._directory = directory
+        self._snapshots = snapshots
+        self._log = log
+        self._rebuild: _Rebuild | None = None
+        self._building = asyncio.Lock()
+        """Held while a new state is filled from a snapshot: beginning one discards any other."""
+        self._backlog: _Backlog | None = None
+        self._defragmenting: asyncio.Task[None] | None = None
+        if use_machine := getattr(log, "use_machine", None):
+            use_machine(source)  # a shared log converts an earlier release's entries with it
+
+    @property
+    def is_rebuilding(self) -> bool:
+        """Whether entries go to a machine that does not answer reads yet."""
+        return self._rebuild is not None
+
+    @property
+    def evaluates(self) -> bool:
+        """Whether the machine logs effects; see `SupportsEvaluation`."""
+        can = self._rebuild.can if self._rebuild else self.can
+        return can is not None and can.open_evaluator is not None
+
+    @property
+    def applied(self) -> LogId:
+        """Id of the last entry applied to the machine that entries go to."""
+        return self._target().last_applied()
+
+    def _use(self, machine: StateMachine | None) -> None:
+        self.machine = machine
+        self.can = None if machine is None else Capabilities.of(machine, self._source.name)
+
+    def _target(self) -> StateMachine:
+        machine = self._rebuild.machine if self._rebuild else self.machine
+        if machine is None:
+            raise NotRunningError("the node has no state machine")
+        return machine
+
+    # Opening
+
+    async def open_directory(self, require_data: bool, now_ms: int) -> None:
+        """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
+        path, log = self._directory.path, self._log
+        is_embedded = getattr(log, "segment_directory", None) == self._directory.log
+        # These checks precede the lock, which creates a file: a refused directory stays unchanged.
+        if is_old := formats.is_first_release(path):
+            adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
+        elif is_embedded:
+            formats.refuse_foreign(path)
+        check_formats(self._source, path)
+        await in_thread(self._directory.open, require_data)
+        # Asked again under the lock: another node may have migrated it meanwhile.
+        if is_old and is_embedded and formats.is_first_release(path):
+            await adapter(EarlierDirectory).migrate(path, self._source, now_ms)
+
+    async def open(self) -> None:
+        """Open the stored state, or begin to rebuild it.
+
+        Raises:
+            DataLossError: the log or the snapshots lack something that was committed.
+        """
+        source, directory = self._source, self._directory
+        if self._log.is_shared and formats.is_first_release(directory.path):
+            await in_thread(adapter(EarlierDirectory).set_aside, directory.path)
+        # Losses are looked for first: a rebuild would replace the state that proves them, and the
+        # node would go on without entries that it has acknowledged. A shared log's end is not
+        # known yet; the node compares it after its first read barrier.
+        newest = next(iter(await in_thread(self._snapshots.list)), None)
+        if not self._log.is_shared:
+            if newest is not None:
+                self._refuse_ahead("the newest snapshot", newest.metadata.last_included)
+            self._refuse_ahead("the stored state", directory.reached)
+        path = directory.state
+        reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
+        until = self._log.last_log_id.index
+        if reason is None and path is not None:
+            self._use(machine := source.for_node(path))
+            # Recorded as open before the machine can write: after a crash, the record must not
+            # say that these files were closed and synced.
+            await in_thread(directory.use_state, path, source.name, format_of(machine))
+            try:
+                await in_thread(machine.start)
+                applied = machine.last_applied()
+            except Exception as exc:
+                self._use(None)
+                with suppress(Exception):
+                    await in_thread(machine.stop)
+                if is_full_disk(exc):  # the state may be sound, and a second one needs more room
+                    raise
+                reason = f"it does not open: {exc}"
+            else:
+                await self._check_applied(applied)
+                if applied.index + 1 >= self._log.first_index:
+                    # Such as that of a refused start.
+                    await in_thread(directory.discard_others, source.discard)
+                    return
+                reason = f"it ends at {applied}, and the log starts after that"
+                until = max(until, applied.index)  # reads must not go back at the switch
+        await self.rebuild(reason or "it is not there", until)
+
+    async def _check_applied(self, applied: LogId) -> None:
+        if self._log.is_shared:
+            if applied != LogId.ZERO:
+                await cast("SharedCommitLog", self._log).check_state(applied)
+        elif applied > self._log.last_log_id:
+            # Also a later start that would rebuild the state has to refuse.
+            await in_thread(self._directory.note_reached, applied)
+            self._refuse_ahead("the stored state", applied)
+
+    def _refuse_ahead(self, what: str, last: LogId) -> None:
+        end = self._log.last_log_id
+        if last > end:
+            raise DataLossError(
+                f"{self._directory.path}: {what} ends at {last}, but the log ends at {end}: it has "
+                "lost committed entries, or is an older copy; nothing was changed. 'dengine-sm "
+                "recover' shows what is left and how to recover it",
+                path=self._directory.log,
+            )
+
+    # Rebuilding
+
+    async def rebuild(self, reason: str, until: int) -> None:
+        """Begin a new state from the newest sound snapshot; `apply` goes on with it.
+
+        Args:
+            reason: why, for the log output.
+            until: index at which the new state takes the place of the old one.
+        """
+        async with self._building:
+            await self._begin_rebuild(reason, until)
+
+    async def _begin_rebuild(self, reason: str, until: int) -> None:
+        source = self._source
+        if source.is_one_instance and self.machine is not None:
+            raise CorruptionError(f"{reason}; start the node again to refill this state machine")
+        if source.survives is not Survives.NOTHING and not self._directory.is_new:
+            logger.warning("rebuilding the state: %s", reason)
+        if self._log.is_shared:  # it may have purged entries after this node's newest snapshot
+            await self._fetch_snapshot()
+        # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory
+        # that the next start discards, and the old state for `dengine-sm recover`.
+        machine, directory = await begin_state(source, self._directory, self._snapshots)
+        applied = machine.last_applied()
+        if applied.index + 1 < self._log.first_index:
+            await in_thread(machine.stop)
+            raise DataLossError(
+                f"{self._directory.path}: the log begins at index {self._log.first_index}, and no "
+                f"sound snapshot reaches that (the newest ends at {applied}); nothing was changed. "
+                "'dengine-sm recover' shows what is left and how to recover it",
+                path=self._snapshots.directory,
+            )
+        self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)
+
+    async def _fetch_snapshot(self) -> None:
+        """Take over the newest snapshot that other nodes published, if it is newer."""
+        log, newest = cast("SharedCommitLog", self._log), LogId.ZERO
+        for own in await in_thread(self._snapshots.list):
+            await log.check_state(own.metadata.last_included)
+            with suppress(SnapshotError):  # `begin_state` tells of it
+                await in_thread(own.verify)
+                newest = own.metadata.last_included
+                break
+        directory = await in_thread(self._snapshots.new_directory, "fetched")
+        metadata = await log.fetch_snapshot(newest, directory)
+        if metadata is None:
+            await in_thread(remove_directory, directory)
+            return
+        formats.check_readable(directory, metadata.format, self._source.formats())
+        await in_thread(self._snapshots.publish, directory, metadata)
+
+    async def finish_rebuild(self) -> bool:
+        """Let the new state take the place of the old one if it has caught up.
+
+        Returns:
+            Whether entries go to the machine that answers reads.
+        """
+        rebuild = self._rebuild
+        if rebuild is None:
+            return True
+        applied = rebuild.machine.last_applied()
+        if applied.index < rebuild.until:
+            rebuild.progress.info(
+                "rebuilding the state: entry %d of %d", applied.index, rebuild.until
+            )
+            return False
+        if settings := rebuild.can.settings_command:
+            settings("")  # a backend that refuses the settings must not replace the old state
+        format = format_of(rebuild.machine)
+        # The record is the commit point, so it precedes the deletion of the old state. A crash
+        # between the two leaves an unused directory, which the next start discards.
+        await in_thread(self._directory.use_state, rebuild.directory, self._source.name, format)
+        old, self._rebuild = self.machine, None
+        self._use(rebuild.machine)
+        with suppress(Exception):  # the old state is damaged
+            if old is not None:
+                await in_thread(old.stop)
+            await in_thread(self._directory.discard_others, self._source.discard)
+        duration_s = time.monotonic() - rebuild.began_s
+        if applied != LogId.ZERO:
+            logger.info("the state is rebuilt up to %s, in %.1f s", applied, duration_s)
+        return True
+
+    # Space
+
+    def state_bytes(self) -> int | None:
+        """Return the size of the state in use; None if the node cannot see where it is stored."""
+        engine, source = getattr(self.machine, "storage_engine", None), self._source
+        if isinstance(size_bytes := getattr(engine, "size_bytes", None), int):
+            return size_bytes
+        if source.survives is Survives.NOTHING or source.is_one_instance or source.destroys:
+            return None
+        return directory_bytes(path) if (path := self._directory.state) else 0
+
+    async def defragment(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
+        """Replace the state by a new one from a fresh snapshot; see `Node.defragment`."""
+        while self._defragmenting is not None and not self._defragmenting.done():
+            await asyncio.wait([self._defragmenting])
+        if self.machine is None:
+            raise NotRunningError("the node was stopped; the state was not defragmented")
+        task = self._defragmenting = asyncio.create_task(self._defragment(take_snapshot))
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # callers may leave
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise NotRunningError("the node was stopped; the state was not defragmented")
+        task.result()
+
+    async def _defragment(self, take_snapshot: Callable[[], Awaitable[object]]) -> None:
+        source, before = self._source, self.state_bytes()
+        self._backlog = backlog = _Backlog()
+        try:
+            await take_snapshot()
+            if source.survives is Survives.NOTHING or source.is_one_instance:
+                return
+            async with self._building:
+                if self.is_rebuilding:
+                    raise SnapshotError("the state is being rebuilt; it was not defragmented")
+                try:
+                    await self._replace(backlog)
+                finally:
+                    await in_thread(self._directory.discard_others, source.discard)
+        finally:
+            self._backlog = None
+        if before is not None:
+            logger.info("the state is defragmented from %d to %d bytes", before, self.state_bytes())
+
+    async def _replace(self, backlog: _Backlog) -> None:
+        """Fill a new state while the old one serves, and switch between two chunks."""
+        new, path = await begin_state(self._source, self._directory, self._snapshots)
+        old = self._target()
+        try:
+            await new.flush_async()
+            await backlog.apply_to(new)
+            async with self.turn:
+                await backlog.apply_to(new)
+                if new.last_applied() != old.last_applied():
+                    raise SnapshotError(
+                        "the new state did not catch up with the writes; the old one stays in "
+                        "use. Defragment when less is written"
+                    )
+                try:
+                    await in_thread(
+                        self._directory.use_state, path, self._source.name, format_of(new)
+                    )
+                finally:  # a cancelled call has recorded it, too
+                    if self._directory.state == path:
+                        self._use(new)
+            async with self.snapshotting:
+                pass  # a snapshot that began before the switch reads the old state
+        finally:
+            with suppress(Exception):  # it is deleted next
+                await in_thread((old if self.machine is new else new).stop)
+
+    # Applying
+
+    def prepare(self, entries: EntryBlock) -> None:
+        """Let the machine get ready for entries that may be committed soon, if it can."""
+        can = self._rebuild.can if self._rebuild else self.can
+        if can and can.prepare:
+            can.prepare(entries)
+
+    def renewals_during(self, entries: EntryBlock) -> Renewals | None:
+        """Return what answers renewals while the next chunk is applied; None if that is short."""
+        if self._rebuild is None and self.can and self.can.renewals_during:
+            return self.can.renewals_during(entries)
+        return None
+
+    async def apply(self, entries: EntryBlock) -> Sequence[ApplyResult]:
+        """Apply a chunk, and check the answer.
+
+        Raises:
+            StateDamagedError: the state has to be rebuilt.
+            PluginError: the machine's answer breaks the contract.
+        """
+        await self.turn.acquire()  # in half the time of `async with`
+        try:
+            machine = self._target()
+            results = await machine.apply_chunk(entries)
+            applied = machine.last_applied()
+            if self._backlog is not None:
+                self._backlog.add(entries)
+        except CorruptionError as exc:
+            raise StateDamagedError(str(exc)) from exc
+        finally:
+            self.turn.release()
+        if len(results) != len(entries):
+            raise self._violation("APPLY-1", f"{len(entries)} results", f"{len(results)} results")
+        if applied is not entries.last_id and applied != entries.last_id:
+            raise self._violation("APPLY-2", f"last_applied {entries.last_id}", str(applied))
+        return results
+
+    async def reopen(self) -> None:
+        """Stop and start the machine that entries go to, after a write that failed."""
+        async with self.turn:
+            machine = self._target()
+            with suppress(StorageError):  # what was not written is applied again
+                await in_thread(machine.stop)
+            await in_thread(machine.start)
+
+    def _violation(self, clause: str, expected: str, observed: str) -> PluginError:
+        finding = f"{clause}: expected {expected}, observed {observed}"
+        text = f"the state machine {self._source.name!r} breaks the contract: {finding}"
+        return ContractViolationError(text, name=self._source.name, findings=[finding])
+
+    async def settings_command(self, node: str) -> bytes | None:
+        """Ask the machine for its settings, between two chunks."""
+        async with self.turn:
+            ask = self.can.settings_command if self.can else None
+            return ask(node) if ask else None
+
+    # Closing
+
+    async def close(self, applied: LogId, *, is_sound: bool) -> None:
+        """Close the machine, and record that it was closed.
+
+        Args:
+            applied: its last entry.
+            is_sound: False after a failure: the state is checked at the next start then.
+        """
+        while self._defragmenting is not None and self._defragmenting.cancel():
+            await asyncio.wait([self._defragmenting])
+        rebuild, self._rebuild = self._rebuild, None
+        machine = self.machine
+        self._use(None)
+        if rebuild is not None:
+            with suppress(Exception):  # it is begun anew at the next start
+                await in_thread(rebuild.machine.stop)
+        if machine is not None:
+            await in_thread(machine.stop)
+            # Only after `stop` has returned are the files complete. During a rebuild, `applied`
+            # belongs to the new state, and the old one must not be recorded as sound.
+            if is_sound and rebuild is None:
+                await in_thread(self._directory.mark_closed, applied)
+            elif self._directory.state is not None:
+                await in_thread(unseal, self._directory.state)
+
+
+def check_formats(source: MachineSource, data_dir: Path) -> None:
+    """Refuse a directory with a format that the node or its machine does not read."""
+    if not (stored := formats.stored_formats(data_dir)):
+        return
+    readable = source.formats()
+    for path, name in stored.items():
+        formats.check_readable(path, name, readable)
+    if source.survives is Survives.NOTHING or stored_by(data_dir) != source.name:
+        _check_kind(readable, source, data_dir, stored.get(data_dir / "STATE", ""))
+
+
+async def begin_state(
+    source: MachineSource, directory: DataDirectory, snapshots: SnapshotStore
+) -> tuple[StateMachine, Path]:
+    """Return a new machine, with the newest snapshot that it can read, and its directory."""
+    for snapshot in (*await in_thread(snapshots.list), None):
+        path = await in_thread(directory.new_state, source.discard)
+        await in_thread(source.claim, path)
+        machine = source.for_node(path)
+        readable = _formats_of(machine)
+        _check_kind(readable, source, directory.path, directory.format)
+        _check_kind(readable, source, directory.path, snapshot.metadata.format if snapshot else "")
+        try:
+            await in_thread(machine.start)
+            if source.is_one_instance:
+                await machine.reset()
+            if snapshot is None:
+                break
+            if snapshot.metadata.format not in readable:
+                raise SnapshotError(
+                    f"{snapshot.directory}: has format {snapshot.metadata.format!r}, "
+                    f"{source.name!r} reads {format_of(machine)!r}"
+                )
+            await in_thread(snapshot.verify)
+            await machine.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
+            break
+        except BaseException as exc:
+            with suppress(Exception):
+                await in_thread(machine.stop)
+            if not isinstance(exc, SnapshotError):
+                raise
+            logger.warning("trying an older snapshot: %s", exc)
+    return machine, path
+
+
+def _check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:
+    """Refuse the data of another kind of machine: this one would reject all its commands."""
+    old, new = format.partition("/")[0], readable[0].partition("/")[0]
+    if format and old != new and format not in readable:
+        text = (
+            f"{path}: holds the data of {old!r}, {source.name!r} has that of {new!r}; expected the "
+            "backend or --machine that it was written with"
+        )
+        if old.startswith("machine ") and new.startswith("machine "):
+            text += f". A class that was renamed needs data_name={old.partition(' ')[2]!r}"
+        raise ConfigError(text)
+
+
+def _formats_of(machine: StateMachine) -> list[str]:
+    return [format_of(machine), *getattr(machine, "readable_formats", ())]
+
+
+async def snapshot_into(directory: Path, machine: StateMachine) -> SnapshotMetadata:
+    """Write the state of a machine that applies nothing meanwhile into an empty directory."""
+    last = machine.last_applied()
+    checksum = await machine.generate_snapshot_data(directory, last)
+    return SnapshotMetadata(last, checksum, format_of(machine))
+
+
+def format_of(machine: StateMachine) -> str:
+    """Return what a machine calls the format of its snapshots."""
+    name: str = getattr(machine, "snapshot_format", "")
+    return name

@@ -1,0 +1,487 @@
+"""Checks what a node is given: methods of machine and log, the engine, and a short run.
+
+This takes milliseconds and finds gross mistakes; the conformance kit finds the others.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import tempfile
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, suppress
+from hashlib import shake_128
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._base.loop_thread import run_in_new_loop
+from dengine_sm._base.signatures import attribute, methods_of, mismatches
+from dengine_sm._base.threads import awaited
+from dengine_sm._identity import create_identity
+from dengine_sm.contract import (
+    Entry,
+    LogId,
+    SnapshotMetadata,
+    StateMachine,
+    Survives,
+    destroy_method,
+)
+from dengine_sm.errors import ContractViolationError, NotRunningError
+from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.log.store import LogStore
+from dengine_sm.node._capabilities import check_capabilities
+from dengine_sm.snapshots import checksum_of
+from dengine_sm.storage.engine import (
+    Engine,
+    SharedReader,
+    SupportsSharedReaders,
+    shared_reader_method,
+)
+
+_TIMEOUT_S = 20.0
+"""For one call, or one row of a scan; a slow engine may take longer in all."""
+
+_KEYS = (b"\0", b"\0S", b"\1", b"A", b"B", b"a", b"a\0", b"a\0b", b"aa", b"b", b"\xff", b"\xff\xff")
+_LOOKED_AT = (*_KEYS, b"absent", b"c", b"empty", b"large")
+_RANGES = ((b"", None), (b"a", b"b"), (b"\0", b"a\0"), (b"\xff", None))
+_KEY_BYTES = 1 << 16
+_VALUE_BYTES = 250_000
+
+_STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
+    "name": ("text that is not empty", lambda one: isinstance(one, str) and one != ""),
+    "max_record_bytes": (
+        "an int of at least 32768",
+        lambda one: isinstance(one, int) and one >= 32 << 10,
+    ),
+    "max_bytes": (
+        "at least 32768, or math.inf",
+        lambda one: isinstance(one, int | float) and one >= 32 << 10,
+    ),
+}
+
+_LAST = LogId(1, 2)
+"""Of the entries that a whole machine gets."""
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+def check_machine(name: str, create: Callable[[Path], StateMachine], survives: Survives) -> None:
+    """Check a state machine in temporary directories, and destroy the states that it made there.
+
+    Args:
+        name: for the error.
+        create: constructs a machine on a directory.
+        survives: what the machine's state is declared to survive.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    with tempfile.TemporaryDirectory(
+        prefix="dengine-sm-check-", ignore_cleanup_errors=True
+    ) as root:
+        try:
+            machine = create(Path(root) / "structure")
+            findings = _check_and_warn(name, machine)
+        except Exception as exc:
+            findings = [f"constructing it: {type(exc).__name__}: {exc}"]
+        if not findings and _engine_of(machine):
+            findings = _EngineRun(create, survives, Path(root, "engine"), machine).check()
+        if not findings:
+            findings = _MachineRun(create, survives, Path(root, "machine"), machine).check()
+    _refuse("state machine", name, findings)
+
+
+def check_instance(name: str, machine: object) -> None:
+    """Check the methods of a machine that may hold data; none of them is called.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    _refuse("state machine", name, _check_and_warn(name, machine))
+
+
+def check_shared_reader(name: str, engine: object) -> None:
+    """Check the signature of an engine's `open_shared_reader`, without calling it.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    _refuse("state machine", name, _missing_in(engine, SupportsSharedReaders))
+
+
+def check_log(name: str, log: object, *, is_open: bool = False) -> None:
+    """Check the methods of a commit log and of its store, and their attributes once it is open.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    protocols = (CommitLog, SharedCommitLog) if attribute(log, "is_shared") else (CommitLog,)
+    findings = _missing_in(log, *protocols)
+    names = [
+        name for of in protocols for name, one in vars(of).items() if isinstance(one, property)
+    ]
+    has_store = attribute(type(log), "has_log_store")
+    if has_store and (of_store := _store_findings(attribute(log, "store"), is_open)):
+        findings += [f"store.{finding}" for finding in of_store]
+        names = []  # they are derived from the store's
+    for one in names if is_open else ["is_shared"]:
+        value = attribute(log, one)
+        if value is None or callable(value):
+            findings.append(f"{one}: {'missing' if value is None else 'expected a property'}")
+    _refuse("commit log", name, findings)
+
+
+def check_store(store: object, *, is_open: bool = False) -> None:
+    """Check the methods of a `LogStore`, and its limits once it is open.
+
+    Raises:
+        PluginError: `findings` has everything that was found.
+    """
+    _refuse("log store", type(store).__name__, _store_findings(store, is_open))
+
+
+def _store_findings(store: object, is_open: bool) -> list[str]:
+    findings = _missing_in(store, LogStore)
+    for name, (expected, fits) in _STORE_ATTRIBUTES.items():
+        value = attribute(store, name)
+        if (is_open or name == "name") and not fits(value):
+            # Other values may show the store's options.
+            shown = repr(value) if isinstance(value, int | float) else type(value).__name__
+            problem = "missing" if value is None else f"expected {expected}, observed {shown}"
+            findings.append(f"{name}: {problem}")
+    return findings
+
+
+def check_structure(machine: Any) -> list[str]:
+    """Compare a machine's methods with the contract's; return what differs."""
+    return check_capabilities(machine)[0] + _missing_in(machine, StateMachine)
+
+
+def _check_and_warn(name: str, machine: object) -> list[str]:
+    for finding in check_capabilities(machine)[1]:
+        logger.warning("the node ignores a method of the state machine %r: %s", name, finding)
+    return check_structure(machine)
+
+
+def _missing_in(owner: object, *protocols: type) -> list[str]:
+    return [
+        finding
+        for name, expected in methods_of(*protocols).items()
+        for finding in mismatches(expected, attribute(owner, name))
+    ]
+
+
+def _refuse(kind: str, name: str, findings: list[str]) -> None:
+    if findings:
+        places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
+        text = f"the {kind} {name!r} breaks the contract in {places}:"
+        raise ContractViolationError("\n  - ".join([text, *findings]), name=name, findings=findings)
+
+
+def _engine_of(machine: Any) -> Any:
+    """Return the storage engine of a machine, unless its class needs no check; else None."""
+    engine = attribute(machine, "storage_engine")
+    is_engine = hasattr(engine, "max_key_bytes")  # the machine may mean something else by the name
+    return engine if is_engine and not attribute(type(engine), "skips_preflight") else None
+
+
+class _Run:
+    """Runs a plugin's code in a thread, where it may block, and cleans up after it.
+
+    Args:
+        create: constructs a machine on a directory.
+        survives: as declared.
+        root: for the directories of this run.
+        sample: a machine from `create`.
+    """
+
+    def __init__(
+        self, create: Callable[[Path], StateMachine], survives: Survives, root: Path, sample: object
+    ) -> None:
+        self.findings: list[str] = []
+        self.step = "starting"
+        self._progress = 0
+        self._create = create
+        self._survives = survives
+        self._root = root
+        self._destroys = destroy_method(sample) is not None
+        self._cleanup = ExitStack()
+
+    def check(self) -> list[str]:
+        """Return the findings."""
+        thread = threading.Thread(target=self._run_and_clean_up, daemon=True)
+        thread.start()
+        while True:
+            progress = self._progress
+            thread.join(_TIMEOUT_S)
+            if not thread.is_alive():
+                return self.findings
+            if progress == self._progress:
+                return [*self.findings, f"{self.step}: still busy after {_TIMEOUT_S:g} s"]
+
+    def _run(self) -> None:
+        raise NotImplementedError
+
+    def _run_and_clean_up(self) -> None:
+        for work in (self._run, self._cleanup.close):
+            try:
+                work()
+            except Exception as exc:
+                self.findings.append(f"{self.step}: {type(exc).__name__}: {exc}")
+
+    def _begin(self, step: str) -> None:
+        self.step = step
+        self._progress += 1
+
+    def _new_machine(self, name: str) -> StateMachine:
+        directory = self._root / name
+        if not directory.exists():
+            directory.mkdir(parents=True)
+            if self._destroys:
+                create_identity(directory)
+                self._cleanup.callback(self._destroy, directory)
+        return self._create(directory)
+
+    def _destroy(self, directory: Path) -> None:
+        for step in ("destroy_state()", "destroy_state() a second time"):
+            self._begin(step)
+            if destroy := destroy_method(self._create(directory)):
+                destroy()
+
+
+class _EngineRun(_Run):
+    """Compares a storage engine with a dict, by the engine's own methods.
+
+    The machine above it would answer from the rows that it keeps in memory.
+    """
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._when = ""
+        self._wrong: set[tuple[type, str]] = set()
+        self._unclosed: list[Any] = []
+        """The engine, its shared reader, and a view."""
+        self._written: list[bytes] = []
+
+    def _run(self) -> None:
+        try:
+            if engine := self._open_empty("first"):
+                self._exercise(engine)
+                self._open_empty("second")
+        finally:
+            self._close_all()
+            if self._written and not self._destroys:
+                self._delete_rows()
+
+    def _open(self, name: str) -> Engine:
+        engine: Engine = _engine_of(self._new_machine(name))
+        self._call(engine, "open")
+        return engine
+
+    def _open_empty(self, name: str) -> Engine | None:
+        """Open an engine in a new directory; None if it has rows, which may be real data."""
+        self._when = " in a new directory"
+        engine = self._open(name)
+        view = self._call(engine, "view")
+        row = next(iter(self._call(view, "scan", b"", None)), None)
+        if row is not None:
+            self.findings.append(
+                f"{self.step}: expected no rows, observed the key {_shown(row[0])}; each directory "
+                "needs storage of its own, see dengine_sm.kv.state_id"
+            )
+        self._call(view, "close")
+        self._when = ""
+        return engine if row is None else None
+
+    def _close_all(self) -> None:
+        while self._unclosed:
+            with suppress(Exception):  # `_exercise` reports what `close` raises
+                self._unclosed.pop().close()
+
+    def _delete_rows(self) -> None:
+        """Leave no test rows on a server, even if the engine cannot destroy its state."""
+        step = self.step
+        with suppress(Exception):
+            self._call(self._open("first"), "write", dict.fromkeys(self._written))
+        self._close_all()
+        self.step = step
+
+    def _exercise(self, engine: Engine) -> None:
+        rows: dict[bytes, bytes | None] = {key: b"value of " + key for key in _KEYS}
+        rows |= {b"empty": b"", b"large": b"v" * _VALUE_BYTES}
+        # Incompressible, because some limits apply after compression.
+        longest = b"k" + shake_128().digest((engine.max_key_bytes or _KEY_BYTES) - 1)
+        rows[longest] = b"value of the longest key"
+        rows |= {b"n%d" % number: b"%d" % number for number in range(1100)}
+        changes = {b"a": b"changed", b"b": None, b"c": b"new"}
+        self._written = [*(rows | changes)]
+        self._when = f" with a key of {len(longest)} bytes (declare a limit as max_key_bytes)"
+        self._call(engine, "write", rows)
+        self._when = ""
+        self._compare(engine, rows)
+        if getattr(engine.get_many, "__func__", None) is not Engine.get_many:  # that calls `get`
+            keys = [*_LOOKED_AT, *rows][:1024]
+            self._expect(map(rows.get, keys), engine, "get_many", keys)
+        view = self._call(engine, "view")
+        self._when = " while a view is open"
+        self._call(engine, "write", changes)
+        self._when = " after a later write"
+        self._compare_view(view, rows)
+        self._when = " after a second write"
+        rows |= changes
+        self._compare(engine, rows)
+        self._share(engine, rows)
+        self._call(engine, "flush")
+        rows[b"c"] = b"written before close()"
+        self._call(engine, "write", {b"c": rows[b"c"]})
+        self._call(engine, "close")
+        if self._survives is not Survives.NOTHING:
+            self._when = " after close() and open()"
+            engine = self._open("first")
+            self._compare(engine, rows)
+            self._call(engine, "close")
+
+    def _share(self, writer: Engine, rows: dict[bytes, bytes | None]) -> None:
+        """Read through a shared reader, if the engine has one, before and after a write."""
+        if shared_reader_method(writer) is None:
+            return
+        engine, self._when = _engine_of(self._new_machine("first")), ""
+        self._begin("shared readers")
+        if not (findings := _missing_in(engine, SupportsSharedReaders)):
+            reader = self._call(engine, "open_shared_reader")
+            if not (findings := _missing_in(reader, SharedReader)):
+                self._when = " of a shared reader"
+                view = self._call(reader, "view")
+                writer.write({b"a": b"shared"})
+                self._compare_view(view, rows, _RANGES[1:2])
+                rows[b"a"] = b"shared"
+                self._compare_view(self._call(reader, "view"), rows, _RANGES[1:2])
+                self._call(reader, "close")
+        if findings:
+            raise TypeError("; ".join(findings))
+        self._when = " after a shared reader has closed"
+
+    def _compare(self, engine: Engine, rows: Mapping[bytes, bytes | None]) -> None:
+        for key in _LOOKED_AT:
+            self._expect([rows.get(key)], engine, "get", key)
+        self._expect(map(rows.get, _LOOKED_AT), engine, "get_many", [*_LOOKED_AT])
+        self._compare_view(self._call(engine, "view"), rows)
+
+    def _compare_view(
+        self,
+        view: Any,
+        rows: Mapping[bytes, bytes | None],
+        ranges: Iterable[tuple[bytes, bytes | None]] = _RANGES,
+    ) -> None:
+        for key in _LOOKED_AT:
+            self._expect([rows.get(key)], view, "get", key)
+        for start, stop in ranges:
+            keys = [key for key in sorted(rows) if key >= start and (stop is None or key < stop)]
+            expected = [(key, rows[key]) for key in keys if rows[key] is not None]
+            self._expect(expected, view, "scan", start, stop)
+        self._call(view, "close")
+
+    def _expect(self, expected: Iterable[Any], owner: Any, method: str, *arguments: Any) -> None:
+        """Compare what a read returns; each method is reported once."""
+        if (type(owner), method) in self._wrong:
+            return
+        try:
+            returned = self._call(owner, method, *arguments)
+            for one, observed in zip_longest(expected, [returned] if method == "get" else returned):
+                self._progress += 1
+                if one != observed:
+                    problem = f"expected {_shown(one)}, observed {_shown(observed)}"
+                    break
+            else:
+                return
+        except Exception as exc:
+            problem = f"{type(exc).__name__}: {exc}"
+        self._wrong.add((type(owner), method))
+        self.findings.append(f"{self.step}: {problem}")
+
+    def _call(self, owner: Any, method: str, *arguments: Any) -> Any:
+        shown = ", ".join(map(_shown, arguments))
+        self._begin(f"{type(owner).__name__}.{method}({shown}){self._when}")
+        if method == "close":
+            self._unclosed.pop()
+        if inspect.iscoroutinefunction(getattr(owner, method)):
+            raise TypeError("expected def, observed async def")
+        returned = getattr(owner, method)(*arguments)
+        if method in ("open", "view", "open_shared_reader"):
+            self._unclosed.append(owner if method == "open" else returned)
+        return returned
+
+
+def _shown(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= 60 else f"{text[:50]}... ({len(text)} characters)"
+
+
+class _MachineRun(_Run):
+    """Applies entries without data, takes a snapshot, and installs it."""
+
+    def _run(self) -> None:
+        run_in_new_loop(self._run_and_stop())  # a standby may take over while its process exits
+
+    async def _run_and_stop(self) -> None:
+        self._running: list[StateMachine] = []
+        try:
+            await self._exercise()
+        finally:
+            for machine in self._running:
+                with suppress(Exception):  # there is a finding already
+                    await awaited(machine.stop())
+
+    async def _start(self, machine: StateMachine) -> StateMachine:
+        self._running.append(machine)
+        await awaited(machine.start())
+        return machine
+
+    async def _stop(self) -> None:
+        await awaited(self._running.pop().stop())
+
+    def _expect(self, clause: str, what: str, expected: object, observed: object) -> None:
+        if expected != observed:
+            text = f"{clause}: {what}: expected {expected}, observed {observed}"
+            self.findings.append(text)
+
+    async def _exercise(self) -> None:
+        machine = self._new_machine("first")
+        try:
+            machine.last_applied()
+            self.findings.append("START-3: last_applied() answers before start()")
+        except NotRunningError:
+            pass
+        applied = (await self._start(machine)).last_applied()
+        self._expect("APPLY-2", "last_applied() of a new machine", LogId.ZERO, applied)
+        if applied != LogId.ZERO:
+            return  # it ignores its directory, and this may be real data
+        self._begin("apply_chunk")
+        results = [
+            result
+            for index in (1, _LAST.index)
+            for result in await machine.apply_chunk([Entry(index, _LAST.term, 1000, 1000, b"")])
+        ]
+        self._expect("APPLY-1", "indices of results", [1, 2], [one.index for one in results])
+        self._check_last(machine, "apply_chunk", "APPLY-2")
+        self._begin("generate_snapshot_data")
+        snapshot = self._root / "snapshot"
+        snapshot.mkdir()
+        checksum = await machine.generate_snapshot_data(snapshot, machine.last_applied())
+        self._expect("SNAP-1", "checksum", checksum_of(snapshot).hex(), bytes(checksum).hex())
+        self._begin("apply_snapshot_from_file")
+        other = await self._start(self._new_machine("second"))
+        await other.apply_snapshot_from_file(SnapshotMetadata(_LAST, checksum), snapshot)
+        self._check_last(other, "a snapshot", "SNAP-2")
+        await self._stop()
+        self._begin("starting again")
+        await self._stop()
+        if self._survives is not Survives.NOTHING:
+            machine = await self._start(self._new_machine("first"))
+            self._check_last(machine, "stop and start", "CRASH-2")
+            await self._stop()
+
+    def _check_last(self, machine: StateMachine, after: str, clause: str) -> None:
+        self._expect(clause, f"last_applied() after {after}", _LAST, machine.last_applied())

@@ -1,0 +1,163 @@
+"""Reads through a node: the barrier of a shared log, a thread, and the repair of damage."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import TypeVar, cast
+
+from dengine_sm._base.clock import PRESENT, LogClock
+from dengine_sm._base.loop_guard import require_loop, running_loop, settle
+from dengine_sm._base.threads import QueryThreads
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.errors import CorruptionError, NotRunningError
+from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.node._applier import Follower
+from dengine_sm.node._capabilities import Capabilities
+from dengine_sm.node._lifecycle import MachineManager
+
+T = TypeVar("T")
+
+_APPLY_S = 1.0
+
+
+class Reads:
+    """Calls the reading methods of a node's machine.
+
+    Args:
+        host: has the machine.
+        follower: applies to it.
+        log: of the node.
+        running: returns what the machine offers, or raises `NotRunningError`.
+        clock: of the log.
+    """
+
+    def __init__(
+        self,
+        host: MachineManager,
+        follower: Follower,
+        log: CommitLog,
+        running: Callable[[], Capabilities],
+        clock: LogClock,
+    ) -> None:
+        self._clock = clock
+        self._queries = QueryThreads()
+        self._host, self._follower, self._log, self._running = host, follower, log, running
+        self._shared = cast("SharedCommitLog", log) if log.is_shared else None
+        self._unapplied = 0
+        """An index that queries no longer wait for, as while the disk is full."""
+        self._rounds = ReadRounds(self._reach_barrier)
+        self._loop = running_loop()
+
+    def close(self) -> None:
+        """End the threads of queries; one that is still running is left to itself."""
+        self._queries.close()
+
+    async def _reach_barrier(self) -> None:
+        assert self._shared is not None
+        await self._follower.wait_applied(await self._shared.read_barrier())
+
+    async def barrier(self) -> None:
+        """Return when everything that was acknowledged before is applied."""
+        self._running()
+        require_loop(self._loop)
+        if self._shared is not None:
+            await self._rounds.wait()
+
+    async def get_many(
+        self, consistency: ReadConsistency, keys: Sequence[bytes]
+    ) -> list[bytes | None]:
+        """Read values at one point in time; without `get_many`, one by one between two chunks."""
+
+        def read(can: Capabilities) -> list[bytes | None]:
+            return can.get_many(keys) if can.get_many else [*map(can.machine.get, keys)]
+
+        return await self.run(consistency, read, pauses_applying=not self._running().get_many)
+
+    async def run(
+        self,
+        consistency: ReadConsistency,
+        read: Callable[[Capabilities], T],
+        *,
+        pauses_applying: bool = False,
+        is_query: bool = False,
+    ) -> T:
+        """Read in a thread; damage starts a rebuild, and the read is repeated."""
+        if consistency is ReadConsistency.LINEARIZABLE:
+            await self.barrier()
+        if is_query:
+            await self._reach_synced()
+        damage: CorruptionError | None = None
+        while True:
+            can = self._running()
+            try:
+                async with self._host.turn if pauses_applying else nullcontext():
+                    return await (self._query if is_query else asyncio.to_thread)(read, can)
+            except NotRunningError:
+                if self._host.machine is can.machine:
+                    raise  # otherwise a new state has taken its place
+            except CorruptionError as exc:
+                if damage is not None:
+                    raise  # also by the rebuilt state: it is not the storage
+                damage = exc
+                await self._follower.repair(exc, can.machine)
+
+    async def _reach_synced(self) -> None:
+        """Wait for the entries that other processes can already read in the log's files."""
+        synced, applied = getattr(self._log, "synced_index", 0), self._follower.applied.index
+        if synced > max(applied, self._unapplied) and not self._host.is_rebuilding:
+            try:
+                async with asyncio.timeout(_APPLY_S):
+                    await self._follower.wait_applied(synced)
+            except TimeoutError:
+                self._unapplied = synced
+
+    async def _query(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
+        """Run a user's query at the present time."""
+        context = copy_context()
+        context.run(PRESENT.set, self._clock.present())
+        return await self._queries.run(partial(context.run, read, can))
+
+    async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
+        """Read what was applied here, without a thread if that is short."""
+        if is_short and (can := self._host.can):
+            with suppress(CorruptionError, NotRunningError):  # `run` repairs that, or waits
+                return read(can)
+        return await self.run(ReadConsistency.EVENTUAL, read)
+
+
+class ReadRounds:
+    """Runs one barrier after the other, each for all readers that wait when it begins.
+
+    Args:
+        reach: publishes a barrier, and returns when everything before it is applied.
+    """
+
+    def __init__(self, reach: Callable[[], Awaitable[None]]) -> None:
+        self._reach = reach
+        self._readers: list[asyncio.Future[None]] = []
+        self._task: asyncio.Task[None] | None = None
+
+    async def wait(self) -> None:
+        """Wait for a barrier that begins after this call."""
+        reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._readers.append(reader)
+        if self._task is None:
+            self._task = asyncio.create_task(self._run())
+        await reader
+
+    async def _run(self) -> None:
+        try:
+            while self._readers:
+                readers, self._readers = self._readers, []
+                try:
+                    await self._reach()
+                except Exception as exc:
+                    settle(readers, exc)
+                else:
+                    settle(readers, None)
+        finally:
+            self._task = None

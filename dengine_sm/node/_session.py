@@ -1,0 +1,174 @@
+"""Sessions: commands that are executed once, however often they have to be sent.
+
+Source: Ongaro's dissertation §6.3.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import ParamSpec, TypeAlias, TypeVar, cast
+
+from dengine_sm._base.retries import Backoff
+from dengine_sm.application import Command, Part, require, result_of
+from dengine_sm.application._internal import check_key
+from dengine_sm.contract import ApplyResult, Outcome
+from dengine_sm.errors import DEngineError, ProposalOutcomeUnknown, SessionExpiredError
+from dengine_sm.kv._commands import Change, InSession, OpenSession, encode_command
+from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
+
+P = ParamSpec("P")
+R = TypeVar("R")
+M = TypeVar("M", bound=Part)
+
+Propose: TypeAlias = Callable[[bytes], Awaitable[ApplyResult]]
+"""Commits and applies an encoded command, such as `Node.propose`."""
+
+_FIRST_PAUSE_S = 0.01
+_LONGEST_PAUSE_S = 0.2
+"""Adds to the time of a failover."""
+
+
+async def open_session(propose: Propose, *, timeout_s: float = 30.0) -> Session:
+    """Open a session, in an application or a key-value machine; it expires after an idle hour.
+
+    Args:
+        propose: how commands are sent.
+        timeout_s: for this call, and for the session's calls unless they say otherwise.
+
+    Raises:
+        ProposalOutcomeUnknown: no answer in time; one unused session may be open.
+        DEngineError: refused; nothing was opened.
+    """
+    result, _ = await _send_until_known(propose, encode_command(OpenSession()), timeout_s)
+    if not result.succeeded or result.value is None:
+        raise DEngineError("no session was opened: there are too many, or the state has none")
+    return Session(int.from_bytes(result.value, "big"), propose, timeout_s=timeout_s)
+
+
+class Session:
+    """One client's commands, one at a time; made by `open_session`."""
+
+    def __init__(self, session_id: int, propose: Propose, *, timeout_s: float = 30.0) -> None:
+        self.session_id = session_id
+        self._propose = propose
+        self._timeout_s = timeout_s
+        self._sequence = 0
+        self._newest = b""
+        self._is_settled = True
+        self._turn = asyncio.Lock()
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the outcome of the newest command is known; if not, see `settle`."""
+        return self._is_settled
+
+    async def propose(self, command: Change, *, timeout_s: float | None = None) -> ApplyResult:
+        """Execute a command once and return what that gave; it is sent again until that is known.
+
+        Raises:
+            ProposalOutcomeUnknown: not known in time, or cancelled; `settle` goes on asking.
+            SessionExpiredError: the session is gone; see its `outcome_known`.
+            DEngineError: refused; the command was not executed.
+        """
+        return await self.send(
+            lambda session, sequence: encode_command(InSession(session, sequence, command)),
+            timeout_s=timeout_s,
+        )
+
+    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command of a `Machine` once.
+
+        Raises:
+            Rejected, CommandFailed: as for `Node.execute`.
+            DEngineError: as for `propose`.
+        """
+        require(Command, call)
+        return cast("R", result_of(call, await self.send(partial(call.to_bytes, args, kwargs))))
+
+    async def send(
+        self, encode: Callable[[int, int], bytes], *, timeout_s: float | None = None
+    ) -> ApplyResult:
+        """Do as `propose` does with what `encode` makes of session id and sequence."""
+        async with self._turn:
+            self._sequence += 1
+            self._newest = encode(self.session_id, self._sequence)
+            return await self._send(timeout_s)
+
+    async def settle(self, *, timeout_s: float | None = None) -> ApplyResult:
+        """Find out what became of the newest command; it is executed if it has not been.
+
+        Raises:
+            DEngineError: as for `propose`.
+        """
+        async with self._turn:
+            return await self._send(timeout_s, in_doubt=True)
+
+    async def _send(self, timeout_s: float | None, *, in_doubt: bool = False) -> ApplyResult:
+        limit_s = self._timeout_s if timeout_s is None else timeout_s
+        was_settled, self._is_settled = self._is_settled or not in_doubt, False
+        try:
+            result, was_repeated = await _send_until_known(self._propose, self._newest, limit_s)
+        except DEngineError as exc:
+            self._is_settled = was_settled and not isinstance(exc, ProposalOutcomeUnknown)
+            raise
+        self._is_settled = True
+        if result.outcome is Outcome.REJECTED and result.value in (
+            SESSION_UNKNOWN,
+            SEQUENCE_PASSED,
+        ):
+            outcome_known = not (was_repeated or in_doubt)
+            reason = "expired" if result.value == SESSION_UNKNOWN else "is used by another client"
+            done = "was not executed" if outcome_known else "may have been executed"
+            raise SessionExpiredError(
+                f"session {self.session_id} {reason}; the command {done}; open a new session",
+                session_id=self.session_id,
+                outcome_known=outcome_known,
+            )
+        return result
+
+
+class Once:
+    """Runs commands under an idempotency key; made by `once` of a node, client or connection.
+
+    Raises:
+        TypeError: the key is no text of 1 to 255 characters.
+    """
+
+    def __init__(self, key: str, propose: Propose, *, timeout_s: float = 30.0) -> None:
+        self._key, self._propose, self._timeout_s = check_key(key), propose, timeout_s
+
+    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command unless the key was used; a repetition gets the first result or rejection.
+
+        Raises:
+            IdempotencyKeyReused: the key was used for another command, or other arguments.
+            Rejected, CommandFailed: as for `Node.execute`.
+            ProposalOutcomeUnknown: no answer in time; repeat the call with the same key.
+        """
+        require(Command, call)
+        command = call.to_bytes(args, kwargs, self._key)
+        result, _ = await _send_until_known(self._propose, command, self._timeout_s)
+        return cast("R", result_of(call, result))
+
+
+async def _send_until_known(
+    propose: Propose, command: bytes, timeout_s: float
+) -> tuple[ApplyResult, bool]:
+    """Return the result of a command, and whether it was sent more than once."""
+    backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, timeout_s=timeout_s)
+    while True:
+        try:
+            async with asyncio.timeout_at(backoff.deadline_s):
+                return await propose(command), backoff.failures > 0
+        except TimeoutError as exc:
+            raise ProposalOutcomeUnknown(f"no answer within {timeout_s:g} s") from exc
+        except ProposalOutcomeUnknown:
+            pass
+        except DEngineError:
+            if not backoff.failures:  # refused, and no earlier attempt is in doubt
+                raise
+        if backoff.next_s() >= backoff.left_s():
+            raise ProposalOutcomeUnknown(f"the outcome was not known within {timeout_s:g} s")
+        await backoff.pause()

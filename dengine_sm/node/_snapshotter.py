@@ -1,0 +1,280 @@
+"""When a node takes snapshots: as the log grows, when asked, and at the marks of a shared log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, cast
+
+from dengine_sm._base.loop_guard import cancel_all, settle
+from dengine_sm._base.threads import in_thread
+from dengine_sm.config import HistorySection
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.errors import (
+    CorruptionError,
+    DEngineError,
+    NotRunningError,
+    SnapshotError,
+    StorageError,
+)
+from dengine_sm.files import remove_directory, storage_errors
+from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.node._lifecycle import MachineManager, format_of
+from dengine_sm.node._retention import LEAST, kept_count
+from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+
+_POLL_S = 0.5
+_RETRY_S = 30.0
+_PER_AGE = 4
+"""Snapshots within the retained time, if little is written; older history goes only with one."""
+
+logger = logging.getLogger("dengine_sm.snapshots")
+
+
+class Snapshotter:
+    """Takes the snapshots of a node, and purges the log behind them (NODE-9).
+
+    Args:
+        host: has the state machine.
+        log: of the node.
+        store: where snapshots are published.
+        min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
+            size of that snapshot, so that the cost stays in proportion to what is written.
+        history: returns what is retained.
+        on_damage: told of damage that was found in the state.
+    """
+
+    def __init__(
+        self,
+        host: MachineManager,
+        log: CommitLog,
+        store: SnapshotStore,
+        *,
+        min_log_bytes: int,
+        history: Callable[[], HistorySection],
+        on_damage: Callable[[CorruptionError], None],
+    ) -> None:
+        self.newest: PublishedSnapshot | None = None
+        self._history = history
+        self.purges = 0
+        """While there are any, the least is retained."""
+        if hasattr(log, "count_retained"):
+            log.count_retained = self._count_published
+        self._host = host
+        self._log = log
+        self._store = store
+        self._min_log_bytes = min_log_bytes
+        self._on_damage = on_damage
+        self._was_due = False
+        """When the node started."""
+        self._require_in_place = getattr(log, "require_in_place", lambda: None)
+        """Stops an idle node whose directory was replaced, before it writes into the new one."""
+        self._writing = host.snapshotting
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._waiting_for_mark: list[asyncio.Future[PublishedSnapshot | None]] = []
+
+    def open(self) -> None:
+        """Look at what is there."""
+        self.newest = next(iter(self._store.list()), None)
+
+    async def run(self) -> None:
+        """Take a snapshot whenever one is due; after a failure the log is kept."""
+        self._was_due = not self._log.is_shared and self._is_due()
+        await self._forget_damaged()
+        while True:
+            await asyncio.sleep(_POLL_S)
+            self._require_in_place()
+            if self._host.is_rebuilding or self._writing.locked() or not self._is_due():
+                continue
+            try:
+                await self.take()
+            except NotRunningError:
+                pass  # the node stops, or a rebuilt state has just taken the place of this one
+            except DEngineError as exc:
+                logger.warning("no snapshot was taken, the log is kept: %s", exc)
+                await asyncio.sleep(_RETRY_S)
+
+    async def pay_off(self) -> None:
+        """Take a snapshot that has been due since the start; short runs would never get to it."""
+        if self._was_due and not self._host.is_rebuilding:
+            async with self._writing:
+                pass  # it may be under way
+            if self._was_due and (machine := self._host.machine):
+                await self.cover(machine.last_applied().index)
+
+    async def _forget_damaged(self) -> None:
+        """Read the newest snapshot; without it, another one is due if the log was purged."""
+        if (newest := self.newest) is None:
+            return
+        try:
+            await in_thread(newest.verify)
+        except SnapshotError as exc:
+            if self.newest is newest:
+                logger.warning("this snapshot is not used: %s", exc)
+                self.newest = None
+
+    def _is_due(self) -> bool:
+        index = self.newest.metadata.last_included.index if self.newest else 0
+        if index + 1 < self._log.first_index and not self._log.is_shared:
+            return True  # snapshots were lost: only the state has what came before the log
+        size_bytes = self.newest.size_bytes if self.newest else 0
+        due_bytes = min(max(self._min_log_bytes, size_bytes), self._log.max_bytes / 3)
+        return self._log.bytes_since(index) > due_bytes or self._is_due_by_age(index)
+
+    def _limits(self) -> HistorySection:
+        return HistorySection() if self.purges else self._history()
+
+    def _is_due_by_age(self, index: int) -> bool:
+        if self._log.last_log_id.index > index and (max_age_s := self._limits().max_age_s):
+            with suppress(OSError):  # the directory changes with each snapshot
+                age_s = time.time() - self._store.directory.stat().st_mtime
+                return age_s > max_age_s / _PER_AGE
+        return False
+
+    async def take(self) -> PublishedSnapshot:
+        """Take a snapshot now; of a shared log at its next mark, so that all nodes take the same.
+
+        Raises:
+            StorageError, SnapshotError, CommitLogError, NotRunningError: nothing was published.
+        """
+        if not self._log.is_shared:
+            taking: asyncio.Task[PublishedSnapshot] = self._spawn(self._take(asyncio.Event()))
+            try:
+                return await taking
+            except asyncio.CancelledError:
+                if (caller := asyncio.current_task()) and caller.cancelling():
+                    raise
+                raise NotRunningError("the node was stopped; no snapshot was taken") from None
+        while True:
+            async with self._writing:
+                pass  # marks that come meanwhile are passed over
+            if self._host.is_rebuilding:
+                raise SnapshotError("the state is being rebuilt; no snapshot was taken")
+            taken: asyncio.Future[PublishedSnapshot | None]
+            taken = asyncio.get_running_loop().create_future()
+            self._waiting_for_mark.append(taken)
+            await cast("SharedCommitLog", self._log).request_snapshot()
+            if snapshot := await taken:
+                return snapshot
+
+    async def cover(self, index: int) -> None:
+        """Take a snapshot unless one reaches an index; a failure is only logged."""
+        if index > (self.newest.metadata.last_included.index if self.newest else 0):
+            try:
+                await self.take()
+            except DEngineError as exc:
+                logger.warning("no snapshot was taken, the log is kept: %s", exc)
+
+    async def at_mark(self) -> None:
+        """Begin a snapshot of exactly this state; return when the state is pinned."""
+        waiting, self._waiting_for_mark = self._waiting_for_mark, []
+        if self._writing.locked() or self._host.is_rebuilding:
+            settle(waiting, None)
+            return
+        pinned = asyncio.Event()
+        task = self._spawn(self._take(pinned))
+        task.add_done_callback(lambda done: _hand_on(done, waiting))
+        task.add_done_callback(lambda _: pinned.set())
+        await pinned.wait()
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """Cancel what is being written."""
+        settle(self._waiting_for_mark, NotRunningError("the node was stopped"))
+        await cancel_all(self._tasks)
+
+    async def _take(self, pinned: asyncio.Event) -> PublishedSnapshot:
+        async with self._writing:
+            self._require_in_place()
+            present, newest = self._host.machine, self.newest
+            if present and newest and newest.metadata.last_included == present.last_applied():
+                pinned.set()
+                with suppress(SnapshotError):  # then a new one takes its place
+                    await in_thread(newest.verify)
+                    if self._log.is_shared:  # reads alone make it grow
+                        await self._publish(newest)
+                        await self._log.purge(newest.metadata.last_included.index)
+                    return newest
+            if begin_file := getattr(self._log, "begin_file", None):
+                with suppress(StorageError):  # then the entries before it are purged later
+                    await begin_file()
+            directory = await in_thread(self._store.new_directory, "taken")
+            try:
+                async with self._host.turn:
+                    machine = self._host.machine
+                    if machine is None or self._host.is_rebuilding:
+                        raise SnapshotError("the state is being rebuilt; no snapshot was taken")
+                    last_included = machine.last_applied()
+                    writing = asyncio.ensure_future(
+                        machine.generate_snapshot_data(directory, last_included)
+                    )
+                    await asyncio.sleep(0)  # the machine pins its state before it suspends
+                    pinned.set()
+                checksum = await writing
+                metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
+                self._require_in_place()
+                self.newest = await in_thread(self._store.publish, directory, metadata)
+                self._was_due = False
+            except CorruptionError as exc:
+                self._on_damage(exc)
+                raise
+            finally:
+                await in_thread(remove_directory, directory)
+            if self._log.is_shared:
+                await self._publish(self.newest)
+            if present := self._host.machine:  # a rebuilt one may have taken the place of the other
+                present.update_last_snapshot_metadata(metadata)
+                # A crash must not leave a state that the log begins behind.
+                await present.flush_async()
+            await self._purge()
+            return self.newest
+
+    async def _publish(self, snapshot: PublishedSnapshot) -> None:
+        log = cast("SharedCommitLog", self._log)
+        await log.publish_snapshot(snapshot.metadata, snapshot.directory)
+
+    async def _purge(self) -> None:
+        """Keep the retained snapshots, and the log behind the oldest."""
+        listed, count = await in_thread(self._store.list), LEAST
+        if not self._log.is_shared:  # whose servers have the history
+            with storage_errors(self._store.directory, "read"):
+                count = kept_count(self._limits(), self._starts(listed))
+        if count > len(listed):
+            return
+        if index := await in_thread(self._store.keep, LEAST, listed[count - 1]):
+            await self._log.purge(index)
+
+    def _starts(self, listed: Sequence[PublishedSnapshot]) -> Iterator[tuple[float, int]]:
+        now_s, size_bytes = time.time(), 0
+        for one in listed:
+            size_bytes += one.size_bytes
+            log_bytes = self._log.bytes_since(one.metadata.last_included.index)
+            yield now_s - one.directory.stat().st_mtime, size_bytes + log_bytes
+        if self._log.first_index == 1:
+            yield 0, size_bytes + self._log.bytes_since(0)
+
+    def _count_published(self, times_ms: Sequence[int]) -> int:
+        """Return how many snapshots of a shared log are retained; sizes are estimates."""
+        size_bytes = self.newest.size_bytes if self.newest else 0
+        size_bytes += max(size_bytes, self._min_log_bytes)
+        ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
+        return kept_count(
+            self._limits(), ((age, size_bytes * n) for n, age in enumerate(ages_s, 1))
+        )
+
+
+def _hand_on(
+    done: asyncio.Task[PublishedSnapshot], waiting: list[asyncio.Future[PublishedSnapshot | None]]
+) -> None:
+    error = NotRunningError("the node was stopped") if done.cancelled() else done.exception()
+    if error is not None and not waiting:
+        logger.warning("no snapshot was taken at the mark, the log is kept: %s", error)
+    settle(waiting, done.result() if error is None else error)

@@ -1,0 +1,364 @@
+"""A call, as its handler sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import struct
+import sys
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import attrs
+
+from dengine_sm.rpc import _frames
+from dengine_sm.rpc._connection import Connection
+from dengine_sm.rpc._frames import END_HEADERS, END_STREAM, MAX_FRAME, FrameError
+from dengine_sm.rpc._messages import (
+    PREFIX,
+    RpcError,
+    Status,
+    decode_timeout,
+    encode_message,
+    pack,
+)
+from dengine_sm.rpc._stream import Stream
+
+
+class Later:
+    """An answer that is made when a future is done, without the cost of a task.
+
+    Args:
+        future: cancelled when the client gives up.
+        answer: gets the future when it is done, and makes the answer.
+    """
+
+    __slots__ = ("answer", "future")
+
+    def __init__(
+        self, future: asyncio.Future[Any], answer: Callable[[asyncio.Future[Any]], bytes]
+    ) -> None:
+        self.future = future
+        self.answer = answer
+
+    def __await__(self) -> Generator[Any, None, bytes]:
+        with suppress(Exception):  # `answer` meets it again
+            yield from self.future
+        return self.answer(self.future)
+
+
+Handler = Callable[[bytes, "Call"], bytes | Awaitable[bytes]]
+"""Answers one message with one. Bytes cost least, then `Later`.
+
+One that returns many bytes, and not an awaitable, is called again if the client has to read other
+answers first: it must change nothing.
+"""
+StreamHandler = Callable[["Call"], Awaitable[None]]
+"""Reads messages with `async for message in call`, and answers with `await call.send(message)`."""
+
+_OK = b"\x88"  # :status 200
+_HEADERS = _OK + _frames.header_block([(b"content-type", b"application/grpc")])
+_GZIP_HEADERS = _HEADERS + _frames.header_block([(b"grpc-encoding", b"gzip")])
+_TRAILERS = _frames.header_block([(b"grpc-status", b"0")])
+
+# Everything around the message of a unary answer.
+_BEFORE = struct.Struct(f">IBI{len(_HEADERS)}sIBI?I")
+_AFTER = struct.Struct(f">IBI{len(_TRAILERS)}s")
+_HEADERS_WORD = len(_HEADERS) << 8 | _frames.HEADERS
+_TRAILERS_WORD = len(_TRAILERS) << 8 | _frames.HEADERS
+
+_PSEUDO_HEADERS = {b":method", b":scheme", b":path", b":authority"}
+_CONNECTION_HEADERS = {
+    b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"
+}  # fmt: skip
+
+logger = logging.getLogger("dengine_sm.rpc")
+
+
+@attrs.frozen
+class Request:
+    """The headers of a request. Repeated calls share one."""
+
+    method: str
+    path: str
+    headers: Mapping[str, str]
+    """Names are in lower case; values of one name are joined by commas."""
+    timeout_s: float | None
+    is_grpc: bool
+
+
+def parse_request(headers: Sequence[tuple[bytes, bytes]]) -> Request:
+    """Check a request's headers, or its trailers, which have no method.
+
+    Raises:
+        ValueError: HTTP/2 or gRPC does not allow them.
+    """
+    pseudo: dict[bytes, str] = {}
+    fields: dict[str, str] = {}
+    for name, value in headers:
+        if name.startswith(b":"):
+            if fields or name in pseudo or name not in _PSEUDO_HEADERS:
+                raise ValueError(f"{name!r} is unknown, repeated or late")
+            pseudo[name] = value.decode("latin-1")
+            continue
+        if name != name.lower() or name in _CONNECTION_HEADERS:
+            raise ValueError(f"header {name!r} is not allowed")
+        if name == b"te" and value != b"trailers":
+            raise ValueError(f"te is {value!r}, expected trailers")
+        key, text = name.decode("latin-1"), value.decode("latin-1")
+        fields[key] = f"{fields[key]},{text}" if key in fields else text
+    if pseudo and not (pseudo.get(b":method") and pseudo.get(b":scheme") and pseudo.get(b":path")):
+        raise ValueError("expected :method, :scheme and :path")
+    if b":authority" in pseudo:
+        fields.setdefault("host", pseudo[b":authority"])
+    timeout = fields.get("grpc-timeout")
+    return Request(
+        method=pseudo.get(b":method", ""),
+        path=pseudo.get(b":path", ""),
+        headers=fields,
+        timeout_s=None if timeout is None else decode_timeout(timeout),
+        is_grpc=fields.get("content-type", "").partition(";")[0].partition("+")[0]
+        == "application/grpc",
+    )
+
+
+class Call(Stream):
+    """What a handler knows of its call, and can do with it."""
+
+    gzip = False
+    """Set to compress what is sent from now on. Only before the first message."""
+    _request: bytes | None = None
+    _handler: Handler | None = None  # of a unary call
+    _task: asyncio.Future[Any] | None = None
+    _timer: asyncio.TimerHandle | None = None
+    _deadline: float | None = None
+    _has_begun = False  # the response's headers are sent
+
+    def __init__(self, connection: Connection[Request], stream_id: int, request: Request) -> None:
+        self.connection = connection
+        self.id = stream_id
+        self._headers = request
+        self.path = request.path
+        """`/package.Service/Method`."""
+        self.headers = request.headers
+        """The request's headers, which gRPC calls metadata."""
+
+    @property
+    def peer(self) -> Any:
+        """The client's address, as sockets have it."""
+        return self.connection.about("peername")
+
+    @property
+    def peer_certificate(self) -> Mapping[str, Any] | None:
+        """The client's certificate as `ssl.SSLSocket.getpeercert` returns it, if it showed one."""
+        return self.connection.about("peercert") or None
+
+    def time_left(self) -> float | None:
+        """Return seconds until the client gives up, or None if it waits for ever."""
+        if self._deadline is None:
+            return None
+        return max(0.0, self._deadline - self.connection.loop.time())
+
+    async def send(self, message: bytes) -> None:
+        """Send a message; returns when the client has room for it.
+
+        Raises:
+            RpcError: the call has ended.
+        """
+        self.begin()
+        await self.send_data(pack(message, self.gzip))
+
+    @property
+    def has_room(self) -> bool:
+        """Whether everything is sent, and more can be."""
+        return not (self.unsent or self.is_closed or self.ending)
+
+    def send_soon(self, message: bytes) -> None:
+        """Send a message without waiting; for when `has_room`."""
+        self.begin()
+        self.connection.send(self, pack(message, self.gzip))
+
+    # What the server does.
+
+    def start(self, unary: Handler | None, stream: StreamHandler | None) -> None:
+        """Choose who answers, once the headers are there."""
+        if self._headers.timeout_s is not None:
+            self._deadline = self.connection.loop.time() + self._headers.timeout_s
+        if unary is not None:
+            self._handler = unary
+        elif stream is not None:
+            self.run(stream(self))
+        else:
+            self.refuse(RpcError(Status.UNIMPLEMENTED, f"no method {self.path!r}"))
+
+    def message_received(self, message: bytes) -> None:
+        """Keep the request of a unary call."""
+        if self._handler is None:
+            super().message_received(message)
+        elif self._request is None:
+            self._request = message
+        else:
+            self.refuse(RpcError(Status.INTERNAL, "expected one message, received more"))
+
+    @property
+    def is_arriving(self) -> bool:
+        """Whether the end of a message, or of a unary request, is missing."""
+        return not self.is_received and (self._request is not None or super().is_arriving)
+
+    def end_received(self) -> None:
+        """Answer a unary call."""
+        request, self._request = self._request, None  # it can be large, and calls may be kept
+        if self._handler is None or self._parts or request is None:
+            super().end_received()
+            if self._handler is not None and not self.is_closed:
+                self.refuse(RpcError(Status.INTERNAL, "expected one message, received none"))
+            return
+        try:
+            answer = self._handler(request, self)
+        except Exception as exc:
+            self._fail(exc)
+            return
+        if type(answer) is bytes:
+            self._answer(answer, request)
+        else:
+            self.run(answer)  # type: ignore[arg-type]  # no bytes, so awaitable
+
+    def run(self, work: Awaitable[bytes | None]) -> None:
+        """Await a handler until the deadline."""
+        self.connection.running.add(self)
+        loop = self.connection.loop
+        if type(work) is Later:
+            self._task, self._make_answer = work.future, work.answer
+            self._task.add_done_callback(self._answer_later)
+        elif sys.version_info >= (3, 12):  # what does not wait ends at once
+            self._task = asyncio.Task(self._await(work), loop=loop, eager_start=True)
+        else:
+            self._task = loop.create_task(self._await(work))
+        if self._deadline is not None and self in self.connection.running:
+            late = RpcError(Status.DEADLINE_EXCEEDED, "the call's time is over")
+            self._timer = loop.call_at(self._deadline, self.refuse, late)
+
+    def _answer_later(self, future: asyncio.Future[Any]) -> None:
+        self.connection.running.discard(self)
+        try:
+            self._answer(self._make_answer(future))
+        except asyncio.CancelledError:
+            self.refuse(RpcError(Status.CANCELLED, "cancelled by the server"))
+        except Exception as exc:
+            self._fail(exc)
+
+    async def _await(self, work: Awaitable[bytes | None]) -> None:
+        running = self.connection.running
+        try:
+            answer = await work
+            running.discard(self)
+            if self._handler is None:
+                self.begin()
+                self._end(_TRAILERS)
+            else:
+                self._answer(answer)  # type: ignore[arg-type]  # what a unary handler returns
+        except asyncio.CancelledError:
+            running.discard(self)
+            self.refuse(RpcError(Status.CANCELLED, "cancelled by the server"))
+        except Exception as exc:
+            running.discard(self)
+            self._fail(exc)
+
+    def _answer(self, message: bytes, request: bytes | None = None) -> None:
+        """Send headers, message and trailers, in one piece if possible.
+
+        Args:
+            message: the answer.
+            request: to make it again, if that is possible.
+        """
+        connection, size = self.connection, len(message) + PREFIX.size
+        if (
+            size > MAX_FRAME or size > connection.window
+            or size > connection.peer_window + self.credit
+            or connection.is_paused or self.gzip or self.is_closed or self.ending
+        ):  # fmt: skip
+            self._answer_slowly(message, request)
+            return
+        connection.window -= size
+        stream_id = self.id
+        connection.write(
+            _BEFORE.pack(
+                _HEADERS_WORD, END_HEADERS, stream_id, _HEADERS,
+                size << 8, 0, stream_id, False, size - PREFIX.size,
+            )
+            + message
+            + _AFTER.pack(_TRAILERS_WORD, END_HEADERS | END_STREAM, stream_id, _TRAILERS)
+        )  # fmt: skip
+        connection.close_stream(self)
+
+    def _answer_slowly(self, message: bytes, request: bytes | None) -> None:
+        if self.is_closed or self.ending:
+            return
+        unread, limit = self.connection.backlog_bytes, self.connection.limits.output_bytes
+        is_long = len(message) > MAX_FRAME and self.connection.unsent_bytes > 0
+        if is_long and request is not None and self.connection.is_full:
+            self._request = request
+            self.connection.late[self] = None
+        elif is_long and request is None and unread + min(len(message), limit // 4) > limit:
+            text = f"{unread} bytes of other answers are not read yet, and this has {len(message)}"
+            self.refuse(RpcError(Status.UNAVAILABLE, text))
+        else:
+            self.begin()
+            if self.gzip:
+                message = pack(message, gzip=True)
+            else:  # to copy a large message would take long
+                self.connection.send(self, PREFIX.pack(False, len(message)))
+            self.connection.send(self, message)
+            self._end(_TRAILERS)
+
+    def begin(self) -> None:
+        """Send the response's headers now, and not with the first message."""
+        if not self._has_begun and not self.is_closed:
+            self._has_begun = True
+            block = _GZIP_HEADERS if self.gzip else _HEADERS
+            self.connection.write(_frames.header_frames(self.id, block, 0))
+
+    def _end(self, trailers: bytes) -> None:
+        """Send trailers behind everything else."""
+        self._finish(_frames.header_frames(self.id, trailers, END_STREAM))
+
+    def _finish(self, ending: bytes) -> None:
+        if not (self.is_closed or self.ending):
+            if not self.is_received:  # the client need not send the rest
+                self.connection.cut_off.append(self.id)
+                ending += _frames.frame(_frames.RST_STREAM, 0, self.id, bytes(4))
+            self.connection.finish(self, ending)
+
+    def _fail(self, error: Exception) -> None:
+        if not isinstance(error, RpcError):
+            logger.error("%s failed", self.path, exc_info=error)
+            error = RpcError(Status.INTERNAL, f"{type(error).__name__}: {error}")
+        self.refuse(error)
+
+    def refuse(self, error: RpcError) -> None:
+        """End the call with a status, unless its end is on the way."""
+        if self.is_closed or self.ending:
+            return
+        fields = [(b"grpc-status", b"%d" % error.status)]
+        if error.message:
+            fields.append((b"grpc-message", encode_message(error.message)))
+        trailers = _frames.header_block(fields)
+        self.connection.drop_unsent(self)
+        self._end(trailers if self._has_begun else _HEADERS + trailers)
+        self._cancel()
+
+    def closed(self, reason: FrameError | None) -> None:
+        """Cancel the handler, and free what the request held."""
+        Stream.closed(self, reason)
+        if self._request is not None:
+            self.connection.late.pop(self, None)
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._task is not None:
+            self._cancel()
+
+    def _cancel(self) -> None:
+        if self._task is not None and self in self.connection.running:
+            # Not at once: a coroutine that never began could not clean up.
+            self.connection.loop.call_soon(self._task.cancel)

@@ -1,0 +1,379 @@
+"""A gRPC client."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import ssl
+from collections import deque
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Any, Self
+
+import attrs
+
+from dengine_sm.rpc import _frames, _unix
+from dengine_sm.rpc._connection import Connection
+from dengine_sm.rpc._frames import END_STREAM, MAX_FRAME, ErrorCode, FrameError
+from dengine_sm.rpc._limits import Limits, Total
+from dengine_sm.rpc._messages import RpcError, Status, decode_message, encode_timeout, pack
+from dengine_sm.rpc._stream import Stream
+
+
+class NotSentError(RpcError):
+    """The server has certainly not seen the request: sending it again is safe."""
+
+
+@attrs.frozen
+class Response:
+    """A response's headers or trailers."""
+
+    http_status: str
+    status: Status | None
+    """The call's, which ends it."""
+    message: str
+
+
+_STATUSES = {b"%d" % status: status for status in Status}
+_OF_HTTP = {
+    "400": Status.INTERNAL,
+    "401": Status.UNAUTHENTICATED,
+    "403": Status.PERMISSION_DENIED,
+    "404": Status.UNIMPLEMENTED,
+    **dict.fromkeys(("429", "502", "503", "504"), Status.UNAVAILABLE),
+}
+"""For a proxy's own responses; others are UNKNOWN. Source: gRPC's http-grpc-status-mapping.md."""
+
+
+def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
+    """Read what matters of a response's headers."""
+    fields = dict(headers)
+    status = fields.get(b"grpc-status")
+    return Response(
+        http_status=fields.get(b":status", b"200").decode("latin-1"),
+        status=None if status is None else _STATUSES.get(status, Status.UNKNOWN),
+        message=decode_message(fields.get(b"grpc-message", b"").decode("latin-1")),
+    )
+
+
+class ClientCall(Stream):
+    """A call under way: `await call.send(message)`, `call.end()`, `async for message in call`."""
+
+    ends_when_sent = False
+    _is_ended = False  # by us
+
+    async def send(self, message: bytes) -> None:
+        """Send a message; returns when the server has room for it.
+
+        Raises:
+            RpcError: the call has ended.
+        """
+        await self.send_data(pack(message))
+
+    def end(self) -> None:
+        """Tell the server that no more messages follow."""
+        if not (self._is_ended or self.is_closed):
+            self._is_ended = True
+            self.connection.finish(self, _frames.frame(_frames.DATA, END_STREAM, self.id))
+
+    async def only(self) -> bytes:
+        """Return the answer of a call that has one."""
+        answer = None
+        async for message in self:
+            answer = message
+        if answer is None:
+            raise RpcError(Status.INTERNAL, "expected an answer, received none")
+        return answer
+
+    def cancel(self) -> None:
+        """Stop the call, if it has not ended."""
+        if not self.is_closed:
+            self.connection.reset(self.id, ErrorCode.CANCEL)
+            self.refuse(RpcError(Status.CANCELLED, "cancelled by the client"))
+
+    # What the connection does.
+
+    def headers_received(self, headers: Response, ended: bool) -> None:
+        """End the call if these are trailers."""
+        if headers.status is not None:
+            if headers.status:
+                self.error = RpcError(headers.status, headers.message)
+        elif ended or not headers.http_status.startswith(("200", "1")):  # 1xx precede a response
+            text = f"HTTP status {headers.http_status} and no gRPC status"
+            # A rate limit refuses before forwarding; a 5xx may come after the server has acted.
+            kind = NotSentError if headers.http_status == "429" else RpcError
+            self.error = kind(_OF_HTTP.get(headers.http_status, Status.UNKNOWN), text)
+        else:
+            return
+        self.is_received = True
+        if not self._is_ended:
+            self.connection.reset(self.id, ErrorCode.CANCEL)
+        self.connection.close_stream(self)
+
+    def refuse(self, error: RpcError) -> None:
+        """End the call with an error of our own."""
+        self.error = error
+        self.connection.close_stream(self)
+
+    def closed(self, reason: FrameError | None) -> None:
+        """Keep why, and free what the answer held."""
+        if reason is not None:
+            kind = NotSentError if reason.code == ErrorCode.REFUSED_STREAM else RpcError
+            self.error = kind(Status.UNAVAILABLE, str(reason))
+        super().closed(reason)
+
+
+class ClientConnection(Connection[Response]):
+    """A connection to a server."""
+
+    preface = _frames.PREFACE
+
+    def __init__(self, limits: Limits, total: Total) -> None:
+        super().__init__(limits, total, parse_response)
+        self._allowed = 100  # until the server says how many streams it takes
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._is_greeted = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Open the conversation."""
+        super().connection_made(transport)
+        self.loop.call_later(1.0, self.tick)
+
+    def tick(self) -> None:
+        """Do what is due every second."""
+        if not self._transport.is_closing():
+            super().tick()
+            self.loop.call_later(1.0, self.tick)
+
+    async def open(self, headers: bytes, message: bytes | None) -> ClientCall:
+        """Start a call, with its only message if there is one."""
+        while len(self.streams) >= self._allowed and not self.is_draining:
+            waiter = self.loop.create_future()
+            self._waiting.append(waiter)
+            try:
+                await waiter
+            except asyncio.CancelledError:
+                self._wake_next()
+                raise
+        if self.is_draining or self.is_closing:
+            raise NotSentError(Status.UNAVAILABLE, "the connection is closing")
+        self.last_stream = stream_id = self.last_stream + 2 if self.last_stream else 1
+        call = self.streams[stream_id] = ClientCall(self, stream_id)
+        start = _frames.header_frames(stream_id, headers, 0)
+        if message is None:
+            self.write(start)
+            return call
+        data = pack(message)
+        call._is_ended = True
+        if len(data) <= min(MAX_FRAME, self.window, self.peer_window) and not self.is_paused:
+            self.window -= len(data)
+            self.write(start + _frames.frame(_frames.DATA, END_STREAM, stream_id, data))
+        else:
+            self.write(start)
+            self.send(call, data)
+            self.finish(call, _frames.frame(_frames.DATA, END_STREAM, stream_id))
+        return call
+
+    def headers_received(self, stream_id: int, headers: Response, ended: bool) -> None:
+        """Pass headers to their call."""
+        call = self.streams.get(stream_id)
+        if isinstance(call, ClientCall):
+            call.headers_received(headers, ended)
+        elif stream_id > self.last_stream or not stream_id & 1:
+            raise FrameError(ErrorCode.PROTOCOL_ERROR, f"stream {stream_id} was not opened")
+
+    def peer_allows(self, streams: int) -> None:
+        """Keep to the server's limit."""
+        self._allowed, self._is_greeted = streams, True
+        for _ in range(len(self._waiting)):
+            self._wake_next()
+
+    def peer_leaves(self, last_stream: int) -> None:
+        """Give back the calls that the server will not look at."""
+        self.is_draining = True
+        for stream in list(self.streams.values()):
+            if stream.id > last_stream:
+                error = FrameError(ErrorCode.REFUSED_STREAM, "the server is leaving", stream.id)
+                self.close_stream(stream, error)
+        self._shut_if_done()
+
+    def close_stream(self, stream: Stream, reason: FrameError | None = None) -> None:
+        """Let a call in that waits for a free stream."""
+        super().close_stream(stream, reason)
+        self._wake_next()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all calls."""
+        self.is_draining = True
+        if not self._is_greeted:
+            doubt = "do both sides use TLS, and does the server accept your certificate?"
+            exc = ConnectionError(f"{exc or 'closed'}; {doubt}")
+        super().connection_lost(exc)
+        for _ in range(len(self._waiting)):
+            self._wake_next()
+
+    def _wake_next(self) -> None:
+        while self._waiting:
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                return
+
+
+class Channel:
+    """Calls a server, over one connection that is opened when needed, and again when it broke.
+
+    Args:
+        address: `HOST:PORT`, or `unix:/PATH`.
+        ssl_context: encrypts; the channel sets its ALPN protocols.
+        limits: what the server may send.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        ssl_context: ssl.SSLContext | None = None,
+        limits: Limits | None = None,
+    ) -> None:
+        self.address = address
+        self._authority = "localhost" if _unix.path_in(address) else address
+        self._ssl_context = ssl_context
+        self._limits = limits or Limits()
+        self._memory = Total(self._limits.total_bytes)
+        self._connection: ClientConnection | None = None
+        self._connecting = asyncio.Lock()
+        self._is_closed = False
+        if ssl_context is not None:
+            ssl_context.set_alpn_protocols(["h2"])
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connection; calls under way fail, and later ones."""
+        self._is_closed = True
+        if self._connection is not None:
+            self._connection.leave()
+            self._connection.abort()
+            await asyncio.sleep(0)  # the event loop closes the socket in its next turn
+
+    async def call(
+        self,
+        path: str,
+        request: bytes,
+        timeout: float | None = None,  # noqa: ASYNC109  # the server is told, too
+        metadata: Mapping[str, str] | None = None,
+    ) -> bytes:
+        """Send one message and return the answer.
+
+        Raises:
+            NotSentError: the server has not seen the request.
+            RpcError: it refused, or it is unknown whether the request was carried out.
+        """
+        async with self._limited(timeout) as started:
+            headers = self._headers(path, timeout, metadata)
+            while True:
+                connection = await self._connect()
+                try:
+                    started.append(await connection.open(headers, request))
+                    return await started[-1].only()
+                except NotSentError:
+                    if len(started) > 1 or not connection.is_draining:
+                        raise
+
+    @contextlib.asynccontextmanager
+    async def stream(
+        self,
+        path: str,
+        timeout: float | None = None,  # noqa: ASYNC109  # the server is told, too
+        metadata: Mapping[str, str] | None = None,
+    ) -> AsyncIterator[ClientCall]:
+        """Start a call with any number of messages; leaving the context cancels it.
+
+        Raises:
+            NotSentError: the server has not seen the call.
+            RpcError: it refused, or the connection broke.
+        """
+        async with self._limited(timeout) as started:
+            started.append(await self.open(path, timeout, metadata))
+            yield started[0]
+
+    async def open(
+        self, path: str, seconds: float | None, metadata: Mapping[str, str] | None
+    ) -> ClientCall:
+        """Start a call as `stream` does; the caller cancels it."""
+        return await (await self._connect()).open(self._headers(path, seconds, metadata), None)
+
+    @contextlib.asynccontextmanager
+    async def _limited(self, seconds: float | None) -> AsyncIterator[list[ClientCall]]:
+        """Cancel the calls that were started when the time is over, or at the end."""
+        started: list[ClientCall] = []
+        try:
+            async with asyncio.timeout(seconds) as timer:
+                yield started
+        except TimeoutError:
+            if not timer.expired():
+                raise
+            text = f"no answer of {self.address} within {seconds:.3g} s"
+            kind = RpcError if started else NotSentError
+            raise kind(Status.DEADLINE_EXCEEDED, text) from None
+        finally:
+            for call in started:
+                call.cancel()
+
+    def _headers(
+        self, path: str, seconds: float | None, metadata: Mapping[str, str] | None
+    ) -> bytes:
+        headers = _headers(self._ssl_context is not None, self._authority, path, seconds)
+        return headers + _encoded(metadata) if metadata else headers
+
+    async def _connect(self) -> ClientConnection:
+        """Return the connection, or a new one."""
+        connection = self._connection
+        if connection is not None and not connection.is_draining:
+            return connection
+        try:
+            # The wait for another call's attempt counts, so that a queue of calls fails together.
+            async with asyncio.timeout(self._limits.handshake_s), self._connecting:
+                if self._connection is connection:  # otherwise another call was faster
+                    self._connection = await self._new_connection()
+                if self._is_closed:
+                    await self.close()
+        except OSError as exc:
+            text = f"cannot connect to {self.address!r}: {exc or 'it takes too long'}"
+            raise NotSentError(Status.UNAVAILABLE, text) from exc
+        if self._is_closed:
+            raise NotSentError(Status.UNAVAILABLE, f"the channel to {self.address!r} is closed")
+        assert self._connection is not None
+        return self._connection
+
+    async def _new_connection(self) -> ClientConnection:
+        host, _, port = self.address.rpartition(":")
+        place: dict[str, Any]
+        if path := _unix.path_in(self.address):
+            name = "localhost" if self._ssl_context else None
+            place = {"sock": _unix.connect(path), "server_hostname": name}
+        else:
+            place = {"host": host.strip("[]"), "port": int(port)}
+        _, connection = await asyncio.get_running_loop().create_connection(
+            lambda: ClientConnection(self._limits, self._memory), ssl=self._ssl_context, **place
+        )
+        return connection
+
+
+@functools.lru_cache(1000)
+def _headers(is_secure: bool, authority: str, path: str, seconds: float | None) -> bytes:
+    """Return a request's headers: the same bytes for the same call, which servers remember."""
+    fields = {
+        ":path": path, ":authority": authority, "te": "trailers", "content-type": "application/grpc"
+    }  # fmt: skip
+    if seconds is not None:
+        fields["grpc-timeout"] = encode_timeout(seconds)
+    return (b"\x83\x87" if is_secure else b"\x83\x86") + _encoded(fields)  # POST, and the scheme
+
+
+def _encoded(headers: Mapping[str, str]) -> bytes:
+    return _frames.header_block((name.encode(), text.encode()) for name, text in headers.items())

@@ -1,0 +1,315 @@
+"""A gRPC server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+import time
+from collections.abc import Mapping
+from typing import Self
+
+import attrs
+
+from dengine_sm.rpc._call import Call, Handler, Request, StreamHandler, parse_request
+from dengine_sm.rpc._connection import Connection
+from dengine_sm.rpc._frames import PREFACE, ErrorCode, FrameError
+from dengine_sm.rpc._limits import Limits, Total
+from dengine_sm.rpc._listener import Listener
+from dengine_sm.rpc._messages import RpcError, Status
+from dengine_sm.rpc._stream import Stream
+from dengine_sm.rpc._unix import path_in
+from dengine_sm.rpc._web import Http1Connection, Http1Reader, WebCall, WebHandler, not_found
+
+_SLOWEST_BYTES_PER_S = 4 << 20
+"""At which a client may read an oversized answer while others wait."""
+
+
+@attrs.frozen
+class _Oversized:
+    """An answer of more than a quarter of `output_bytes`."""
+
+    sender: ServerConnection | Http1Connection
+    rest: Stream | Http1Connection
+    size: int
+    deadline: float
+
+    @property
+    def unsent_bytes(self) -> int:
+        rest = self.rest
+        return len(rest.unsent) if isinstance(rest, Stream) else min(self.size, rest.unsent_bytes)
+
+
+class ServerConnection(Connection[Request]):
+    """A client's connection."""
+
+    def __init__(self, server: Server) -> None:
+        super().__init__(server.limits, server.memory, parse_request)
+        self._server = server
+
+    def headers_received(self, stream_id: int, headers: Request, ended: bool) -> None:
+        """Start a call, or end its request."""
+        if stream_id <= self.last_stream:
+            self._trailers_received(stream_id, headers, ended)
+            return
+        if self.is_draining:
+            return  # GOAWAY has told the client that this is ignored
+        if not stream_id & 1:
+            raise FrameError(ErrorCode.PROTOCOL_ERROR, "clients open odd streams")
+        self.last_stream = stream_id
+        if not headers.method:
+            raise FrameError(ErrorCode.PROTOCOL_ERROR, "a request without a method", stream_id)
+        # Cancelled calls count until their handlers have ended.
+        most = self.limits.streams
+        if len(self.streams) >= most or len(self.running) >= most:
+            self.annoyed()
+            raise FrameError(ErrorCode.REFUSED_STREAM, "too many calls", stream_id)
+        server = self._server
+        call = (Call if headers.is_grpc else WebCall)(self, stream_id, headers)
+        self.streams[stream_id] = call
+        call.is_received = ended
+        if type(call) is WebCall:
+            call.run(call.answer(server.web))
+        else:
+            call.start(server.unary.get(headers.path), server.streaming.get(headers.path))
+            if ended and not call.is_closed:
+                call.end_received()
+
+    def _trailers_received(self, stream_id: int, trailers: Request, ended: bool) -> None:
+        call = self.streams.get(stream_id)
+        if call is None and stream_id in self.cut_off:
+            return
+        if call is None or call.is_received:
+            raise FrameError(ErrorCode.STREAM_CLOSED, "headers after the end")
+        if trailers.method or not ended:
+            raise FrameError(ErrorCode.PROTOCOL_ERROR, "malformed trailers", stream_id)
+        call.is_received = True
+        call.end_received()
+
+    def send(self, stream: Stream, data: bytes) -> None:
+        """Send data, and make room for it before."""
+        self._server.make_room(self, len(data), stream)
+        super().send(stream, data)
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The unsent bytes, without those of the server's one oversized answer."""
+        return self._server.backlog_bytes(self)
+
+    def cancel(self) -> None:
+        """Cancel the calls; their clients are told."""
+        for stream in list(self.streams.values()):
+            assert isinstance(stream, Call)
+            stream.refuse(RpcError(Status.UNAVAILABLE, "the server stops"))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel the calls."""
+        super().connection_lost(exc)
+        self._server.forget(self)
+
+
+class Server:
+    """Serves gRPC on one address, as an async context manager.
+
+    Args:
+        unary: handlers of calls with one request and one answer, by `/package.Service/Method`.
+        streaming: handlers of the other calls.
+        address: `HOST:PORT`; port 0 takes any free one. Or `unix:/PATH` of a new socket file.
+        web: answers HTTP requests that are not gRPC, on the same port.
+        ssl_context: encrypts; the server sets its ALPN protocols.
+        limits: what clients may use.
+    """
+
+    def __init__(
+        self,
+        unary: Mapping[str, Handler],
+        streaming: Mapping[str, StreamHandler] | None = None,
+        *,
+        address: str = "127.0.0.1:0",
+        web: WebHandler = not_found,
+        ssl_context: ssl.SSLContext | None = None,
+        limits: Limits | None = None,
+    ) -> None:
+        self.unary = unary
+        self.streaming = streaming or {}
+        self.web = web
+        self.address = address
+        """`HOST:PORT`, with the real port once the server listens."""
+        self.limits = limits or Limits()
+        self.memory = Total(self.limits.total_bytes)
+        self.connections: set[ServerConnection | Http1Connection | _Door] = set()
+        self._ssl_context = ssl_context
+        self._listener: Listener | None = None
+        self._oversized: _Oversized | None = None
+        self._ticking: asyncio.TimerHandle | None = None
+        self._one_closed = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.stop()
+
+    async def start(self) -> None:
+        """Listen.
+
+        Raises:
+            OSError: the address is not ours, or in use.
+        """
+        host, _, port = self.address.rpartition(":")
+        if self._ssl_context is not None:
+            self._ssl_context.set_alpn_protocols(["h2", "http/1.1"])
+        listener = Listener(lambda: _Door(self), self._ssl_context, self.limits.handshake_s)
+        if path := path_in(self.address):
+            listener.listen_unix(path)
+        else:
+            self.address = f"{host}:{await listener.listen(host.strip('[]'), int(port))}"
+        self._listener = listener
+        self._tick()
+
+    async def stop(self, grace_s: float = 5.0) -> None:
+        """Refuse new calls, let those under way finish, then cancel them; may be repeated."""
+        if self._listener is None or self._ticking is None:
+            return
+        self._listener.close()
+        self._listener = None
+        for connection in list(self.connections):
+            connection.leave()
+        await self._empty_within(grace_s)
+        for connection in list(self.connections):
+            connection.cancel()
+        await self._empty_within(1.0)
+        for connection in list(self.connections):
+            connection.abort()
+        self._ticking.cancel()
+
+    async def _empty_within(self, seconds: float) -> None:
+        """Wait until all connections are closed, but not longer."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while self.connections:
+                    self._one_closed.clear()
+                    await self._one_closed.wait()
+
+    def _tick(self) -> None:
+        self._ticking = asyncio.get_running_loop().call_later(1.0, self._tick)
+        self.memory.offer()
+        for connection in list(self.connections):
+            connection.tick()
+        stalled = [one for one in self.connections if one.stalled_s > self.limits.unread_s]
+        if sum(one.unsent_bytes for one in stalled) > self.limits.output_bytes // 4:
+            max(stalled, key=lambda one: one.unsent_bytes).abort()
+
+    def make_room(
+        self, sender: ServerConnection | Http1Connection, size: int, stream: Stream | None = None
+    ) -> None:
+        """Close the connection that leaves most unread, if there is too much of it.
+
+        One oversized answer at a time does not count, or it could never be delivered.
+        """
+        unsent, limit = self.memory.unsent, self.limits.output_bytes
+        if unsent > limit and unsent - self._oversized_bytes() > limit:
+            max(self.connections, key=self.backlog_bytes).abort()
+        if size > limit // 4:
+            rest = sender if isinstance(sender, Http1Connection) else stream
+            present = self._present_oversized()
+            if rest is not None and (present is None or size > present.size):
+                allowed_s = self.limits.unread_s + size / _SLOWEST_BYTES_PER_S
+                self._oversized = _Oversized(sender, rest, size, time.monotonic() + allowed_s)
+
+    def _present_oversized(self) -> _Oversized | None:
+        """Return the oversized answer until its last byte is sent, which keeps all in memory."""
+        one = self._oversized
+        if one is not None and not (one.sender in self.connections and one.unsent_bytes):
+            self._oversized = None
+        return self._oversized
+
+    def _oversized_bytes(self) -> int:
+        one = self._present_oversized()
+        return 0 if one is None else one.unsent_bytes
+
+    def backlog_bytes(self, connection: ServerConnection | Http1Connection | _Door) -> int:
+        """Return the unsent bytes of a connection, without those of the oversized answer."""
+        is_sender = self._oversized is not None and self._oversized.sender is connection
+        return connection.unsent_bytes - (self._oversized_bytes() if is_sender else 0)
+
+    async def wait_for_room(self) -> None:
+        """Return when no oversized answer is being sent; disconnect a reader that is too slow."""
+        while True:
+            await asyncio.sleep(0.05)  # first, so that an answer that was just returned is seen
+            one = self._present_oversized()
+            if one is None:
+                return
+            if one.sender.stalled_s > self.limits.unread_s or time.monotonic() > one.deadline:
+                one.sender.abort()
+
+    def forget(self, connection: ServerConnection | Http1Connection | _Door) -> None:
+        """Take note that a connection is closed."""
+        self.connections.discard(connection)
+        self._one_closed.set()
+
+    async def serve_http1(self, reader: Http1Reader, writer: asyncio.StreamWriter) -> None:
+        """Serve a connection that does not speak HTTP/2."""
+        connection = Http1Connection(self, reader, writer)
+        self.connections.add(connection)
+        try:
+            await connection.serve()
+        finally:
+            self.memory.unsent -= connection.unsent_bytes
+            self.forget(connection)
+
+
+class _Door(asyncio.Protocol):
+    """A new connection, until its first bytes tell which protocol it speaks."""
+
+    _transport: asyncio.Transport
+    unsent_bytes = stalled_s = 0
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._data = b""
+        self._age_s = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Wait, if there is room for one more."""
+        self._transport = transport  # type: ignore[assignment]  # asyncio's own signature
+        if len(self._server.connections) >= self._server.limits.connections:
+            self._transport.abort()
+        self._server.connections.add(self)
+
+    def data_received(self, data: bytes) -> None:
+        """Hand over to the protocol that the client speaks."""
+        self._data += data
+        protocol: asyncio.Protocol
+        if not self._data.startswith(PREFACE[: len(self._data)]):
+            reader = Http1Reader()
+            protocol = asyncio.StreamReaderProtocol(
+                reader, lambda _, writer: self._server.serve_http1(reader, writer)
+            )
+        elif len(self._data) >= len(PREFACE):
+            protocol = ServerConnection(self._server)
+            self._server.connections.add(protocol)
+            self._data = self._data[len(PREFACE) :]
+        else:
+            return
+        self._server.forget(self)
+        self._transport.set_protocol(protocol)
+        protocol.connection_made(self._transport)
+        protocol.data_received(self._data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Make room."""
+        self._server.forget(self)
+
+    def tick(self) -> None:
+        """Do not wait for ever."""
+        self._age_s += 1
+        if self._age_s > self._server.limits.handshake_s:
+            self.abort()
+
+    def abort(self) -> None:
+        """Close at once."""
+        self._transport.abort()
+
+    leave = cancel = abort

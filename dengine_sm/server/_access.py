@@ -1,0 +1,468 @@
+"""Who may connect, and what they may do: TLS, logins, and the rights that calls need."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import ipaddress
+import logging
+import os
+import re
+import ssl
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from typing import Any
+from weakref import WeakValueDictionary
+
+import attrs
+
+from dengine_sm._base.codec import decode_any
+from dengine_sm.config import ServerSection, is_loopback
+from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.etcd._access import NEEDED as NEEDED_BY_ETCD
+from dengine_sm.etcd._access import no_rights
+from dengine_sm.kv import (
+    Compact,
+    Configure,
+    GrantLease,
+    InSession,
+    KeepAlive,
+    OpenSession,
+    RevokeLease,
+    SetUsers,
+    _puts,
+    decode_command,
+)
+from dengine_sm.kv._commands import plain_puts
+from dengine_sm.kv._state import end_of_prefix
+from dengine_sm.node import Node
+from dengine_sm.rpc import Call, RpcError, Status, WebHandler, client_host
+from dengine_sm.rpc._web import client_certificate
+from dengine_sm.server._monitoring import ETCD_CHECKS
+from dengine_sm.users import (
+    NOT_LOGGED_IN,
+    ROOT,
+    Login,
+    Right,
+    User,
+    Users,
+    check_password,
+    digest,
+    hash_token,
+    rights_for,
+)
+
+_ROOT, _SESSION = Right(ROOT), Right("session")
+_CHECKS, _CHECKS_OF_HOST = 512, 64
+"""Passwords that may wait to be checked, in all and from one address."""
+_NO_PASSWORD = f"{'0' * 32}:{'0' * 64}"
+"""Takes as long to check as a real one, and is never right."""
+_OPEN_PAGES = {"/livez", "/readyz", "/health", *ETCD_CHECKS}
+"""For load balancers and supervisors, which cannot log in."""
+_REFRESH_S = 1.0
+ASKS_FOR_LOGIN = {"www-authenticate": 'Basic realm="dengine-sm", charset="UTF-8"'}
+
+logger = logging.getLogger("dengine_sm.server")
+
+
+# What calls need
+
+
+def right_to_call(name: str) -> Right:
+    """Return what a command or query of an application needs."""
+    return Right("call", name.encode("utf-8", "surrogateescape"))
+
+
+def _of_commands(request: Any) -> Iterator[Right]:
+    commands = list(request.commands)
+    keys = plain_puts(commands).keys if commands else []
+    for command, key in zip(commands, keys, strict=True):
+        if key is None:
+            yield from _of_command(command)
+        else:
+            yield Right("write", key)
+
+
+def _of_command(data: bytes) -> Iterable[Right]:
+    """Return what a command of a key-value machine or of an application needs."""
+    try:
+        command = decode_command(_puts.upgrade(data))  # as the node will append it
+    except ValueError:
+        return [_of_operation(data)]
+    if isinstance(command, InSession):
+        return [_SESSION, *_of_change(command.command)]
+    return _of_change(command)
+
+
+def _of_change(command: Any) -> Iterable[Right]:
+    match command:
+        case OpenSession():
+            return [_SESSION]
+        case GrantLease():
+            return []
+        case Configure() | Compact() | SetUsers():
+            return [_ROOT]
+        case KeepAlive(lease) | RevokeLease(lease):
+            return [Right("write", lease=lease)]
+    return rights_for(command)
+
+
+def _of_operation(data: bytes) -> Right:
+    """Return what an encoded command or query of an application needs."""
+    try:
+        match decode_any(data):
+            case [int(), str(name), list(), *_]:
+                return right_to_call(name)
+            case ["close", list()]:
+                return _SESSION
+    except ValueError:
+        pass
+    return _ROOT
+
+
+def _of_call_machine(request: Any) -> Iterable[Right]:
+    if request.query:
+        return [_of_operation(request.query)]
+    return [right_to_call(request.name)] if request.name else []
+
+
+def _of_write(request: Any) -> Iterable[Right]:
+    operation = request.command.WhichOneof("operation")
+    # Guesses at what to swap would tell the value.
+    kinds = ("write", "read") if operation == "compare_and_swap" else ("write",)
+    return [Right(kind, getattr(request.command, operation).key) for kind in kinds if operation]
+
+
+def _of_keys(request: Any) -> Iterable[Right]:
+    return [Right("read", key) for key in request.keys]
+
+
+def _of_prefix(request: Any) -> Iterable[Right]:
+    return [Right("read", request.prefix, end_of_prefix(request.prefix))]
+
+
+def _of_watch(request: Any) -> Iterable[Right]:
+    return [Right("read", request.key, end_of_prefix(request.key) if request.prefix else b"")]
+
+
+_NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
+    **NEEDED_BY_ETCD,
+    "/d_engine.client.RaftClientService/HandleClientWrite": _of_write,
+    "/d_engine.client.RaftClientService/HandleClientRead": _of_keys,
+    "/d_engine.client.RaftClientService/HandleClientScan": _of_prefix,
+    "/d_engine.client.RaftClientService/Watch": _of_watch,
+    "/d_engine.client.RaftClientService/WatchMembership": no_rights,
+    "/d_engine.server.cluster.ClusterManagementService/GetClusterMetadata": no_rights,
+    "/d_engine.server.cluster.ClusterManagementService/DiscoverLeader": no_rights,
+    "/dengine_sm.v1.NodeService/ApplyCommands": _of_commands,
+    "/dengine_sm.v1.NodeService/Get": _of_keys,
+    "/dengine_sm.v1.NodeService/Scan": _of_prefix,
+    "/dengine_sm.v1.NodeService/CallMachine": _of_call_machine,
+    "/dengine_sm.v1.NodeService/WatchQuery": lambda request: [_of_operation(request.query)],
+    "/dengine_sm.v1.NodeService/Status": no_rights,
+}
+"""The rights that a request needs. Calls that are not listed are for the role `root`."""
+_LOGIN = "/etcdserverpb.Auth/Authenticate"
+
+
+def _require(login: Login, rights: Iterable[Right]) -> set[Right]:
+    """Refuse what no role covers; return the rights for keys of leases, which take a look."""
+    leased = set()
+    for right in rights:
+        if right.lease:
+            leased.add(right)
+        elif not login.may(right):
+            text = f"user {login.user.name!r} has no role for {right}"
+            raise RpcError(Status.PERMISSION_DENIED, text)
+    return leased
+
+
+# Checking calls
+
+
+class Access:
+    """Encrypts connections and checks calls, as the settings and the users of a node say.
+
+    Raises:
+        ConfigError: certificates cannot be used.
+    """
+
+    def __init__(self, settings: ServerSection, node: Node) -> None:
+        self._settings = settings
+        self._node = node
+        self._stored: bytes | None = None
+        """The users in force, as the node has them."""
+        self._needs_login = False
+        self._users: dict[str, Login] = {}
+        self._logins: dict[str, Login] = {}
+        """By the digests of credentials that are right: all tokens, and checked passwords."""
+        self._checks: dict[tuple[str, str], asyncio.Task[Login | None]] = {}
+        self._one_at_a_time = asyncio.Lock()
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By client address: each has one place in the queue, so addresses take turns."""
+        self._use(Users())
+        self.ssl_context = self._new_context() if settings.tls_cert else None
+        self._seen = self._versions()
+
+    # Users
+
+    def needs_login(self) -> bool:
+        """Use the node's present users, and tell whether clients have to log in."""
+        stored = self._node.users()
+        if stored is not self._stored and stored is not None:  # None: it is stopped
+            self._use(Users.from_command(stored))
+            self._stored = stored
+        return self._needs_login
+
+    def _use(self, users: Users) -> None:
+        token = self._settings.root_token
+        self._needs_login = users.is_enabled or bool(token)
+        self._users = {name: users.login(user) for name, user in users.users.items()}
+        self._logins = {
+            digest: attrs.evolve(self._users[login.user.name], token=login.token)
+            for digest, login in self._logins.items()
+            if users.users.get(login.user.name) == login.user
+        }
+        for login in self._users.values():
+            hashes = {*login.user.tokens, login.user.password.partition(":")[2]} - {""}
+            self._logins.update(dict.fromkeys(hashes, login))
+        if token:
+            self._logins[hash_token(token)] = Login(User("root", (ROOT,)), ())
+
+    # Certificates
+
+    def _new_context(self) -> ssl.SSLContext:
+        settings = self._settings
+        names = ("tls_cert", "tls_key", "tls_client_ca")
+        files = {name: path for name in names if (path := getattr(settings, name))}
+        try:
+            for path in files.values():
+                open(path).close()  # ssl does not name the file that it cannot read
+            context = ssl.create_default_context(
+                ssl.Purpose.CLIENT_AUTH, cafile=settings.tls_client_ca or None
+            )
+            if settings.tls_client_ca:
+                context.verify_mode = ssl.CERT_REQUIRED
+            self._load_certificate(context)
+        except OSError as exc:  # also what ssl raises
+            told = ", ".join(f"{name} {path!r}" for name, path in files.items())
+            raise ConfigError(f"server: cannot use {told}: {exc}") from exc
+        return context
+
+    def _load_certificate(self, context: ssl.SSLContext) -> None:
+        # Without the password, OpenSSL would ask for that of an encrypted key on the terminal.
+        context.load_cert_chain(self._settings.tls_cert, self._settings.tls_key, password="")
+
+    def _versions(self) -> list[tuple[int, int]]:
+        """Return what changes with the files."""
+        versions = []
+        for name in (self._settings.tls_cert, self._settings.tls_key):
+            with contextlib.suppress(OSError):  # there are none, or one is being replaced
+                found = os.stat(name)
+                versions.append((found.st_mtime_ns, found.st_ino))
+        return versions
+
+    async def follow_files(self) -> None:
+        """Use certificates soon after their files change, for ever."""
+        while self.ssl_context is not None:
+            await asyncio.sleep(_REFRESH_S)
+            versions = self._versions()
+            if versions == self._seen:
+                continue
+            self._seen = versions
+            try:
+                self._new_context()  # fails where the one in use would be left half-changed
+                self._load_certificate(self.ssl_context)
+            except (ConfigError, OSError) as exc:  # the latter if a file changes right now
+                logger.error("%s; what was read before stays in force", exc)
+            else:
+                logger.info("the certificate is read again")
+
+    # Calls
+
+    def check(self, call: Call, request: Any) -> Awaitable[None] | None:
+        """Check who calls, and that a role covers the request.
+
+        Returns:
+            None, or what to await first: a password that has not been seen takes time to check.
+
+        Raises:
+            RpcError: refused.
+        """
+        if not self.needs_login():
+            return None
+        if call.path == _LOGIN:
+            _note_host(call)
+            return None
+        login = self._login_of(call)
+        if login is not None:
+            return self._check_rights(login, call.path, request)
+        authorization = _authorization(call)
+        if authorization is None:
+            raise RpcError(Status.UNAUTHENTICATED, NOT_LOGGED_IN)
+        return self._check_slowly(authorization, call, request)
+
+    def _login_of(self, call: Call) -> Login | None:
+        authorization = _authorization(call)
+        if authorization is None:
+            return self._users.get(_common_name(call.peer_certificate))
+        return self._known(authorization)
+
+    def _known(self, authorization: str) -> Login | None:
+        login = self._logins.get(digest(authorization))
+        return login or self._logins.get(hash_token(authorization.partition(" ")[2]))
+
+    def granted(self, call: Call) -> tuple[Any, ...] | None:
+        """Return what a caller may do now, to compare it; None if the login is not valid."""
+        if not self.needs_login():
+            return ()
+        login = self._login_of(call)
+        return None if login is None else (login.user.name, login.user.roles, login.permissions)
+
+    async def _check_slowly(self, authorization: str, call: Call, request: Any) -> None:
+        _note_host(call)
+        login = await self.log_in(authorization)
+        if (checking := self._check_rights(login, call.path, request)) is not None:
+            await checking
+
+    def _check_rights(self, login: Login, path: str, request: Any) -> Awaitable[None] | None:
+        if ROOT in login.user.roles:
+            return None
+        leased = _require(login, _NEEDED[path](request) if path in _NEEDED else [_ROOT])
+        return self._check_leased(login, leased) if leased else None
+
+    async def _check_leased(self, login: Login, rights: Iterable[Right]) -> None:
+        for right in rights:
+            found = await self._node.lease(right.lease)
+            _require(login, [Right(right.kind, key) for key in found.keys] if found else [])
+
+    async def check_request(self, headers: Mapping[str, str], rights: Iterable[Right]) -> None:
+        """Check who sends an HTTP request, and that a role covers each right.
+
+        Raises:
+            RpcError: refused.
+        """
+        if not self.needs_login():
+            return
+        if authorization := headers.get("authorization"):
+            login = self._known(authorization) or await self.log_in(authorization)
+        elif certified := self._users.get(_common_name(client_certificate.get())):
+            login = certified
+        else:
+            raise RpcError(Status.UNAUTHENTICATED, NOT_LOGGED_IN)
+        _require(login, rights)
+
+    def guard(self, pages: WebHandler) -> WebHandler:
+        """Return pages that only users see, whatever their roles."""
+
+        async def answer(method: str, path: str, headers: Mapping[str, str], body: bytes) -> Any:
+            authorization = headers.get("authorization", "")
+            is_open = path in _OPEN_PAGES or not self.needs_login()
+            if not is_open and digest(authorization) not in self._logins:
+                try:
+                    await self.log_in(authorization)
+                except RpcError as exc:
+                    return 401, ASKS_FOR_LOGIN, f"{exc.message}\n".encode()
+            return await pages(method, path, headers, body)
+
+        return answer
+
+    async def log_in(self, authorization: str) -> Login:
+        """Return the user with a token or password that is not known yet."""
+        with contextlib.suppress(DEngineError):
+            await self._node.wait_ready()  # another node may just have added the user
+        self.needs_login()
+        scheme, _, credentials = authorization.partition(" ")
+        login = self._known(authorization)
+        if login is None and scheme.lower() == "basic":
+            login = await self._check_password(credentials)
+            self.needs_login()
+            if login is not None and self._users.get(login.user.name) != login:
+                login = None  # changed meanwhile
+            if login is not None:
+                self._logins[digest(authorization)] = login
+        if login is None:
+            raise RpcError(Status.UNAUTHENTICATED, "unknown token, or wrong name or password")
+        return login
+
+    async def _check_password(self, credentials: str) -> Login | None:
+        """Return the user whose name and password these are.
+
+        One is checked at a time, and the queue is bounded, so that guesses leave the node its time.
+        """
+        host = client_host.get()
+        key = host, credentials
+        if key not in self._checks:
+            of_host = sum(host == other for other, _ in self._checks)
+            if len(self._checks) >= _CHECKS or of_host >= _CHECKS_OF_HOST:
+                text = "too many passwords wait to be checked; try again, or use a token"
+                raise RpcError(Status.RESOURCE_EXHAUSTED, text)
+            self._checks[key] = asyncio.create_task(self._compare(credentials, host))
+            self._checks[key].add_done_callback(lambda _: self._checks.pop(key))
+        return await asyncio.shield(self._checks[key])
+
+    async def _compare(self, credentials: str, host: str) -> Login | None:
+        try:
+            name, _, password = base64.b64decode(credentials, validate=True).decode().partition(":")
+        except ValueError:
+            return None
+        login = self._users.get(name)
+        stored = (login and login.user.password) or _NO_PASSWORD
+        async with self._turns.setdefault(host, asyncio.Lock()), self._one_at_a_time:
+            token = await asyncio.to_thread(check_password, password, stored)
+        if login is not None and token is not None:
+            return attrs.evolve(login, token=token)
+        logger.warning("%s: wrong name or password for %r", host, name)
+        return None
+
+
+def refuse_foreign(pages: WebHandler, listen: str, advertise: str) -> WebHandler:
+    """Return pages that sites in a browser cannot use, though the browser can reach them.
+
+    A site can give its own name the address 127.0.0.1 (DNS rebinding). So a server that only this
+    machine reaches must be called by an address, `localhost`, or the name that it advertises.
+    """
+    names = {"", "localhost", _host_of(advertise)}
+
+    async def answer(method: str, path: str, headers: Mapping[str, str], body: bytes) -> Any:
+        host = headers.get("host", "")
+        is_known = not is_loopback(listen) or _host_of(host) in names or _is_address(host)
+        is_own = headers.get("origin", host).rpartition("://")[2] == host
+        if path in _OPEN_PAGES or (is_known and is_own):
+            return await pages(method, path, headers, body)
+        text = (
+            f"refused: host is {host!r}, and origin {headers.get('origin')!r}; expected an IP "
+            "address, localhost or the name in [server] advertise, and no other origin\n"
+        )
+        return 403, {"content-type": "text/plain; charset=utf-8"}, text.encode()
+
+    return answer
+
+
+def _host_of(address: str) -> str:
+    """Return `HOST` or `HOST:PORT` without the port."""
+    return re.sub(r":\d*$", "", address).lower()
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(_host_of(host).strip("[]"))
+    except ValueError:
+        return False
+    return True
+
+
+def _note_host(call: Call) -> None:
+    """Let `log_in` know who calls; for JSON over HTTP it does already."""
+    if call.peer:
+        client_host.set(call.peer[0])
+
+
+def _authorization(call: Call) -> str | None:
+    # etcd's clients send what logging in has returned as `token`.
+    return call.headers.get("authorization") or call.headers.get("token")
+
+
+def _common_name(certificate: Mapping[str, Any] | None) -> str:
+    subject = (certificate or {}).get("subject", ())
+    return str(dict(pair for part in subject for pair in part).get("commonName", ""))

@@ -1,0 +1,574 @@
+"""What the server's calls do. A method has the name of its call in the .proto files.
+
+It returns the response, encoded or not, or an awaitable of that. A call with streams gets them: it
+reads with `async for`, and answers with `await call.send(response)`.
+"""
+
+# ruff: noqa: N802 - the names are those of the calls
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import sys
+import zlib
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from dengine_sm.api import client_pb2 as client_pb
+from dengine_sm.api import cluster_pb2 as cluster_pb
+from dengine_sm.api import encode_long
+from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm.application import CommandFailed, Query, Rejected
+from dengine_sm.application._internal import Parsed, ReadSet
+from dengine_sm.application.text import describe, message_of, parse_arguments, shown_result, to_json
+from dengine_sm.contract import ApplyResult, LogId, ReadConsistency, ScanResult, SnapshotMetadata
+from dengine_sm.errors import (
+    CommitLogError,
+    CorruptionError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    RevisionError,
+)
+from dengine_sm.etcd._feed import Feed, Watcher
+from dengine_sm.etcd._services import consistency_of
+from dengine_sm.etcd._space import Space, adds_data
+from dengine_sm.kv import CompareAndSwap, Delete, Event, Put, decode_command, encode_command
+from dengine_sm.kv._commands import encode_put
+from dengine_sm.kv._state import end_of_prefix
+from dengine_sm.log.contract import MAX_BATCH_COMMANDS
+from dengine_sm.node import Node
+from dengine_sm.node._internal import read_machine, wait_applied
+from dengine_sm.rpc import Later, RpcError, Status
+from dengine_sm.server import _history, _jobs
+
+T = TypeVar("T")
+
+_FOLLOWER, _LEADER = 1, 3
+_ACTIVE = 3
+_EVENTUAL_POLICY = client_pb.READ_CONSISTENCY_POLICY_EVENTUAL_CONSISTENCY
+_EVENTUAL = node_pb.CONSISTENCY_EVENTUAL
+_LONGEST_TTL_MS = (1 << 63) - 1
+_D_ENGINE_BYTES = 4 << 20
+"""Largest answer that d-engine's clients accept."""
+_LARGEST_ENTRY_BYTES = _D_ENGINE_BYTES - 100
+_SHORT_SCAN_BYTES = 64 << 10
+_PROGRESS_S = 30.0
+_MEMBERS_S = 1.0
+_SUCCEEDED, _NOT_SWAPPED = (
+    client_pb.ClientResponse(write_result=client_pb.WriteResult(succeeded=yes)).SerializeToString()
+    for yes in (True, False)
+)
+
+
+class InvalidRequestError(DEngineError):
+    """The request is malformed or asks for what is not allowed; nothing was done."""
+
+
+class _Watch(Watcher):
+    """A watch of one of d-engine's clients."""
+
+    def encode(self, event: Event) -> bytes:
+        response = client_pb.WatchResponse(key=event.key, revision=event.revision)
+        if event.entry is None:
+            response.event_type = client_pb.WATCH_EVENT_TYPE_DELETE
+        else:
+            response.value = event.entry.value
+        if self.with_previous and event.previous is not None:
+            response.prev_value = event.previous.value
+        return response.SerializeToString()
+
+
+class Calls:
+    """Answers requests from a node."""
+
+    address = ""
+    """Where clients reach this node."""
+
+    def __init__(self, node: Node, feed: Feed, space: Space, max_answer_bytes: int) -> None:
+        self._space = space
+        self._feed = feed
+        self._node = node
+        self._max_answer_bytes = max_answer_bytes
+        self._d_engine_bytes = min(max_answer_bytes, _D_ENGINE_BYTES)
+        self._scan_bytes = max_answer_bytes // 5  # and one entry more, which can be large
+        self._long_scan = asyncio.Lock()
+
+    # d-engine's client service
+
+    def HandleClientWrite(self, request: client_pb.ClientWriteRequest) -> Later:
+        """Commit and apply one command; a failed comparison is no error."""
+        write = request.command
+        if self._space.is_limited and not write.HasField("delete"):
+            self._space.admit(write.ByteSize())
+        match write.WhichOneof("operation"):
+            case "insert":
+                return Later(self._node.submit(_encode_insert(write.insert)), _answer_write)
+            case "delete":
+                command = encode_command(Delete(write.delete.key))
+                return Later(self._node.submit(command), _answer_write)
+            case "compare_and_swap":
+                swap = write.compare_and_swap
+                expected = swap.expected_value if swap.HasField("expected_value") else None
+                command = encode_command(CompareAndSwap(swap.key, expected, swap.new_value))
+                return Later(self._node.submit(command), _answer_swap)
+        raise InvalidRequestError(
+            "expected insert, delete or compare_and_swap, observed no operation"
+        )
+
+    def HandleClientRead(self, request: client_pb.ClientReadRequest) -> bytes | Awaitable[bytes]:
+        """Return the keys that exist, in the order of the request, as d-engine does."""
+        # A lease promises less than a linearizable read, and costs the same here.
+        consistency = consistency_of(request.consistency_policy == _EVENTUAL_POLICY)
+        return self._read(request.keys[:], consistency, _pack_found, self._d_engine_bytes)
+
+    async def HandleClientScan(self, request: client_pb.ScanRequest) -> bytes:
+        """Return everything under a prefix, sorted; the empty prefix is everything."""
+
+        def head(result: ScanResult) -> client_pb.ScanResponse:
+            if result.is_cut:
+                raise InvalidRequestError(
+                    f"the range has more than {self._scan_bytes} bytes: ask for a longer prefix"
+                )
+            return client_pb.ScanResponse(revision=result.revision or result.last_applied.index)
+
+        return _limited(await self._scan(head, request.prefix), self._d_engine_bytes)
+
+    async def Watch(self, call: Any) -> None:
+        """Send the changes of a key or a prefix, from now on."""
+        request = await anext(call)
+        end = end_of_prefix(request.key) if request.prefix else b""
+        woken = asyncio.Event()
+        async with self._feed.use(woken.set):
+            revision, _ = await self._node.revisions()
+            watch = _Watch(request.key, end, revision + 1, woken.set, with_previous=request.prev_kv)
+            self._feed.add(watch)
+            try:
+                call.begin()  # clients wait for this before they scan
+                while True:
+                    for response in await self._next_responses(watch, woken):
+                        await call.send(response)
+            except RevisionError:
+                ended = client_pb.WatchResponse(
+                    key=watch.key,
+                    event_type=client_pb.WATCH_EVENT_TYPE_CANCELED,
+                    error="WATCH_BUFFER_OVERFLOW",
+                    revision=self._feed.revision,
+                )
+                await call.send(ended)
+            except NotRunningError as exc:
+                raise RpcError(Status.UNAVAILABLE, str(exc)) from exc
+            finally:
+                self._feed.remove(watch)
+
+    async def _next_responses(self, watch: _Watch, woken: asyncio.Event) -> Sequence[Any]:
+        """Wait for changes; return a progress notice if none comes for a while."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PROGRESS_S):
+                await self._feed.wait(watch, woken)
+        if watch.unread or watch.is_behind:
+            return watch.read(_D_ENGINE_BYTES // 4)[1]
+        kind, revision = client_pb.WATCH_EVENT_TYPE_PROGRESS, self._feed.revision
+        return [client_pb.WatchResponse(key=watch.key, event_type=kind, revision=revision)]
+
+    async def WatchMembership(self, call: Any) -> None:
+        """Send the ids of all nodes, and again when they change."""
+        await anext(call)
+        sent, index = None, -1
+        while self._node.status().running:
+            addresses = await self._addresses()
+            members = sorted(map(_node_id, addresses))
+            if members and members != sent:
+                sent, index = members, max(index + 1, self._node.last_applied.index)
+                await call.send(
+                    client_pb.MembershipSnapshot(members=members, committed_index=index)
+                )
+            await asyncio.sleep(_MEMBERS_S)
+        raise RpcError(Status.UNAVAILABLE, "the node is not running")
+
+    async def _addresses(self) -> set[str]:
+        """Return where clients reach the nodes; nothing while a shared log cannot name them."""
+        log = await self._node.describe_log()
+        if log is None:
+            return {self.address}
+        return {one["address"] for one in log.get("nodes", ()) if one.get("address")}
+
+    # d-engine's cluster service: its clients ask for the leader before anything else
+
+    async def GetClusterMetadata(
+        self, _: cluster_pb.MetadataRequest
+    ) -> cluster_pb.ClusterMembership:
+        """Name all nodes. Each takes writes, so the one that is asked is the leader."""
+        others = await self._addresses() - {self.address}
+        nodes = [
+            cluster_pb.NodeMeta(
+                id=_node_id(address),
+                address=address,
+                role=_LEADER if address == self.address else _FOLLOWER,
+                status=_ACTIVE,
+            )
+            for address in [self.address, *sorted(others)]
+        ]
+        return cluster_pb.ClusterMembership(
+            version=1, nodes=nodes, current_leader_id=_node_id(self.address)
+        )
+
+    async def DiscoverLeader(
+        self, _: cluster_pb.LeaderDiscoveryRequest
+    ) -> cluster_pb.LeaderDiscoveryResponse:
+        """Name this node as the leader."""
+        return cluster_pb.LeaderDiscoveryResponse(
+            leader_id=_node_id(self.address),
+            leader_address=self.address,
+            term=max(1, self._node.status().last_applied.term),  # 1 before the first entry
+        )
+
+    # Our own service
+
+    async def ApplyCommands(
+        self, request: node_pb.ApplyCommandsRequest
+    ) -> node_pb.ApplyCommandsResponse:
+        """Commit and apply commands of any state machine, in order.
+
+        The commands of one chunk have answers of limited size, but a request can have many chunks.
+        So each waits for the one before, and none follows when there are `max_answer_bytes`.
+        """
+        commands = list(request.commands)
+        del request  # it has a copy of them, and can be large
+        if self._space.is_limited and any(map(_may_add_data, commands)):
+            self._space.admit(sum(map(len, commands)))
+        response, size = node_pb.ApplyCommandsResponse(), 0
+        for start in range(0, len(commands), MAX_BATCH_COMMANDS):
+            try:
+                if size > self._max_answer_bytes:
+                    raise CommitLogError(
+                        f"the answers have more than {self._max_answer_bytes} bytes"
+                    )
+                part = commands[start : start + MAX_BATCH_COMMANDS]
+                results = [*map(_command_result, await self._node.propose_many(part))]
+            except (TypeError, NotRunningError, CommitLogError) as exc:
+                if start:
+                    text = f"some of the commands may be committed: the first {start} are; {exc}"
+                    raise ProposalOutcomeUnknown(text) from exc
+                if isinstance(exc, TypeError):
+                    raise InvalidRequestError(str(exc)) from exc
+                raise
+            response.results.extend(results)
+            size += sum(len(result.value) for result in results)
+        return response
+
+    def Get(self, request: node_pb.GetRequest) -> bytes | Awaitable[bytes]:
+        """Return values at one point in time."""
+        consistency = consistency_of(request.consistency == _EVENTUAL)
+        return self._read(request.keys[:], consistency, _pack_values, self._max_answer_bytes)
+
+    def _read(
+        self,
+        keys: list[bytes],
+        consistency: ReadConsistency,
+        pack: Callable[[list[bytes], Sequence[bytes | None]], bytes],
+        max_bytes: int,
+    ) -> bytes | Awaitable[bytes]:
+        if len(keys) == 1 and (get := self._node.immediate_get(consistency)):
+            try:
+                return _limited(pack(keys, [get(keys[0])]), max_bytes)
+            except CorruptionError:
+                pass  # the node repairs it below
+        return self._read_later(keys, consistency, pack, max_bytes)
+
+    async def _read_later(
+        self,
+        keys: list[bytes],
+        consistency: ReadConsistency,
+        pack: Callable[[list[bytes], Sequence[bytes | None]], bytes],
+        max_bytes: int,
+    ) -> bytes:
+        if len(keys) == 1:
+            values = [await self._node.read(keys[0], consistency=consistency)]
+        else:
+            values = await self._node.read_many(keys, consistency=consistency)
+        return _limited(pack(keys, values), max_bytes)
+
+    async def Scan(self, request: node_pb.ScanRequest) -> bytes:
+        """Read a sorted range at one point in time, cut where it gets long."""
+
+        def head(result: ScanResult) -> node_pb.ScanResponse:
+            last_applied = _log_id(result.last_applied)
+            return node_pb.ScanResponse(last_applied=last_applied, truncated=result.is_cut)
+
+        return await self._scan(
+            head,
+            request.prefix,
+            limit=min(request.limit, sys.maxsize) if request.HasField("limit") else None,
+            start_after=request.start_after if request.HasField("start_after") else None,
+            consistency=consistency_of(request.consistency == _EVENTUAL),
+        )
+
+    async def _scan(
+        self, head: Callable[[ScanResult], Any], prefix: bytes, **options: Any
+    ) -> bytes:
+        """Read a range and encode it.
+
+        Long ranges are read one at a time, so that they take little memory, and little time from
+        other calls.
+
+        Args:
+            head: returns the response of either service, without the entries.
+            prefix: of the range.
+            options: for `Node.scan`.
+        """
+        result = await self._node.scan(prefix, max_bytes=_SHORT_SCAN_BYTES, **options)
+        if not result.is_cut:
+            return _with_entries(head(result), [*result.entries])
+        del result  # many may wait here
+        async with self._long_scan:
+            result = await self._node.scan(prefix, max_bytes=self._scan_bytes, **options)
+            response, entries = head(result), [*result.entries]
+            del result  # see `encode_long`
+            return await asyncio.to_thread(_with_entries, response, entries)
+
+    async def CallMachine(self, request: node_pb.CallMachineRequest) -> node_pb.CallMachineResponse:
+        """Run a command or query by name, with texts as arguments."""
+        operations = self._node.machine_class.operations
+        if request.query:
+            result = await run_query(self._node, request.query)
+            return node_pb.CallMachineResponse(result=_command_result(result))
+        if not request.name:
+            return node_pb.CallMachineResponse(text=describe(self._node.machine_class))
+        call: Any = operations.get(request.name)
+        if call is None:
+            known = ", ".join(operations)
+            raise InvalidRequestError(f"no command or query {request.name!r}: expected {known}")
+        if request.only_query and not isinstance(call, Query):
+            raise InvalidRequestError(f"{request.name!r} is a command, and may change the state")
+        try:
+            arguments = parse_arguments(call, request.arguments)
+            if isinstance(call, Query):
+                text = await show_query(
+                    self._node, call, arguments, lambda one: to_json(shown_result(call, one))
+                )
+            else:
+                if self._space.is_limited:
+                    self._space.admit(request.ByteSize())
+                result = await self._node.execute(call, Parsed(arguments))
+                try:
+                    text = to_json(shown_result(call, result))
+                except TypeError as exc:
+                    text = f"the command is committed, but its result has no JSON: {exc}"
+                    raise RpcError(Status.INTERNAL, text) from exc
+        except Rejected as exc:
+            text = "its fields have no JSON"
+            with suppress(TypeError, ValueError):
+                text = message_of(exc)
+            raise InvalidRequestError(f"{type(exc).__name__}: {text}") from exc
+        except CommandFailed as exc:
+            text = f"{type(exc).__name__}: {exc}\n{exc.traceback[-1000:]}"
+            raise InvalidRequestError(text) from exc
+        except TypeError as exc:
+            raise InvalidRequestError(f"{request.name}: {exc}") from exc
+        return node_pb.CallMachineResponse(text=text)
+
+    async def WatchQuery(self, call: Any) -> None:
+        """Send what an encoded query returns, and again whenever that has changed."""
+        query, sent, read = (await anext(call)).query, None, ReadSet()
+        try:
+            while True:
+                index = self._node.last_applied.index
+                if sent is None or await read_machine(
+                    self._node, lambda one: one.has_changed(read)
+                ):
+                    result = await run_query(self._node, query, read)
+                    if result != sent:
+                        await call.send(_command_result(sent := result))
+                await wait_applied(self._node, index + 1)
+        except (NotRunningError, CommitLogError) as exc:
+            raise RpcError(Status.UNAVAILABLE, str(exc)) from exc
+
+    async def ListJobs(self, request: node_pb.ListJobsRequest) -> node_pb.ListJobsResponse:
+        """Return a page of an application's tasks or timers."""
+        return await _jobs.list_jobs(self._node, request)
+
+    async def ChangeJobs(self, request: node_pb.ChangeJobsRequest) -> node_pb.ChangeJobsResponse:
+        """Retry or cancel tasks or timers."""
+        return await _jobs.change_jobs(self._node, request)
+
+    async def Status(self, _: node_pb.StatusRequest) -> node_pb.StatusResponse:
+        """Describe the node, also a stopped one."""
+        status = self._node.status()
+        shared_log = await self._node.describe_log()
+        machine = await self._node.describe_machine()
+        return node_pb.StatusResponse(
+            name=status.name,
+            backend=status.backend,
+            running=status.running,
+            last_applied=_log_id(status.last_applied),
+            commit_index=status.commit_index,
+            first_index=status.first_index,
+            snapshot=_snapshot(status.snapshot) if status.snapshot else None,
+            failure=status.failure,
+            shared_log_json=json.dumps(shared_log) if shared_log else None,
+            machine_json=json.dumps(machine) if machine else None,
+            legacy_failure=status.failure,
+            legacy_shared_log_json=json.dumps(shared_log) if shared_log else None,
+            last_log_id=_log_id(status.last_log_id),
+            entries=await self._count(),
+            in_flight=status.in_flight,
+            state_bytes=self._node.state_bytes(),
+            history=await _history.history_start(self._node) if status.running else None,
+        )
+
+    async def _count(self) -> int | None:
+        """Count the entries, unless the state is closed or busy: the status must still answer."""
+        with suppress(DEngineError, TimeoutError):
+            return await asyncio.wait_for(self._node.count(), timeout=2)
+        return None
+
+    async def TakeSnapshot(self, _: node_pb.TakeSnapshotRequest) -> node_pb.TakeSnapshotResponse:
+        """Take a snapshot now."""
+        return node_pb.TakeSnapshotResponse(snapshot=_snapshot(await self._node.take_snapshot()))
+
+    async def Defragment(self, _: node_pb.DefragmentRequest) -> node_pb.DefragmentResponse:
+        """Give unused disk space back."""
+        before = self._node.state_bytes()
+        await self._node.defragment()
+        return node_pb.DefragmentResponse(before_bytes=before, after_bytes=self._node.state_bytes())
+
+    async def ReadHistory(self, call: Any) -> None:
+        """Send a snapshot, and the entries after it."""
+        await _history.send_history(self._node, call)
+
+    async def Purge(self, _: node_pb.PurgeRequest) -> node_pb.PurgeResponse:
+        """Erase the history."""
+        return await _history.purge(self._node)
+
+    async def Backup(self, call: Any) -> None:
+        """Take a snapshot, and send it as a tar archive."""
+        await anext(call)  # an empty request, but this checks who is calling
+        async for piece in self._node.backup():
+            await call.send(node_pb.BackupPiece(data=piece))
+
+
+async def run_query(node: Node, data: bytes, read: ReadSet | None = None) -> ApplyResult:
+    """Run an encoded query; return what it returned or raised, encoded as for a command."""
+    node.machine_class  # noqa: B018 - refuses another kind of state machine
+    try:
+        return await read_machine(node, lambda application: application.answer_query(data, read))
+    except TypeError as exc:
+        raise InvalidRequestError(str(exc)) from exc
+
+
+async def show_query(node: Node, call: Any, arguments: list[Any], show: Callable[[Any], T]) -> T:
+    """Run a query whose arguments were made from text; `show` gets its result, in a thread."""
+    try:
+        return await read_machine(
+            node, lambda application: show(application.run_query(call, [Parsed(arguments)], {}))
+        )
+    except Exception as exc:
+        if isinstance(exc, DEngineError) and not isinstance(exc, CommandFailed):
+            raise
+        raise (exc if type(exc) is CommandFailed else call.failure_of(exc)) from None
+
+
+def _may_add_data(command: bytes) -> bool:
+    """Tell whether the quota applies; it does to every command that is not of `kv/3`."""
+    try:
+        return adds_data(decode_command(command))
+    except ValueError:
+        return bool(command)
+
+
+def _limited(answer: bytes, max_bytes: int) -> bytes:
+    """Refuse to read too much at once."""
+    if len(answer) > max_bytes:
+        raise InvalidRequestError(
+            f"the answer has {len(answer)} bytes, expected at most {max_bytes}: ask for less"
+        )
+    return answer
+
+
+def _pack_found(keys: list[bytes], values: Sequence[bytes | None]) -> bytes:
+    """Encode a `ClientResponse`; protobuf's own objects would take most of the time of a read."""
+    found = []
+    for key, value in zip(keys, values, strict=True):
+        if value is not None:
+            found.append(_field(1, _head(1, len(key)) + key + _head(2, len(value)) + value))
+    return _field(3, b"".join(found))
+
+
+def _with_entries(response: Any, entries: list[tuple[bytes, bytes]]) -> bytes:
+    """Encode a `ScanResponse` of either service; the list is empty afterwards."""
+
+    def part(some: list[tuple[bytes, bytes]]) -> Any:
+        message = type(response)()
+        for key, value in some:
+            message.entries.add(key=key, value=value)
+        return message
+
+    return encode_long(response, entries, part)
+
+
+def _pack_values(_: list[bytes], values: Sequence[bytes | None]) -> bytes:
+    """Encode a `GetResponse`."""
+    return b"".join([_field(1, b"" if value is None else _field(1, value)) for value in values])
+
+
+def _field(number: int, data: bytes) -> bytes:
+    """Encode a field of bytes or of a message."""
+    return _head(number, len(data)) + data
+
+
+@functools.lru_cache(4096)
+def _head(number: int, size: int) -> bytes:
+    """Return the tag and the length that precede a field's bytes."""
+    head = [number << 3 | 2]
+    while size >= 1 << 7:
+        head.append(size & 127 | 128)
+        size >>= 7
+    return bytes((*head, size))
+
+
+def _node_id(address: str) -> int:
+    """Return a number that is the same on all nodes; d-engine's are 32 bits long."""
+    return zlib.crc32(address.encode()) or 1
+
+
+def _encode_insert(insert: client_pb.WriteCommand.Insert) -> bytes:
+    key, value, ttl_s = insert.key, insert.value, insert.ttl_secs
+    if len(key) + len(value) > _LARGEST_ENTRY_BYTES:
+        raise InvalidRequestError(
+            f"key and value have {len(key) + len(value)} bytes, expected at most "
+            f"{_LARGEST_ENTRY_BYTES}: d-engine's clients could not read it"
+        )
+    if ttl_s:
+        return encode_command(Put(key, value, min(ttl_s * 1000, _LONGEST_TTL_MS)))
+    return encode_put(key, value)
+
+
+def _answer_write(done: asyncio.Future[ApplyResult]) -> bytes:
+    if done.result().succeeded:
+        return _SUCCEEDED
+    raise InvalidRequestError("rejected: the key or the value is too long for this state")
+
+
+def _answer_swap(done: asyncio.Future[ApplyResult]) -> bytes:
+    return _SUCCEEDED if done.result().succeeded else _NOT_SWAPPED
+
+
+def _command_result(result: ApplyResult) -> node_pb.CommandResult:
+    outcome = node_pb.OUTCOME_APPLIED if result.succeeded else node_pb.OUTCOME_REJECTED
+    return node_pb.CommandResult(index=result.index, outcome=outcome, value=result.value)
+
+
+def _log_id(log_id: LogId) -> node_pb.LogId:
+    return node_pb.LogId(term=log_id.term, index=log_id.index)
+
+
+def _snapshot(metadata: SnapshotMetadata) -> node_pb.SnapshotMetadata:
+    return node_pb.SnapshotMetadata(
+        last_included=_log_id(metadata.last_included),
+        checksum=metadata.checksum,
+        format=metadata.format,
+    )

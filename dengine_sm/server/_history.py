@@ -1,0 +1,86 @@
+"""The calls on a node's history."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from dengine_sm._admin import purge as erasing
+from dengine_sm._base.inputs import printable
+from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.threads import Worker, in_thread
+from dengine_sm._history.shared_log import configured_source
+from dengine_sm._history.source import InDirectory, stretch_of
+from dengine_sm._history.wire import pieces_of
+from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.log._embedded.writer import time_at
+from dengine_sm.node import Node
+from dengine_sm.node._internal import log_of, state_directory
+from dengine_sm.rpc import RpcError, Status
+
+
+async def purge(node: Node) -> node_pb.PurgeResponse:
+    """Answer `Purge`."""
+    try:
+        index = await erasing.purge(node)
+    except ConfigError as exc:
+        raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
+    others = await in_thread(erasing.others_in, node.config.node.data_dir, state_directory(node))
+    return node_pb.PurgeResponse(index=index, others=map(printable, others))
+
+
+async def history_start(node: Node) -> node_pb.Moment | None:
+    """Return where the retained history begins, if the log tells."""
+    if oldest := getattr(log_of(node), "oldest", None):
+        return node_pb.Moment(index=oldest.index, time_ms=oldest.time_ms)
+    with suppress(DEngineError, OSError, IndexError):  # another log, or it is being purged
+        return await in_thread(_start_in, node.config.node.data_dir, node.cluster_id)
+    return None
+
+
+def _start_in(data_dir: Path, cluster_id: int) -> node_pb.Moment:
+    index = InDirectory(data_dir).starts()[0].index
+    time_ms = _time_at(data_dir, cluster_id, index) or time_at(data_dir / "log", index)
+    return node_pb.Moment(index=index, time_ms=time_ms)
+
+
+@lru_cache(8)
+def _time_at(data_dir: Path, cluster_id: int, index: int) -> int:
+    return time_at(data_dir / "log", index)
+
+
+async def send_history(node: Node, call: Any) -> None:
+    """Answer `ReadHistory`."""
+    request: node_pb.ReadHistoryRequest = await anext(call)
+    since, until = (
+        _moment(getattr(request, name)) if request.HasField(name) else None
+        for name in ("since", "until")
+    )
+    pieces, worker = _pieces(node, since, until), Worker("dengine-sm-history")
+    try:
+        while piece := await worker.run(lambda: next(pieces, b"")):
+            await call.send(node_pb.BackupPiece(data=piece))
+    except ConfigError as exc:
+        raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
+    finally:
+        try:
+            await worker.run(pieces.close)
+        finally:
+            worker.close()
+
+
+def _moment(sent: node_pb.Moment) -> Moment:
+    return Moment(None, sent.time_ms) if sent.HasField("time_ms") else Moment(sent.index)
+
+
+def _pieces(node: Node, since: Moment | None, until: Moment | None) -> Generator[bytes]:
+    with (
+        TemporaryDirectory(prefix="dengine-sm-") as scratch,
+        configured_source(node.config, Path(scratch)) as source,
+    ):
+        yield from pieces_of(stretch_of(source, since, until))

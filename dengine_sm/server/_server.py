@@ -1,0 +1,406 @@
+"""Serves a node on one port: d-engine's calls, ours, gRPC's own, and HTTP pages."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, Self
+
+from google.protobuf.message import DecodeError
+from google.protobuf.message_factory import GetMessageClass
+
+from dengine_sm import rpc
+from dengine_sm._base.deprecation import old_parameters
+from dengine_sm.api import client_pb2, cluster_pb2, node_pb2
+from dengine_sm.config import ServerSection
+from dengine_sm.errors import (
+    CommitLogError,
+    CorruptionError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    ServerError,
+)
+from dengine_sm.etcd import SERVICES as ETCD_SERVICES
+from dengine_sm.etcd import Etcd, Gateway
+from dengine_sm.etcd import refusal as refusal_of_etcd
+from dengine_sm.etcd._access import check_again
+from dengine_sm.node import Node
+from dengine_sm.node._status import CutOffError
+from dengine_sm.rpc import Call, Later, RpcError, Status
+from dengine_sm.server._access import Access, refuse_foreign
+from dengine_sm.server._calls import Calls, InvalidRequestError
+from dengine_sm.server._machine import MachinePages
+from dengine_sm.server._monitoring import Counts, Monitoring, Traffic
+from dengine_sm.server._standard import Health, Reflection, service
+
+_OWN_SERVICES = (
+    client_pb2.DESCRIPTOR.services_by_name["RaftClientService"],
+    cluster_pb2.DESCRIPTOR.services_by_name["ClusterManagementService"],
+    node_pb2.DESCRIPTOR.services_by_name["NodeService"],
+)
+_SERVICES = (*_OWN_SERVICES, *ETCD_SERVICES)
+_OWN_PATHS = tuple(f"/{one.full_name}/" for one in _OWN_SERVICES)
+_CUT_OFF = "this node is cut off from the log"
+"""`Client` compares it. It has no cause, because the caller may not be authenticated yet."""
+_NEED_LEADER = {"Watch", "WatchMembership", "WatchQuery", "GetClusterMetadata", "DiscoverLeader"}
+"""Of our own services: a node that is cut off refuses them, so that clients go to another one."""
+
+logger = logging.getLogger("dengine_sm.server")
+
+
+class NodeServer:
+    """Serves a node, as an async context manager; the caller starts and stops the node itself.
+
+    Without `access` it does not encrypt: listen on a loopback address.
+
+    Args:
+        node: answers the calls; may stop and fail while served.
+        listen: `HOST:PORT`; port 0 takes any free one.
+        advertise: `HOST:PORT` that d-engine's clients and other nodes are told; by default, where
+            the server listens.
+        max_request_bytes: of a request; a larger one is refused.
+        max_answer_bytes: of what is read at once; more is refused.
+        max_range_bytes: of the keys and values in an answer to an etcd client, if that is more.
+        access: encrypts, and checks who is calling.
+    """
+
+    @old_parameters(
+        dropped={"max_message_bytes": (20 << 20, "use max_request_bytes and max_answer_bytes")},
+        convert=lambda old, new: new.update(
+            dict.fromkeys(("max_request_bytes", "max_answer_bytes"), old["max_message_bytes"]) | new
+        ),
+    )
+    def __init__(
+        self,
+        node: Node,
+        *,
+        listen: str = "127.0.0.1:0",
+        advertise: str | None = "",
+        max_request_bytes: int = 4 << 20,
+        max_answer_bytes: int = 20 << 20,
+        max_range_bytes: int = 1 << 30,
+        access: Access | None = None,
+    ) -> None:
+        self.address = listen
+        """`HOST:PORT`, with the real port once the server listens."""
+        self._node = node
+        self._advertise = advertise or ""
+        self._max_request_bytes = max_request_bytes
+        self._max_answer_bytes = max_answer_bytes
+        self._access = access or Access(ServerSection(), node)
+        self._following: asyncio.Task[None] | None = None
+        self._traffic = Traffic()
+        self._monitoring = Monitoring(node, self._traffic)
+        self._etcd = Etcd(
+            node, self._access, max_answer_bytes, self._wait_for_room, max_range_bytes
+        )
+        self._calls = Calls(node, self._etcd.feed, self._etcd.space, max_answer_bytes)
+        self._server: rpc.Server | None = None
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.stop()
+
+    async def start(self) -> None:
+        """Listen and serve.
+
+        Raises:
+            ServerError: the address is malformed, not ours, or in use.
+        """
+        size = self._max_request_bytes
+        most_bytes = max(32 << 20, 4 * size)  # of one client's requests that wait for an answer
+        health = Health(self._monitoring.is_ready, [one.full_name for one in _SERVICES])
+        health_service = service("grpc.health.v1.Health")
+        reflection = Reflection([*_SERVICES, health_service])
+        unary, streaming = self._handlers()
+        access, space = self._access, self._etcd.space
+        others = access.guard(self._monitoring)
+        pages = MachinePages(
+            self._node, access, space, self._traffic, self._max_answer_bytes, others
+        )
+        server = rpc.Server(
+            {**unary, "/grpc.health.v1.Health/Check": health.check},
+            {
+                **streaming,
+                "/grpc.health.v1.Health/Watch": health.watch,
+                "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": reflection.info,
+                "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": reflection.info,
+            },
+            address=self.address,
+            web=refuse_foreign(
+                Gateway(unary, streaming, self._monitoring.is_ready, space, pages),
+                self.address,
+                self._advertise,
+            ),
+            ssl_context=access.ssl_context,
+            limits=rpc.Limits(
+                message_bytes=size,
+                connection_bytes=most_bytes,
+                total_bytes=4 * most_bytes,  # so that no client can take the room of all others
+                output_bytes=4 * self._max_answer_bytes,
+            ),
+        )
+        try:
+            await server.start()
+        except (OSError, ValueError, OverflowError) as exc:
+            raise ServerError(
+                f"cannot listen on {self.address!r}: {exc}; expected HOST:PORT with an address of "
+                "this machine and a free port",
+                address=self.address,
+            ) from exc
+        self._server = server
+        self._following = asyncio.create_task(access.follow_files())
+        self.address = server.address
+        self._calls.address = self._advertise or _reachable(self.address)
+        self._etcd.announce(self._calls.address, is_encrypted=access.ssl_context is not None)
+        self._node.announce(self._calls.address)
+
+    async def stop(self, grace_s: float = 5.0) -> None:
+        """Refuse new calls, let those under way finish, then cancel them; may be repeated."""
+        server, self._server = self._server, None
+        if server is not None:
+            self._etcd.feed.close()
+            await server.stop(grace_s)
+        if self._following is not None:
+            self._following.cancel()
+
+    async def _wait_for_room(self) -> None:
+        if self._server is not None:
+            await self._server.wait_for_room()
+
+    def _handlers(self) -> tuple[dict[str, rpc.Handler], dict[str, rpc.StreamHandler]]:
+        """Return what answers each call: those with one message each way, and the others."""
+        unary: dict[str, rpc.Handler] = {}
+        streaming: dict[str, rpc.StreamHandler] = {}
+        for one in _SERVICES:
+            calls = self._calls if one in _OWN_SERVICES else self._etcd
+            for method in one.methods:
+                path = f"/{one.full_name}/{method.name}"
+                if run := getattr(calls, method.name, None):
+                    if method.client_streaming or method.server_streaming:
+                        streaming[path] = self._stream_handler(path, method, run)
+                    else:
+                        unary[path] = self._handler(path, method, run)
+        return unary, streaming
+
+    def _count(self, method: Any) -> Counts:
+        """Begin to count the calls of a method."""
+        kinds = ("unary", "server_stream", "client_stream", "bidi_stream")
+        kind = kinds[2 * method.client_streaming + method.server_streaming]
+        names = kind, method.containing_service.full_name, method.name
+        return self._traffic.calls.setdefault(names, Counts())
+
+    def _handler(self, path: str, method: Any, run: Callable[[Any], Any]) -> rpc.Handler:
+        """Wrap a call: from bytes to bytes, checked, counted, and with errors as statuses."""
+        parse = GetMessageClass(method.input_type).FromString
+        check, traffic, counted = self._access.check, self._traffic, self._count(method)
+        node, needs_leader = self._node, _needs_leader(method)
+
+        def answer(data: bytes, call: Call) -> bytes | Awaitable[bytes]:
+            counted.started += 1
+            traffic.received_bytes += len(data)
+            try:
+                may_refuse = needs_leader or "hasleader" in call.headers
+                if may_refuse and node.outage and (needs_leader or _asks_for_leader(call)):
+                    raise CommitLogError(_CUT_OFF)
+                request = parse(data)
+                checking = check(call, request)
+                response = run(request) if checking is None else run_after(checking, request)
+                if type(response) is bytes:
+                    return finish(response)
+                if type(response) is Later:
+                    response.answer = partial(answer_later, response.answer)
+                    return response
+                return wait(response, partial(check, call, request))
+            except Exception as exc:
+                raise refuse(exc) from exc
+
+        def answer_later(make: Callable[[Any], bytes], done: asyncio.Future[Any]) -> bytes:
+            try:
+                return finish(make(done))
+            except asyncio.CancelledError:
+                counted.handled["CANCELLED"] += 1
+                raise
+            except Exception as exc:
+                raise refuse(exc) from exc
+
+        async def run_after(checking: Awaitable[None], request: Any) -> Any:
+            await checking
+            response = run(request)
+            return response if type(response) is bytes else await response
+
+        async def wait(work: Awaitable[Any], checked: Callable[[], Any]) -> bytes:
+            check_again.set(checked)
+            try:
+                response = await work
+                return finish(response if type(response) is bytes else response.SerializeToString())
+            except asyncio.CancelledError:
+                counted.handled["CANCELLED"] += 1
+                raise
+            except Exception as exc:
+                raise refuse(exc) from exc
+            finally:
+                # The call has the task, whose context would keep call and request in a cycle.
+                check_again.set(lambda: None)
+
+        def finish(response: bytes) -> bytes:
+            counted.handled["OK"] += 1
+            traffic.sent_bytes += len(response)
+            return response
+
+        def refuse(error: Exception) -> RpcError:
+            self._etcd.space.note(error)
+            refusal = refusal_for(path, error)
+            counted.handled[refusal.status.name] += 1
+            return refusal
+
+        return answer
+
+    def _stream_handler(self, path: str, method: Any, run: Callable[[Any], Any]) -> Any:
+        """Wrap a call with streams, in the same way."""
+        parse = GetMessageClass(method.input_type).FromString
+        traffic, counted = self._traffic, self._count(method)
+
+        async def answer(call: Call) -> None:
+            counted.started += 1
+            code = "CANCELLED"
+            needs_leader = _needs_leader(method) or _asks_for_leader(call)
+            try:
+                async with self._node.unless_cut_off() if needs_leader else nullcontext():
+                    await run(_Conversation(call, parse, self._access, traffic))
+                code = "OK"
+            except Exception as exc:
+                refusal = refusal_for(path, exc)
+                code = refusal.status.name
+                raise refusal from exc
+            finally:
+                counted.handled[code] += 1
+
+        return answer
+
+
+def configured_server(node: Node) -> NodeServer:
+    """Return the server that the node's `[server]` section describes."""
+    section = node.config.server
+    return NodeServer(
+        node,
+        listen=section.listen,
+        advertise=section.advertise,
+        max_request_bytes=section.max_request_bytes,
+        max_answer_bytes=section.max_answer_bytes,
+        max_range_bytes=section.max_range_bytes,
+        access=Access(section, node),
+    )
+
+
+def _needs_leader(method: Any) -> bool:
+    return method.name in _NEED_LEADER and method.containing_service in _OWN_SERVICES
+
+
+def _asks_for_leader(call: Call) -> bool:
+    """Tell whether a call has etcd's require-leader metadata; the first value counts."""
+    return call.headers.get("hasleader", "").partition(",")[0] == "true"
+
+
+class _Conversation:
+    """A call with messages in place of bytes, checked and counted.
+
+    It ends before the next answer when the rights of the user have changed. Clients call again
+    then, which has their requests checked anew.
+    """
+
+    def __init__(self, call: Call, parse: Any, access: Access, traffic: Traffic) -> None:
+        self._call = call
+        self._parse = parse
+        self._access = access
+        self._traffic = traffic
+        self._granted: tuple[Any, ...] | None = None
+        """What the user could do when the first request was accepted."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        data = await anext(aiter(self._call))
+        self._traffic.received_bytes += len(data)
+        request = self._parse(data)
+        if (checking := self._access.check(self._call, request)) is not None:
+            await checking
+        if self._granted is None:
+            self._granted = self._access.granted(self._call)
+        return request
+
+    def _is_allowed(self) -> bool:
+        return self._granted is None or self._granted == self._access.granted(self._call)
+
+    def begin(self) -> None:
+        """Tell the client that its call is accepted."""
+        self._call.begin()
+
+    async def send(self, response: Any) -> None:
+        """Send a message, encoded or not."""
+        if not self._is_allowed():
+            raise RpcError(Status.UNAVAILABLE, "the user's rights have changed; call again")
+        data = response if type(response) is bytes else response.SerializeToString()
+        self._traffic.sent_bytes += len(data)
+        await self._call.send(data)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the client has room for a message, and may have it."""
+        return self._call.has_room and self._is_allowed()
+
+    def send_soon(self, response: bytes) -> None:
+        """Send an encoded message without waiting; for when `has_room`."""
+        self._traffic.sent_bytes += len(response)
+        self._call.send_soon(response)
+
+
+def refusal_for(path: str, error: Exception) -> RpcError:
+    """Return an error as a status.
+
+    INVALID_ARGUMENT and FAILED_PRECONDITION say that nothing was committed. These and UNAVAILABLE
+    are the statuses whose text d-engine's client shows.
+    """
+    if not path.startswith(_OWN_PATHS) and (refusal := refusal_of_etcd(error)):
+        return refusal
+    match error:
+        case RpcError():
+            return error
+        case InvalidRequestError() | DecodeError():
+            status = Status.INVALID_ARGUMENT
+        case NotRunningError() | CommitLogError():
+            status = Status.FAILED_PRECONDITION
+        case CutOffError():
+            return RpcError(Status.UNAVAILABLE, _CUT_OFF)
+        case ProposalOutcomeUnknown():
+            status = Status.UNAVAILABLE
+        case CorruptionError():
+            status = Status.DATA_LOSS
+        case DEngineError():
+            status = Status.INTERNAL
+        case _:
+            logger.error("%s failed", path, exc_info=error)
+            return RpcError(Status.INTERNAL, f"{type(error).__name__}: {error}")
+    return RpcError(status, str(error))
+
+
+def _reachable(address: str) -> str:
+    """Return an address that other machines can use, also for a server that listens on all."""
+    host, _, port = address.rpartition(":")
+    if host not in ("", "0.0.0.0", "[::]", "::"):  # noqa: S104  # compared, not listened on
+        return address
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(("192.0.2.1", 9))  # sends nothing, but chooses the way out
+            return f"{probe.getsockname()[0]}:{port}"
+        except OSError:
+            return f"127.0.0.1:{port}"

@@ -1,0 +1,180 @@
+"""What the state machines on an engine share: opening, failing, closing and snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NoReturn, TypeAlias
+
+from dengine_sm._base.codec import encode
+from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
+from dengine_sm.errors import DEngineError, SnapshotError, StorageError
+from dengine_sm.snapshots import write_blocks
+from dengine_sm.storage._checks import CompleteRows
+from dengine_sm.storage._descriptors import StateFiles
+from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._rows import SNAPSHOT_FILE, blocks_of, install_rows
+from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
+from dengine_sm.storage.engine import Engine, shared_reader_method
+
+Blame: TypeAlias = Callable[[Mapping[bytes, Any]], DEngineError | None]
+AppliedIn: TypeAlias = Callable[[bytes | None], LogId]
+"""Reads the id from the row `STATE`, or raises ValueError."""
+
+
+class Storage:
+    """The engine of a state machine, whether it is open, and how it has failed.
+
+    Args:
+        directory: private to the machine.
+        engine: not open.
+        blame: returns an error if it is the rows' fault that the engine did not write them.
+    """
+
+    def __init__(self, directory: Path, engine: Engine, blame: Blame = lambda rows: None) -> None:
+        self.directory, self.engine, self._blame = directory, engine, blame
+        self.store: Any = engine if isinstance(engine, MemoryEngine) else StoredEngine(engine)
+        self.is_open = False
+        self.failure: BaseException | None = None
+
+    @contextmanager
+    def errors(self, action: str, rows: Mapping[bytes, Any] = {}) -> Iterator[None]:
+        """Translate the engine's exceptions, given the rows that are written."""
+        with engine_errors(self.directory, action):
+            try:
+                yield
+            except Exception as exc:
+                if not isinstance(exc, DEngineError) and (error := self._blame(rows)):
+                    raise error from exc
+                raise
+
+    def fail(self, cause: BaseException, rows: Mapping[bytes, Any]) -> NoReturn:
+        """Refuse all chunks until the next start: the engine may or may not have the rows."""
+        self.failure = cause
+        with self.errors("apply", rows):
+            raise cause
+
+    def require_sound(self) -> None:
+        """Refuse a chunk while stopped, or after a write that failed (APPLY-3)."""
+        if self.failure is not None:
+            raise StorageError(f"stopped by an earlier failure: {self.failure}") from self.failure
+        if not self.is_open:
+            refuse()
+
+
+class MachineOnEngine(BaseStateMachine):
+    """A state machine whose whole state is the rows of an engine.
+
+    Args:
+        storage: not open.
+        complete_rows, applied_in: know the rows of the subclass.
+    """
+
+    def __init__(
+        self, storage: Storage, complete_rows: CompleteRows, applied_in: AppliedIn
+    ) -> None:
+        super().__init__(storage.directory)
+        self.storage_engine = engine = storage.engine
+        """As it was given; see `SupportsEngine`."""
+        self._storage = storage
+        self._files: StateFiles | None = None
+        """Held while the engine has locks that a closing shared reader could release."""
+        self._complete_rows, self._applied_in = complete_rows, applied_in
+        # A node finds `SupportsDestroy` by the member, so only some instances may have it.
+        if (destroy := destroy_method(engine)) and not hasattr(self, "destroy_state"):
+            vars(self)["destroy_state"] = lambda: self._destroy(destroy)
+
+    def start(self) -> None:
+        """Open the engine, and check it if it does not notice damage itself."""
+        if self._storage.is_open:
+            return
+        self._storage.failure = None
+        with self._storage.errors("open"):
+            files = self._open()
+            try:
+                self._begin()
+            except BaseException:
+                self._storage.store.close()
+                raise
+        self._files, self._storage.is_open = files, True
+
+    def _open(self) -> StateFiles | None:
+        if isinstance(self._storage.store, StoredEngine):
+            self.directory.mkdir(exist_ok=True)
+        files = StateFiles(self.directory) if shared_reader_method(self.storage_engine) else None
+        if self.storage_engine.has_checksums:
+            self._storage.store.open()
+        else:
+            self._storage.store.open_checked(self.directory, self._complete_rows)
+        return files
+
+    def _begin(self) -> None:
+        """Read the state of the engine that was just opened, and admit readers."""
+        raise NotImplementedError
+
+    def _end(self) -> None:
+        """Release what uses the engine, before it closes."""
+
+    def _read_state(self) -> None:
+        """Read what is kept at hand."""
+        raise NotImplementedError
+
+    def stop(self) -> None:
+        """Close the engine."""
+        if self._storage.is_open:
+            self._storage.is_open = False
+            self._end()
+            try:
+                with self._storage.errors("close"):
+                    self._storage.store.close()
+            finally:
+                self._files = None
+
+    def flush(self) -> None:
+        """Make everything applied durable."""
+        self.last_applied()
+        with self._storage.errors("flush"):
+            self._storage.store.flush()
+
+    def _destroy(self, destroy: Callable[[], None]) -> None:
+        if self.is_running():
+            raise DEngineError(f"{self.directory}: the state is in use; stop the machine first")
+        with self._storage.errors("destroy the state"):
+            destroy()
+
+    # Snapshots
+
+    async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
+        """Write all rows, in key order: equal states give identical bytes (SNAP-3)."""
+        self.last_applied()
+        with self._storage.errors("read"):
+            # Before any await, after which the next chunk is applied.
+            view = self._storage.store.view()
+
+        def blocks() -> Iterator[bytes]:
+            with self._storage.errors("write a snapshot"):
+                for block in blocks_of(self._complete_rows(view)):
+                    if not self._storage.is_open:
+                        raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
+                    yield encode(block)
+
+        # Stopping waits for the view, perhaps on the event loop: the thread has to close it.
+        return await write_blocks(new_snapshot_dir / SNAPSHOT_FILE, blocks(), release=view.close)
+
+    async def apply_snapshot_from_file(
+        self, metadata: SnapshotMetadata, snapshot_path: Path
+    ) -> None:
+        """Write the rows of a snapshot into the empty engine."""
+        self.last_applied()
+        with self._storage.errors("install a snapshot"):
+            await asyncio.to_thread(self._install, metadata, snapshot_path)
+            self._read_state()
+
+    def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        def write(rows: Mapping[bytes, bytes | None]) -> None:
+            with self._storage.errors("install a snapshot", rows):
+                self._storage.store.write(rows)
+
+        install_rows(directory / SNAPSHOT_FILE, write, self._applied_in, metadata.last_included)

@@ -1,0 +1,244 @@
+"""The engine in memory: a dict, and views that keep what is overwritten."""
+
+from __future__ import annotations
+
+import heapq
+import threading
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any
+from weakref import ref
+
+from sortedcontainers import SortedList
+
+from dengine_sm._base.gc_freeze import untracked
+from dengine_sm.storage._rows import DATA
+from dengine_sm.storage.engine import Engine
+
+_PAGE = 1024
+_RUN = 8192
+"""Keys sorted in one go: `sorted` holds the interpreter lock, this many for about 2 ms."""
+_STEP = 2048
+"""Rows that `write_in_steps` deletes in one go."""
+_ROW_BYTES = 128
+"""What a row takes beside its value, roughly: a short key, two objects, a slot of the dict."""
+
+
+class MemoryView:
+    """A pinned state: what was overwritten since, and the live rows for all else."""
+
+    def __init__(self, engine: MemoryEngine, rows: dict[bytes, bytes | None]) -> None:
+        self._engine = engine
+        self._rows = rows
+        self.overwritten: dict[bytes, bytes | None] = {}
+        """Value at the time of the view of every key that was written since."""
+        self.deleted: SortedList[bytes] | None = None
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value that the key had."""
+        # The live value is read first: the writer saves it before it changes it.
+        live = self._rows.get(key)
+        return self.overwritten.get(key, live)
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range, in key order."""
+        while True:
+            keys, is_last = self._engine.page(start, stop, self)
+            for key in keys:
+                value = self.get(key)
+                if value is not None:
+                    yield key, value
+            if is_last:
+                return
+            start = keys[-1] + b"\0"
+
+    def irange(self, *bounds: Any) -> Iterable[bytes]:
+        """Return the keys of a range that were deleted since."""
+        return self.deleted.irange(*bounds) if self.deleted else ()
+
+    def close(self) -> None:
+        """Stop keeping what is overwritten."""
+        self._engine.forget(self)
+
+
+class _ViewInSteps(MemoryView):
+    """A view that was opened during `write_in_steps`, and has all of that write."""
+
+    def __init__(
+        self,
+        engine: MemoryEngine,
+        rows: dict[bytes, bytes | None],
+        written: Mapping[bytes, bytes | None],
+    ) -> None:
+        super().__init__(engine, rows)
+        self._written = written
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._written[key] if key in self._written else super().get(key)
+
+
+class MemoryEngine(Engine):
+    """Rows in a dict; key order is kept once a range was read."""
+
+    has_checksums = True
+    skips_preflight = True
+    """The node compares an engine with a dict before it starts, and this one is a dict."""
+    pack = staticmethod(untracked)
+    """Keeps a row of the history as it is: what changed keys were is in memory already."""
+
+    def __init__(self, directory: Path) -> None:
+        self._lock = threading.RLock()
+        self._ordering = threading.Lock()
+        self.open()
+
+    def open(self) -> None:
+        """Begin empty."""
+        self._rows: dict[bytes, bytes | None] = {}
+        self._value_bytes = 0
+        self._views: set[ref[MemoryView]] = set()
+        """Weak, because a signal handler may keep a reader from closing its view."""
+        self._bookkeeping: SortedList[bytes] = SortedList()
+        """The keys before `DATA`. Applying reads them, and cannot wait for `_order`."""
+        self._order: SortedList[bytes] | None = None
+        self._unordered: set[bytes] | None = None
+        self._in_steps: Mapping[bytes, bytes | None] | None = None
+        """The rows of `write_in_steps`, until those that it deletes are gone."""
+        # The dict's own method: a call between them costs as much as the read.
+        self.get = self._rows.get  # type: ignore[method-assign, assignment]
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory that the rows take, without the history of changes."""
+        return self._value_bytes + _ROW_BYTES * len(self._rows)
+
+    def close(self) -> None:
+        """Forget everything."""
+        self.open()
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key."""
+        return self._rows.get(key)
+
+    def value(self, key: bytes, start: int = 32) -> bytes | None:
+        """Return the value of a key from an offset on; by default after a key-value header."""
+        if (written := self._in_steps) is None:
+            row = self._rows.get(key)
+        else:
+            with self._lock:  # until the first step is complete
+                row = written.get(key, self._rows.get(key))
+        return None if row is None else row[start:]
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of several keys."""
+        return [*map(self._rows.get, keys)]
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set rows, for every reader at once."""
+        live = self._rows
+        with self._lock:
+            absent = () if all(rows.values()) else [key for key in rows if rows[key] is None]
+            for weak in [*self._views]:
+                if (view := weak()) is None:
+                    continue
+                overwritten = view.overwritten
+                for key in rows:
+                    if key not in overwritten:
+                        overwritten[key] = live.get(key)
+                if gone := [key for key in absent if key in live]:
+                    view.deleted = view.deleted or SortedList()
+                    view.deleted.update(gone)
+            for key in rows:
+                if key >= DATA:
+                    continue
+                if rows[key] is None:
+                    self._bookkeeping.discard(key)
+                elif key not in live:
+                    self._bookkeeping.add(key)
+            # `map` is faster, and holds the interpreter lock until it ends.
+            old = map(live.get, rows) if len(rows) < _RUN else (live.get(key) for key in rows)
+            self._value_bytes -= sum(map(len, filter(None, old)))
+            self._value_bytes += sum(map(len, filter(None, rows.values())))
+            if self._unordered is not None:
+                self._unordered.update(rows)
+            live.update(rows)  # one step for readers in other threads; None reads as absent
+            untracked(live)  # Python 3.14 tracks every dict
+            for key in absent:
+                del live[key]
+
+    def write_in_steps(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Do what `write` does, without keeping readers waiting while many rows are deleted.
+
+        For `value` and views, all rows change at once. `get` and `get_many` may find a deleted row
+        until this returns. The caller must not change `rows` afterwards.
+        """
+        present = {key: value for key, value in rows.items() if value is not None}
+        absent = (key for key, value in rows.items() if value is None)
+        with self._lock:
+            self._in_steps = rows
+            self.write(present)
+        while step := dict.fromkeys(islice(absent, _STEP)):
+            self.write(step)
+            if self._order is not None:
+                with self._ordering:  # or the next scan would wait for all steps to be sorted in
+                    self._update_order()
+        self._in_steps = None
+
+    def flush(self) -> None:
+        """Do nothing: the node's log and snapshots keep this state."""
+
+    def view(self) -> MemoryView:
+        """Pin the present state."""
+        with self._lock:
+            rows, written = self._rows, self._in_steps
+            view = MemoryView(self, rows) if written is None else _ViewInSteps(self, rows, written)
+            self._views.add(ref(view, self._views.discard))
+            return view
+
+    def forget(self, view: MemoryView) -> None:
+        """Drop a view."""
+        self._views.discard(ref(view))
+
+    def unsorted_keys(self, stop: bytes | None) -> int:
+        """Return how many keys a scan up to `stop` has to sort first."""
+        if stop is not None and stop <= DATA:
+            return 0
+        if self._order is None or self._ordering.locked():
+            return len(self._rows)
+        return len(self._unordered or ())
+
+    def page(
+        self, start: bytes, stop: bytes | None, deleted: SortedList[bytes] | MemoryView
+    ) -> tuple[list[bytes], bool]:
+        """Return the next keys of a range, also deleted ones, and whether they are the last."""
+        if stop is not None and stop <= DATA:
+            with self._lock:
+                keys = list(islice(self._bookkeeping.irange(start, stop, (True, False)), _PAGE))
+        else:
+            with self._ordering:
+                keys = list(islice(self._update_order().irange(start, stop, (True, False)), _PAGE))
+        is_last = len(keys) < _PAGE
+        with self._lock:
+            gone = list(deleted.irange(start, stop if is_last else keys[-1], (True, False)))
+        return (sorted({*keys, *gone}) if gone else keys), is_last
+
+    def _update_order(self) -> SortedList[bytes]:
+        """Return all keys in order; the caller holds `_ordering`."""
+        order = self._order if self._order is not None else self._build_order()
+        with self._lock:
+            changed, self._unordered = self._unordered or (), set()
+        for key in changed:
+            if key not in self._rows:
+                order.discard(key)
+            elif key not in order:
+                order.add(key)
+        return order
+
+    def _build_order(self) -> SortedList[bytes]:
+        """Sort all keys while writes go on; those written meanwhile are sorted in later."""
+        with self._lock:
+            self._unordered = set()
+            keys = iter(list(self._rows))
+        runs = iter(lambda: sorted(islice(keys, _RUN)), [])
+        self._order = order = SortedList(heapq.merge(*runs))
+        return order

@@ -1,0 +1,166 @@
+"""Changes on top of stored rows, before they are written."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from heapq import merge
+from itertools import islice
+from typing import Any
+from weakref import ref
+
+from sortedcontainers import SortedList
+
+from dengine_sm.storage._rows import Rows
+
+_ABSENT: Any = object()
+
+
+class Patched:
+    """Rows with changes on top; None stands for a deleted row."""
+
+    def __init__(self, rows: Rows, changes: dict[bytes, bytes | None]) -> None:
+        self._rows = rows
+        self._changes = changes
+        self._order: SortedList[bytes] | None = None
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a row, or None."""
+        value = self._changes.get(key, _ABSENT)
+        return self._rows.get(key) if value is _ABSENT else value
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range, in key order; nothing may change meanwhile."""
+        changes = self._changes
+        if self._order is None:
+            self._order = SortedList()
+        order = self._order
+        # A dict keeps its order: what was added since the last scan is at its end.
+        order.update(islice(reversed(changes), len(changes) - len(order)))
+        changed = list(order.irange(start, stop, (True, False)))
+        rows = self._rows.scan(start, stop)
+        if not changed:
+            return rows
+        unchanged = (row for row in rows if row[0] not in changes)
+        new = ((key, value) for key in changed if (value := changes[key]) is not None)
+        return merge(unchanged, new)
+
+
+class Overlay(Patched):
+    """Collects changes, and rolls them back to a savepoint."""
+
+    is_replaying = False
+    """Its user runs the calls in an earlier release's log, which must give what they gave then."""
+
+    def __init__(self, rows: Rows) -> None:
+        self.reset(rows)
+
+    def reset(self, rows: Rows) -> None:
+        """Begin anew on other rows."""
+        self.changes: dict[bytes, bytes | None] = {}
+        super().__init__(rows, self.changes)
+        self.failure: Exception | None = None
+        """The first error of the storage. User code may have caught it: discard the changes."""
+        self.has_missed_index = False
+        """A read has needed an index that these rows lack; user code may have caught that, too."""
+        self._undo: list[dict[bytes, bytes | None]] = [{}]
+        """For each savepoint, what `changes` had for the keys that were changed since."""
+        self.released: Iterable[bytes] = ()
+        """The keys that were written in the savepoint that was released last."""
+        self._pins: dict[ref[Pinned], dict[bytes, bytes | None]] = {}
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a row, or None."""
+        value: bytes | None = self._changes.get(key, _ABSENT)
+        if value is not _ABSENT:
+            return value
+        try:
+            return self._rows.get(key)
+        except RecursionError:
+            raise  # the caller's
+        except Exception as exc:
+            raise self.fail(exc) from None
+
+    def get_from(self, key: bytes, start: int) -> bytes | None:
+        """Return a row from an offset on, or None; a subclass can tell this from a whole read."""
+        row = Overlay.get(self, key)
+        return None if row is None else row[start:]
+
+    def fail(self, error: Exception) -> Exception:
+        """Remember an error of the storage, and return it."""
+        self.failure = self.failure or error
+        return error
+
+    def update(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set rows, or delete those with None; a `RecursionError` changes none."""
+        if self._pins:
+            for kept in [*self._pins.values()]:
+                kept.update({key: self.get(key) for key in rows if key not in kept})
+        changes, undo = self._changes, self._undo[-1]
+        for key in rows:
+            if key not in undo:
+                undo[key] = changes.get(key, _ABSENT)
+        changes.update(rows)
+
+    def savepoint(self) -> int:
+        """Begin a savepoint, for `release` or `rollback`; the outermost one is 1."""
+        self._undo.append({})
+        return len(self._undo) - 1
+
+    def release(self, savepoint: int) -> None:
+        """End a savepoint, and keep its changes."""
+        undo = self._undo
+        self.released = undo[savepoint]
+        if savepoint > 1:
+            for inner in undo[savepoint:]:
+                for key, old in inner.items():
+                    undo[savepoint - 1].setdefault(key, old)
+        del undo[savepoint:]
+
+    def rollback(self, savepoint: int) -> None:
+        """End a savepoint, and drop its changes."""
+        while len(self._undo) > savepoint:
+            for key, old in self._undo.pop().items():
+                self._order = None
+                if old is _ABSENT:
+                    self._changes.pop(key, None)  # an `update` may have failed
+                else:
+                    self._changes[key] = old
+
+    @property
+    def has_savepoint(self) -> bool:
+        """Whether a savepoint is open."""
+        return len(self._undo) > 1
+
+    def has_changed(self, key: bytes | None = None) -> bool:
+        """Tell whether any row changed in the innermost savepoint, or this one in any."""
+        if key is None:
+            return bool(self._undo[-1])
+        return any(key in undo for undo in self._undo[1:] or self._undo)
+
+    def take(self) -> dict[bytes, bytes | None]:
+        """Return the changes and forget them; the caller writes them to the rows below."""
+        taken = {**self._changes}
+        self._changes.clear()
+        self._undo, self._order = [{}], None
+        return taken
+
+    def pin(self) -> Pinned:
+        """Return the rows as they are now, in constant time."""
+        pinned = Pinned(self)
+        # No Python code runs when it dies: that would swallow the exception of a signal handler.
+        self._pins[ref(pinned, self._pins.pop)] = pinned.overwritten
+        return pinned
+
+
+class Pinned:
+    """The rows of an overlay at one moment, for as long as this object lives."""
+
+    __slots__ = ("__weakref__", "_overlay", "overwritten")
+
+    def __init__(self, overlay: Overlay) -> None:
+        self._overlay = overlay
+        self.overwritten: dict[bytes, bytes | None] = {}
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value that a row had."""
+        return self.overwritten[key] if key in self.overwritten else self._overlay.get(key)

@@ -1,0 +1,74 @@
+"""The rows of a state that another process writes, with checksums and catalog verified."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from dengine_sm.errors import StorageError
+from dengine_sm.storage._catalog import catalog_follower, has_catalog
+from dengine_sm.storage._descriptors import StateFiles
+from dengine_sm.storage._store import CheckedView, engine_errors
+from dengine_sm.storage.engine import Engine, SharedReader, View, shared_reader_method
+
+
+class CheckedReader:
+    """A shared reader whose views are like those of `StoredEngine`.
+
+    Args:
+        directory: of the state.
+        engine: not open; has `SupportsSharedReaders`.
+
+    Raises:
+        StorageError: the state does not open, or has no catalog yet.
+    """
+
+    def __init__(self, directory: Path, engine: Engine) -> None:
+        open_reader = shared_reader_method(engine)
+        assert open_reader is not None
+        self._directory = directory
+        self._with_catalog = None if engine.has_checksums else catalog_follower(engine)
+        self._open: tuple[SharedReader, StateFiles] | None = None
+        with engine_errors(directory, "open the state for reading"):
+            files = StateFiles(directory)  # before the engine takes its locks
+            self._open = open_reader(), files
+            try:
+                with closing(self._open[0].view()) as view:
+                    if not (engine.has_checksums or has_catalog(view)):
+                        raise StorageError(f"{directory}: has no catalog yet", path=directory)
+            except BaseException:
+                self.close()
+                raise
+
+    def view(self) -> View:
+        """Pin the present state; any thread may call it.
+
+        The engine's exceptions are not translated: one may be that of a signal handler.
+
+        Raises:
+            StorageError: the reader is closed.
+        """
+        if (opened := self._open) is None:
+            raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
+        view = opened[0].view()
+        if self._with_catalog is None:
+            return _SharedView(view, False, opened[1])
+        return _SharedView(self._with_catalog(view), True, opened[1])
+
+    def close(self) -> None:
+        """Release everything but what open views need; does not wait for them."""
+        opened, self._open = self._open, None
+        if opened is not None:
+            opened[0].close()
+
+
+class _SharedView(CheckedView):
+    """Keeps the engine's locks in force, also after its reader was closed."""
+
+    def __init__(self, view: View, has_added_checksums: bool, files: StateFiles) -> None:
+        self._view, self._has_added_checksums = view, has_added_checksums
+        self._files: StateFiles | None = files
+
+    def close(self) -> None:
+        self._view.close()
+        self._files = None

@@ -1,0 +1,390 @@
+"""An engine as machines use it: with checksums, a cache of recent rows, and our own errors."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from struct import Struct
+from typing import NoReturn, TypeAlias
+from weakref import ref
+
+from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as that of `zlib`
+
+from dengine_sm._base.codec import encode
+from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
+from dengine_sm.files import is_full_disk
+from dengine_sm.storage._catalog import OTHER_ROWS, Cataloged, build_catalog, has_catalog
+from dengine_sm.storage._checks import CompleteRows, is_sealed, scrub, seal, unseal
+from dengine_sm.storage._rows import DATA, STATE, look_up_all
+from dengine_sm.storage.engine import Engine, View
+
+_RECENT_BYTES = 64 << 20
+_OVERHEAD_BYTES = 128
+"""What Python needs for each row in a dict, roughly."""
+_CRC_BYTES, _pack_crc = 4, Struct("<I").pack
+_CRC_RESIDUE = 0x2144DF1C
+"""CRC-32 of everything that ends with its own CRC-32, little-endian."""
+
+_COLLECT_AFTER_MS = 500
+"""How long `close` waits for a view before it looks for one that only a reference cycle holds."""
+
+logger = logging.getLogger("dengine_sm.storage")
+
+_Halves: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
+_OpenViews: TypeAlias = "dict[ref[_StoredView], View | None]"
+"""The engine's view for each of ours; None while it is being opened."""
+
+
+class _RecentRows:
+    """The data rows that were written last, and the state's; changed by the thread that writes.
+
+    Args:
+        is_complete: there are no others, so that a missing key is absent.
+    """
+
+    def __init__(self, *, is_complete: bool = False) -> None:
+        self.is_complete = is_complete
+        self._rows: dict[bytes, bytes | None] = {}
+        self._older: dict[bytes, bytes | None] = {}
+        self._bytes = 0
+
+    @property
+    def halves(self) -> _Halves:
+        """Rows for readers: the newer ones, and the older ones."""
+        return self._rows, self._older
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of keys; None where a key is absent, or not among these rows."""
+        if not self._older:
+            return [*map(self._rows.get, keys)]
+        return [*map(self._rows.get, keys, map(self._older.get, keys))]
+
+    def add(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Add rows; the older half goes when there are too many."""
+        if _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:  # a copy would hold the interpreter lock
+            self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
+            return
+        added = {**rows}  # a copy without a few is faster than a new dict
+        for key in [key for key in rows if key < DATA and key != STATE]:
+            del added[key]
+        self._rows.update(added)
+        self._bytes += _OVERHEAD_BYTES * len(added) + len(b"".join(added))
+        self._bytes += sum(map(len, filter(None, added.values())))
+        if self._bytes > _RECENT_BYTES // 2:
+            self.is_complete = self.is_complete and not self._older
+            self._older, self._rows, self._bytes = self._rows, {}, 0
+
+
+class StoredEngine:
+    """An engine on disk, with what all of them need.
+
+    `close` waits for reads that are under way. Each row gets a checksum, unless the engine has its
+    own. 64 MiB of the rows that were written last stay in memory, where
+    reads look first: a put has to know what its key was.
+    """
+
+    pack = staticmethod(encode)
+    """Makes a row of several values."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._rows: Engine | Cataloged = engine
+        """What is read and written: the engine, or what keeps a catalog in it."""
+        self._recent = _RecentRows()
+        self._readable: _Halves | None = None
+        """Recent rows, where reads look first. None while the engine writes: readers of other
+        threads could see a new row, and then an old one.
+        """
+        self._adds_checksums = not engine.has_checksums
+        self._get: Callable[[bytes], bytes | None] = refuse
+        """The engine's own `get` while it is open."""
+        self._users: list[None] = []
+        """An item for each call; `append` and `pop` are atomic."""
+        self._views: _OpenViews = {}
+        self._lock_files = getattr(engine, "lock_files", ())
+        self.max_key_bytes = engine.max_key_bytes
+        self._to_seal: Path | None = None
+        """The engine's directory, unless it takes no seal or may be damaged."""
+        self._scrubbing: threading.Thread | None = None
+        self._damage: CorruptionError | None = None
+        """What the scrub has found; from then on, only rows that are present are read."""
+
+    def open_checked(self, directory: Path, complete_rows: CompleteRows) -> None:
+        """Open the engine with a catalog, and check all rows: in the background if it is sealed."""
+        skip_next_check = getattr(self._engine, "skip_next_check", None)
+        was_sealed = skip_next_check is not None and is_sealed(directory, self._lock_files)
+        if skip_next_check is not None:
+            unseal(directory)
+            if was_sealed:
+                skip_next_check()
+        self.open()
+        try:
+            if not (had_catalog := has_catalog(self._engine)):
+                self.check(directory, complete_rows)
+                build_catalog(self._engine)
+            cataloged = Cataloged(self._engine)
+            self._rows, self._get = cataloged, cataloged.get
+            if had_catalog and not was_sealed:
+                self.check(directory, complete_rows)
+        except BaseException:
+            self.close()
+            raise
+        self._to_seal = directory if skip_next_check else None
+        if was_sealed:
+            self._scrubbing = threading.Thread(
+                target=self._scrub,
+                args=(directory, complete_rows),
+                name="dengine-sm-scrub",
+                daemon=True,
+            )
+            self._scrubbing.start()
+
+    def check(self, directory: Path, complete_rows: CompleteRows) -> None:
+        """Count all rows, and look up every key."""
+        with closing(self.view()) as view:
+            look_up_all(complete_rows(view), self.has_all, directory)
+
+    def _scrub(self, directory: Path, complete_rows: CompleteRows) -> None:
+        try:
+            with engine_errors(directory, "check the state"):
+                scrub(self.view, complete_rows, directory)
+        except NotRunningError:
+            return
+        except DEngineError as exc:
+            logger.error("the background check of the state has failed: %s", exc)
+            self._to_seal = None
+            if isinstance(exc, CorruptionError):
+                self._damage = exc
+        else:
+            logger.info("%s: the background check has found all rows", directory)
+
+    def open(self) -> None:
+        """Open the engine."""
+        self._damage = self._to_seal = None
+        self._engine.open()
+        try:
+            with closing(self._engine.view()) as view:
+                self._recent = _RecentRows(is_complete=not any(view.scan(DATA, None)))
+        except BaseException:
+            self._engine.close()
+            raise
+        self._rows, self._get = self._engine, self._engine.get
+
+    def close(self) -> None:
+        """Close the engine when nothing uses it any more."""
+        self._get = refuse
+        self._readable = None
+        for waited_ms in count():
+            for dead in [key for key in [*self._views] if key() is None] if waited_ms else ():
+                _release(self._views, dead)  # a signal has interrupted its callback
+            if not (self._users or self._views):
+                break
+            if waited_ms == _COLLECT_AFTER_MS:
+                gc.collect()
+            time.sleep(0.001)
+        self._readable, self._recent = None, _RecentRows()  # a write may have ended meanwhile
+        if self._scrubbing is not None:
+            self._scrubbing.join()
+        directory, self._to_seal, self._scrubbing = self._to_seal, None, None
+        self._engine.close()
+        if directory is not None:
+            seal(directory, self._lock_files)
+
+    def _require_sound(self) -> None:
+        if self._damage is not None:
+            raise CorruptionError(str(self._damage), path=self._damage.path)
+
+    def _enter(self) -> None:
+        self._require_sound()
+        self._users.append(None)
+        if self._get is refuse:
+            self._users.pop()
+            refuse()
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        return self.value(key, 0)
+
+    def value(self, key: bytes, start: int) -> bytes | None:
+        """Return the value of a key from an offset on."""
+        if readable := self._readable:
+            newer, older = readable
+            row = newer.get(key, older.get(key))
+            if row is not None:
+                return row[start:]
+        # What `_enter` and `_checked` do, without the cost of two calls.
+        users = self._users
+        users.append(None)
+        try:
+            stored = self._get(key)
+        finally:
+            users.pop()
+        if stored is None:
+            if self._damage is not None:
+                self._require_sound()
+            return None
+        if not self._adds_checksums:
+            return stored[start:]
+        if crc32(stored, crc32(key)) != _CRC_RESIDUE:
+            raise _damaged(key)
+        return stored[start:-_CRC_BYTES]
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of several data keys; called by the thread that writes."""
+        rows = self._recent.get_many(keys)
+        if self._recent.is_complete or all(rows):
+            return rows
+        missing = [at for at, row in enumerate(rows) if row is None]
+        self._enter()
+        try:
+            found = self._rows.get_many([keys[at] for at in missing])
+        finally:
+            self._users.pop()
+        for at, stored in zip(missing, found, strict=True):
+            if stored is not None:
+                rows[at] = _checked(keys[at], stored) if self._adds_checksums else stored
+        return rows
+
+    def has_all(self, keys: Sequence[bytes]) -> bool:
+        """Tell whether the engine itself finds keys; called by the thread that writes."""
+        return all(self._engine.get_many(keys))
+
+    def view(self) -> View:
+        """Pin the present state."""
+        self._require_sound()
+        view = _StoredView(self._adds_checksums, self._views)  # from now on, `close` waits for it
+        try:
+            if self._get is refuse:
+                refuse()
+            view.pin(self._rows.view())
+        except BaseException:
+            view.close()
+            raise
+        return view
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set rows, with their checksums."""
+        stored = rows
+        if self._adds_checksums:
+            stored = {
+                key: None if value is None else value + _pack_crc(crc32(value, crc32(key)))
+                for key, value in rows.items()
+            }
+        self._enter()
+        try:
+            self._readable = None
+            self._rows.write(stored)
+            self._recent.add(rows)
+            self._readable = self._recent.halves
+        except BaseException:
+            self._to_seal = None
+            raise
+        finally:
+            self._users.pop()
+
+    def flush(self) -> None:
+        """Make everything written durable."""
+        self._enter()
+        try:
+            self._engine.flush()
+        finally:
+            self._users.pop()
+
+
+class CheckedView:
+    """Verifies the checksum of each row that a view returns; subclasses open and close it."""
+
+    _view: View
+    _has_added_checksums: bool
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        stored = self._view.get(key)
+        return _checked(key, stored) if stored is not None and self._has_added_checksums else stored
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range, in key order."""
+        return self._verified(self._view.scan(max(start, OTHER_ROWS), stop))
+
+    def _verified(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        # A method, so that a scan keeps its view from being released.
+        if self._has_added_checksums:
+            for key, stored in rows:
+                yield key, _checked(key, stored)
+        else:
+            yield from rows
+
+
+class _StoredView(CheckedView):
+    """Listed among the open views until it is closed or dropped."""
+
+    def __init__(self, has_added_checksums: bool, views: _OpenViews) -> None:
+        self._has_added_checksums, self._views = has_added_checksums, views
+        # No `__del__`: it would also run after `close`, and swallow a signal handler's exception.
+        self._key: ref[_StoredView] | None = ref(self, partial(_release, views))
+        views[self._key] = None
+
+    def pin(self, view: View) -> None:
+        assert self._key is not None
+        self._view = self._views[self._key] = view
+
+    def close(self) -> None:
+        if self._key is not None:
+            _release(self._views, self._key)
+            self._key = None  # cancels the callback
+
+
+def _release(views: _OpenViews, key: ref[_StoredView]) -> None:
+    try:
+        if (view := views.get(key)) is not None:
+            view.close()
+    finally:
+        views.pop(key, None)
+
+
+def _damaged(key: bytes) -> CorruptionError:
+    return CorruptionError(f"the row {key!r:.80} does not match its checksum")
+
+
+def refuse(*_: object) -> NoReturn:
+    """Stand in for the `get` of a closed engine."""
+    raise NotRunningError("the state machine is stopped; nothing was read or changed")
+
+
+def _checked(key: bytes, stored: bytes) -> bytes:
+    if crc32(stored, crc32(key)) != _CRC_RESIDUE:
+        raise _damaged(key)
+    return stored[:-_CRC_BYTES]
+
+
+def directory_bytes(directory: Path) -> int:
+    """Return the size of the files under a directory; of a sparse file, what is allocated."""
+    size = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(OSError):  # an engine deletes files at any time
+                status = Path(parent, name).stat()
+                size += min(status.st_size, status.st_blocks * 512)
+    return size
+
+
+@contextmanager
+def engine_errors(directory: Path, action: str) -> Iterator[None]:
+    """Translate an engine's exceptions: all but a refusing disk count as damage."""
+    try:
+        yield
+    except DEngineError:
+        raise
+    except Exception as exc:
+        refused = isinstance(exc, (OSError, MemoryError)) or is_full_disk(exc)
+        error = StorageError if refused else CorruptionError
+        text = f"{directory}: cannot {action}: {type(exc).__name__}: {exc}"
+        raise error(text, path=directory) from exc
