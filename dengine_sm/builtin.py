@@ -7,7 +7,7 @@ import attrs
 from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.contract import Survives
 from dengine_sm.kv import KeyValueOptions, MemoryEngine, key_value_backend
-from dengine_sm.log._embedded.writer import FileLog, FileLogOptions
+from dengine_sm.log._embedded import FileLog, FileLogOptions
 from dengine_sm.plugins import Backend, LogBackend, hookimpl
 
 

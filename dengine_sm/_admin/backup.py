@@ -22,7 +22,7 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, is_clutter, remove_directory, storage_errors
-from dengine_sm.log._embedded.writer import check_log, create_log, segment_paths
+from dengine_sm.log._embedded import check_log, create_log, segment_paths
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node import _formats
 from dengine_sm.node._builder import NodeBuilder

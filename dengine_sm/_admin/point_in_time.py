@@ -11,7 +11,7 @@ from dengine_sm._history.source import Stretch
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import storage_errors
-from dengine_sm.log._embedded.writer import create_log
+from dengine_sm.log._embedded import create_log
 
 
 def restore_stretch(

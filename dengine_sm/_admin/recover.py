@@ -25,7 +25,7 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageError
 from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_path
-from dengine_sm.log._embedded.writer import check_log, create_log, read_sound, segment_paths
+from dengine_sm.log._embedded import check_log, create_log, read_sound, segment_paths
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._capabilities import Capabilities
 from dengine_sm.node._directory import DataDirectory, hand_to_owner

@@ -125,9 +125,10 @@ _MOVES = {
     ("log.", "_base."): "worker>threads",
     ("log.", "log."): (
         "_board>_snapshot_manifest _counting>_records _known>_local_metadata _patience>_retry "
-        "patience>_retry board>_snapshot_manifest known>_local_metadata counting>_records"
+        "patience>_retry board>_snapshot_manifest known>_local_metadata counting>_records "
+        "files>_embedded"
     ),
-    ("log.", "log._embedded."): "files>writer tail>reader",
+    ("log.", "log._embedded."): "tail>reader",
     ("node.", "_admin."): "backup recover _converting>etcd_import _bolt",
     ("node.", "node."): (
         "builder capabilities committer directory follower>_applier formats host>_lifecycle node "

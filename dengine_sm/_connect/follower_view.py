@@ -12,7 +12,7 @@ from dengine_sm.application._internal import Changes, Limits, PatchedView, Reada
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError
-from dengine_sm.log._embedded.reader import Tail
+from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._store import engine_errors

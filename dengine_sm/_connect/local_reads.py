@@ -41,7 +41,7 @@ from dengine_sm.errors import (
     SnapshotError,
     StorageError,
 )
-from dengine_sm.log._embedded.reader import SyncedEnd
+from dengine_sm.log._embedded import SyncedEnd
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import stored_by

@@ -24,7 +24,7 @@ from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
-from dengine_sm.log._embedded.reader import Tail
+from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot

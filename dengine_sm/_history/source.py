@@ -21,8 +21,7 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import storage_errors
-from dengine_sm.log._embedded.reader import Tail
-from dengine_sm.log._embedded.writer import first_id, segment_paths, time_at
+from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore

@@ -221,7 +221,7 @@ def _of_directory(
     import attrs
 
     from dengine_sm.config import LogSection
-    from dengine_sm.log._embedded.writer import check_log, segment_paths
+    from dengine_sm.log._embedded import check_log, segment_paths
     from dengine_sm.node._builder import ON
     from dengine_sm.node._directory import reached_in, stored_by
     from dengine_sm.snapshots import SnapshotStore

@@ -31,7 +31,7 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
 )
-from dengine_sm.log._embedded.writer import check_log, segment_paths
+from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._local_metadata import Known
 from dengine_sm.log._records import Counting, Position, pack_commands, pack_mark, pack_state
 from dengine_sm.log._retry import PAUSE_S, InDoubtError, Outage, Patience

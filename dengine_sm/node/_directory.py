@@ -34,7 +34,7 @@ from dengine_sm.files import (
     sync_path,
     write_file,
 )
-from dengine_sm.log._embedded.writer import is_unfinished
+from dengine_sm.log._embedded import is_unfinished
 from dengine_sm.snapshots import unknown_version
 from dengine_sm.storage._descriptors import sync_state
 

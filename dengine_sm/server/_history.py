@@ -18,7 +18,7 @@ from dengine_sm._history.source import InDirectory, stretch_of
 from dengine_sm._history.wire import pieces_of
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.errors import ConfigError, DEngineError
-from dengine_sm.log._embedded.writer import time_at
+from dengine_sm.log._embedded import time_at
 from dengine_sm.node import Node
 from dengine_sm.node._internal import log_of, state_directory
 from dengine_sm.rpc import RpcError, Status

@@ -24,7 +24,7 @@ from dengine_sm._base.clock import LogClock, ManualClock
 from dengine_sm.contract import ApplyResult, Entry, Outcome
 from dengine_sm.entries import EntryBlock, Results
 from dengine_sm.errors import DataLossError, ProposalOutcomeUnknown, StorageError
-from dengine_sm.log._embedded.writer import FileLog, FileLogOptions, read_segment, recover
+from dengine_sm.log._embedded import FileLog, FileLogOptions, read_segment, recover
 from dengine_sm.log.contract import Batch, Committed
 
 SMALL = FileLogOptions(segment_bytes=4096)
@@ -224,7 +224,7 @@ async def test_a_file_that_was_begun_in_vain_loses_no_later_entry(tmp_path, monk
     log = await opened(tmp_path / "log")
     await append(b"before")
     with monkeypatch.context() as patch:
-        patch.setattr("dengine_sm.log._embedded.writer.sync_path", refuse)
+        patch.setattr("dengine_sm.log._embedded.segments.sync_path", refuse)
         with pytest.raises(StorageError):
             await log.begin_file()
     await append(b"after")
@@ -291,8 +291,8 @@ async def test_old_files_of_a_long_log_are_checked_later(tmp_path, monkeypatch, 
                     break
         return found
 
-    monkeypatch.setattr("dengine_sm.log._embedded.writer._CHECKED_BYTES", 5000)
-    monkeypatch.setattr("dengine_sm.log._embedded.writer._BLOCK_BYTES", 500)
+    monkeypatch.setattr("dengine_sm.log._embedded.recovery._CHECKED_BYTES", 5000)
+    monkeypatch.setattr("dengine_sm.log._embedded.segments._BLOCK_BYTES", 500)
     commands = [b"%100d" % number for number in range(200)]
     log = await opened(tmp_path / "log")
     for command in commands:

@@ -8,8 +8,8 @@ from pathlib import Path
 from importlinter import Contract, ContractCheck, output
 
 PACKAGE = Path(__file__).parents[2] / "dengine_sm"
-SHARED_FOLDERS = {"_embedded", "_application", "_log_store"}
-"""Backups and `connect` read the embedded log, and the command line loads parts of the kit."""
+SHARED_FOLDERS = {"_application", "_log_store"}
+"""The command line loads parts of the kit."""
 
 
 class _Listing(Contract):

@@ -33,7 +33,7 @@ from dengine_sm.files import (
     storage_errors,
     sync_path,
 )
-from dengine_sm.log._embedded.writer import _lost, create_log
+from dengine_sm.log._embedded import _lost, create_log
 from dengine_sm.node._formats import UPGRADING, Finding
 from dengine_sm.node._lifecycle import MachineSource
 

@@ -13,7 +13,7 @@ from dengine_sm._base.codec import decode_prefix
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DataLossError, StorageFormatError
 from dengine_sm.files import storage_errors
-from dengine_sm.log._embedded.writer import _lost
+from dengine_sm.log._embedded import _lost
 
 _SEGMENT = struct.Struct(">4sIQQ4xI")
 _SYNCED = struct.Struct(">4sIQQQQQ12xI")

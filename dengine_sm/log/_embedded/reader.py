@@ -1,4 +1,4 @@
-"""Reads the log `embedded` from outside the node that has it; `files.py` has the format."""
+"""Reads the log `embedded` from outside the node that has it; `segments.py` has the format."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DataLossError
 from dengine_sm.files import storage_errors
-from dengine_sm.log._embedded.writer import (
+from dengine_sm.log._embedded.segments import (
     _FRAME,
     _SYNCED,
     _frames,

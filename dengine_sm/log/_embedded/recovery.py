@@ -1,0 +1,148 @@
+"""Checks the files of the log `embedded`, and removes what a crash left of an append."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from bisect import bisect_right
+from collections.abc import Iterator
+from itertools import pairwise
+from pathlib import Path
+
+from dengine_sm._base.codec import decode_prefix
+from dengine_sm._base.platform import sync
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import (
+    StorageError,
+)
+from dengine_sm.files import storage_errors
+from dengine_sm.log._embedded.segments import (
+    _FRAME,
+    _HEADER,
+    _frames,
+    _lost,
+    _read_header,
+    _read_synced,
+    _Segment,
+    read_segment,
+    segment_paths,
+)
+
+_MAYBE_FRAME = re.compile(rb"(?=\0(?!\0{3}).{3}\0\0[\0-\4])", re.DOTALL)
+"""Where a frame may begin: with a size of less than 16 MiB, and `MAX_BATCH_COMMANDS` at most."""
+_CHECKED_BYTES = 256 << 20
+"""So much of the log's end is checked before a start, and the rest in the background."""
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+def recover(directory: Path) -> list[_Segment]:
+    """Check a log, and cut off what a crash left of an unfinished append.
+
+    Raises:
+        DataLossError: an entry that was acknowledged is damaged or missing; nothing was changed.
+    """
+    segments, unfinished_bytes = check_log(directory, _CHECKED_BYTES)
+    if unfinished_bytes:
+        newest = segments[-1]
+        logger.info("%s: cut off an unfinished append of %d bytes", newest.path, unfinished_bytes)
+        with storage_errors(newest.path, "cut"), open(newest.path, "rb+") as file:
+            file.truncate(newest.end)
+            sync(file.fileno())
+    return segments
+
+
+def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[_Segment], int]:
+    """Check every byte of a log, or its last files with at least so many; change nothing.
+
+    Returns:
+        Its files, and the size of what a crash left of an unfinished append.
+
+    Raises:
+        DataLossError: an entry that was acknowledged is damaged or missing.
+    """
+    paths = segment_paths(directory)
+    if not paths:
+        raise _lost(directory, "the commit log is missing")
+    segments = [_read_header(path) for path in paths]
+    checked = len(segments)
+    while checked and least_bytes > 0:
+        checked -= 1
+        _read_frames(segments[checked])
+        least_bytes -= segments[checked].end
+    for at, (segment, following) in enumerate(pairwise(segments)):
+        if at < checked:
+            segment.is_checked = False
+            segment.end, segment.next_index = segment.path.stat().st_size, following.first_index
+        else:
+            _check_end(segment, following.before)
+    newest = segments[-1]
+    synced_segment, synced_end = _read_synced(directory / "SYNCED")
+    if (synced_segment, synced_end) > (newest.first_index, newest.end):
+        raise _lost(
+            newest.path,
+            f"damaged at offset {newest.end}: acknowledged entries from index "
+            f"{newest.next_index} on cannot be read",
+        )
+    return segments, _unfinished_bytes(newest)
+
+
+def _read_frames(segment: _Segment) -> None:
+    for offset, count, payload in _frames(segment.path.read_bytes(), segment, _HEADER.size):
+        segment.note_frame(offset, offset + _FRAME.size + len(payload), count)
+        if count:
+            last = payload
+    if segment.next_index > segment.first_index:
+        time_ms, elapsed_ms, _ = decode_prefix(last)
+        segment.times = (time_ms, elapsed_ms)
+
+
+def _check_end(segment: _Segment, last: LogId) -> None:
+    if segment.last_id != last:
+        raise _lost(
+            segment.path,
+            f"damaged at offset {segment.end}: entries {segment.next_index} to {last.index} "
+            "cannot be read",
+        )
+
+
+def _check_skipped(segment: _Segment) -> None:
+    """Check a file that the start has not read; raise `DataLossError` for damage."""
+    found = _read_header(segment.path)
+    with storage_errors(segment.path, "read"):
+        _read_frames(found)
+    _check_end(found, segment.last_id)
+
+
+def _unfinished_bytes(segment: _Segment) -> int:
+    data = segment.path.read_bytes()
+    rest = len(data[segment.end :].rstrip(b"\0"))
+    # SYNCED may be old after a power failure: a later sound frame shows that this one was synced.
+    for place in _MAYBE_FRAME.finditer(data, segment.end + 1, segment.end + rest):
+        if next(_frames(data, segment, place.start()), None):
+            raise _lost(segment.path, f"damaged at offset {segment.end}, with entries after it")
+    return rest
+
+
+def read_sound(directory: Path, needed: int = 1) -> Iterator[EntryBlock]:
+    """Yield the entries of a log up to the first that is damaged or missing; for `recover`.
+
+    Args:
+        directory: of the log.
+        needed: files that end before this index are skipped, with their damage.
+    """
+    expected: LogId | None = None
+    paths = segment_paths(directory)
+    for path in paths[max(0, bisect_right(paths, directory / f"{needed:020}.log") - 1) :]:
+        try:
+            segment = _read_header(path)
+            if expected not in (None, segment.before):
+                return
+            expected = segment.before
+            for block in read_segment(segment, segment.first_index):
+                yield block
+                expected = block.last_id
+        except StorageError:
+            return

@@ -1,0 +1,308 @@
+"""The file format of the log `embedded`.
+
+    <first index>.log = header, frame*, zeros
+    header = "DSLG", version, salt, term, first index, [term, time, elapsed] before it, crc
+    frame  = payload size, entries, crc, payload: CBOR [time, elapsed, [command, ...]]
+           | payload size, 0, crc, a piece of a large command
+    SYNCED = first index of the newest file, end of its newest synced frame, crc
+
+A frame is written and synced before the next one, so a crash leaves at most one frame unfinished,
+after the end in SYNCED. Everything before that end was synced: if it is not there, it is lost, and
+the log refuses to open. Files are filled with zeros ahead of the frames, because a sync
+is faster when the file does not grow.
+
+A large command is written in pieces first. Frames of small commands may come between them, which
+then wait for one piece at most. The frame with its entry follows in the same file, and has the
+offsets of the pieces in place of the command. Pieces without an entry, as a crash may leave them,
+mean nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import struct
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+
+import attrs
+from zlib_ng.zlib_ng import crc32
+
+from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.platform import sync
+from dengine_sm.contract import LogId
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import (
+    CorruptionError,
+    DataLossError,
+    StorageFormatError,
+)
+from dengine_sm.files import make_directory, storage_errors, sync_path, write_at
+from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
+
+SEGMENT_BYTES = 32 << 20
+_VERSION = 3
+_HEADER = struct.Struct(">4sIIQQQQQI")
+_FRAME = struct.Struct(">III")
+_SYNCED = struct.Struct(">QQI")
+_PLACE_EVERY_BYTES = 1 << 16
+_BLOCK_BYTES = 1 << 20
+
+
+@attrs.define(eq=False)
+class _Segment:
+    """A file of the log, and what is known of its content."""
+
+    path: Path
+    salt: int
+    term: int
+    """Of all its entries."""
+    first_index: int
+    before: LogId
+    """Id of the entry before the first."""
+    times: tuple[int, int]
+    """Times of its last entry, at first those of the entry before it."""
+    end: int = _HEADER.size
+    """Offset after the last frame."""
+    next_index: int = 0
+    places: list[tuple[int, int]] = attrs.field(factory=list)
+    """Index and offset of a frame every 64 KiB."""
+    is_checked: bool = True
+    """If not, `end` and `next_index` come from its size and the next file's header."""
+
+    def note_frame(self, offset: int, end: int, count: int) -> None:
+        if not self.places or offset - self.places[-1][1] >= _PLACE_EVERY_BYTES:
+            self.places.append((self.next_index, offset))
+        self.end = end
+        self.next_index += count
+
+    def place_before(self, index: int) -> tuple[int, int]:
+        """Return first index and offset of a frame at or before the one that holds an index."""
+        at = bisect_right(self.places, (index, self.end)) - 1
+        return self.places[at] if at >= 0 else (self.first_index, _HEADER.size)
+
+    @property
+    def last_id(self) -> LogId:
+        if self.next_index == self.first_index:
+            return self.before
+        return LogId(self.term, self.next_index - 1)
+
+
+def create_log(
+    directory: Path, last: LogId, times: tuple[int, int], blocks: Iterable[EntryBlock] = ()
+) -> None:
+    """Replace the log in a directory by one that follows `last`, and has only these entries.
+
+    Later entries get a higher term, so that their ids differ from any that were lost.
+    """
+    with storage_errors(directory, "create the log"):
+        # One that exists may be a link or a mount point, or have others' files: it is not replaced.
+        is_there = os.path.lexists(directory)
+        aside = directory.with_name(f"{directory.name}-{secrets.token_hex(4)}.new")
+        make_directory(filled := directory if is_there else aside)
+        for path in segment_paths(filled):
+            path.unlink()
+        try:
+            last, times = _write_segments(filled, last, times, iter(blocks))
+        except BaseException:
+            for path in segment_paths(filled):
+                path.unlink()
+            raise
+        _create_file(filled / "SYNCED", _pack_synced(last.index + 1, _HEADER.size))
+        _create_segment(filled, last.term + 1, last, times)
+        if not is_there:
+            os.replace(aside, directory)
+            sync_path(directory.parent)
+
+
+def _write_segments(
+    directory: Path, last: LogId, times: tuple[int, int], blocks: Iterator[EntryBlock]
+) -> tuple[LogId, tuple[int, int]]:
+    """Write entries into new files; return the id and the times of the last one."""
+    block, most_bytes = next(blocks, None), SEGMENT_BYTES
+    while block:
+        segment = _create_segment(directory, block.term, last, times)
+        with open(segment.path, "ab") as file:
+            while block and block.term == segment.term and file.tell() < most_bytes:
+                for times, run in groupby(
+                    zip(block.times, block.payloads, strict=True), itemgetter(0)
+                ):
+                    commands = [command for _, command in run]
+                    payload, count = encode((*times, commands)), len(commands)
+                    crc = _checksum(payload, segment.salt, file.tell(), count)
+                    file.write(_FRAME.pack(len(payload), count, crc) + payload)
+                last, block = block.last_id, next(blocks, None)
+            file.flush()
+            sync(file.fileno())
+    return last, times
+
+
+def segment_paths(directory: Path) -> list[Path]:
+    """Return the files of a log, oldest first."""
+    return sorted(directory.glob("[0-9]" * 20 + ".log"))
+
+
+def first_id(directory: Path) -> LogId:
+    """Return the id of the entry before a log's first."""
+    return _read_header(segment_paths(directory)[0]).before
+
+
+def time_at(directory: Path, index: int) -> int:
+    """Return the time of an entry; if the log does not tell, that of the next one, or 0."""
+    paths = segment_paths(directory)
+    at = bisect_right(paths, directory / f"{index + 1:020}.log")
+    if not at:
+        raise PurgedError(f"the log begins after index {index}")
+    segment = _read_header(paths[at - 1])
+    if segment.before.index == index and segment.times[0]:
+        return segment.times[0]
+    blocks = read_segment(segment, max(index, segment.first_index))
+    return next((block.times[0][0] for block in blocks), 0)
+
+
+def is_unfinished(path: Path) -> bool:
+    """Tell whether a file is what a crash left of a new log that had no segment yet."""
+    if path.name == "SYNCED":
+        return path.read_bytes() == _pack_synced(1, _HEADER.size)
+    return path.name in ("SYNCED.tmp", f"{1:020}.tmp")
+
+
+def _create_segment(directory: Path, term: int, before: LogId, times: tuple[int, int]) -> _Segment:
+    first_index = before.index + 1
+    path = directory / f"{first_index:020}.log"
+    salt = secrets.randbits(32)
+    header = _HEADER.pack(b"DSLG", _VERSION, salt, term, first_index, before.term, *times, 0)[:-4]
+    _create_file(path, header + crc32(header).to_bytes(4, "big"))
+    return _Segment(path, salt, term, first_index, before, times, next_index=first_index)
+
+
+def _create_file(path: Path, content: bytes) -> None:
+    aside = path.with_suffix(".tmp")
+    fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    try:
+        write_at(fd, content, 0)
+        sync(fd)
+    finally:
+        os.close(fd)
+    os.replace(aside, path)
+    sync_path(path.parent)
+
+
+def read_segment(segment: _Segment, first_index: int) -> Iterator[EntryBlock]:
+    """Yield the entries of a file from an index on, in blocks of convenient size."""
+    with storage_errors(segment.path, "read"):
+        data = segment.path.read_bytes()
+    yield from _blocks(data, segment, first_index)
+
+
+def _blocks(data: bytes, segment: _Segment, first_index: int) -> Iterator[EntryBlock]:
+    index, offset = segment.place_before(first_index)
+    times: list[tuple[int, int]] = []
+    commands: list[bytes] = []
+    for at, count, payload in _frames(data, segment, offset):
+        skipped = max(0, first_index - index)
+        index += count
+        if skipped >= count:
+            continue
+        time_ms, elapsed_ms, frame = decode_prefix(payload)
+        if commands and (len(commands) + count > MAX_BATCH_COMMANDS or at - offset > _BLOCK_BYTES):
+            yield EntryBlock(first_index, segment.term, times, commands)
+            first_index += len(commands)
+            times, commands, offset = [], [], at
+        commands += [
+            one if type(one) is bytes else _join(data, segment, one) for one in frame[skipped:]
+        ]
+        times += [(time_ms, elapsed_ms)] * (count - skipped)
+    if commands:
+        yield EntryBlock(first_index, segment.term, times, commands)
+
+
+def _join(data: bytes, segment: _Segment, offsets: list[int]) -> bytes:
+    """Return a large command, whose pieces are at these offsets."""
+    pieces = [next(_frames(data, segment, offset), None) for offset in offsets]
+    if None in pieces:
+        raise CorruptionError(f"{segment.path}: a large command is damaged", path=segment.path)
+    return b"".join(piece[2] for piece in pieces if piece)
+
+
+def _frames(
+    data: bytes, segment: _Segment, offset: int, base: int = 0
+) -> Iterator[tuple[int, int, memoryview]]:
+    """Yield offset, entries and payload of each frame, up to the first that is not valid.
+
+    `base` is the offset in the file at which the data begins.
+    """
+    view = memoryview(data)
+    while (start := offset - base + _FRAME.size) < len(data):
+        size, count, crc = _FRAME.unpack_from(data, offset - base)
+        payload = view[start : start + size]
+        if not size or len(payload) < size:
+            return
+        if crc != _checksum(payload, segment.salt, offset, count):
+            return
+        yield offset, count, payload
+        offset += _FRAME.size + size
+
+
+def _checksum(payload: bytes | memoryview, salt: int, offset: int, count: int) -> int:
+    """Return a checksum that only this payload has, and only at this place of this file."""
+    return crc32(payload, crc32(b"%d %d %d" % (salt, offset, count)))
+
+
+def check_version(path: Path) -> None:
+    """Refuse a file of another version, whose header may have another size."""
+    with open(path, "rb") as file:
+        header = file.read(_HEADER.size)
+    version, crc = int.from_bytes(header[4:8], "big"), int.from_bytes(header[-4:], "big")
+    if header[:4] != b"DSLG" or version == _VERSION:
+        return
+    is_flipped = crc == crc32(b"DSLG" + _VERSION.to_bytes(4, "big") + header[8:-4])
+    if crc == crc32(header[:-4]) or (0 < version < 256 and not is_flipped):
+        raise StorageFormatError(
+            f"{path}: has log format version {version}, expected version {_VERSION}; use the "
+            "release that wrote it; nothing was changed",
+            path=path,
+        )
+
+
+def _read_header(path: Path) -> _Segment:
+    with storage_errors(path, "read"), open(path, "rb") as file:
+        header = file.read(_HEADER.size)
+    if len(header) < _HEADER.size or crc32(header[:-4]) != int.from_bytes(header[-4:], "big"):
+        raise _lost(path, "the header is damaged")
+    magic, version, salt, term, first, before, *times, _ = _HEADER.unpack(header)
+    if magic != b"DSLG" or version != _VERSION or path.stem != f"{first:020}":
+        raise _lost(path, f"expected a log file of version {_VERSION} from index {path.stem}")
+    last = LogId(before, first - 1)
+    return _Segment(path, salt, term, first, last, (times[0], times[1]), next_index=first)
+
+
+def _pack_synced(first_index: int, end: int) -> bytes:
+    return _SYNCED.pack(first_index, end, crc32(b"%d %d" % (first_index, end)))
+
+
+def _read_synced(path: Path) -> tuple[int, int]:
+    try:
+        data = path.read_bytes()
+    except FileNotFoundError:
+        raise _lost(path, "the file is missing") from None
+    return _unpack_synced(data, path)
+
+
+def _unpack_synced(data: bytes, path: Path) -> tuple[int, int]:
+    if len(data) == _SYNCED.size:
+        first_index, end, _ = _SYNCED.unpack(data)
+        if data == _pack_synced(first_index, end):
+            return first_index, end
+    raise _lost(path, "damaged")
+
+
+def _lost(path: Path, problem: str) -> DataLossError:
+    return DataLossError(
+        f"{path}: {problem}; nothing was changed. 'dengine-sm recover' shows what is left and how "
+        "to recover it",
+        path=path,
+    )
