@@ -109,11 +109,11 @@ _MOVES = {
     ("conformance.", "conformance._key_value."): "key_value>workload key_value_model>model",
     ("conformance.", "conformance._scale."): "growth>large_states sizes>size_checks",
     ("conformance._stores.", "conformance._log_store."): (
-        "installed records rest subject suite trial"
+        "installed records rest>blobs subject suite trial"
     ),
     ("conformance.checks.", "conformance._checks."): "apply crash determinism read snapshot start",
     ("conformance.stores.", "conformance._log_store."): (
-        "installed neighbours>isolation records rest size subject suite trial waiting"
+        "installed neighbours>isolation records rest>blobs size subject suite trial waiting"
     ),
     ("etcd.", "_admin."): "bolt",
     ("etcd.", "etcd."): (

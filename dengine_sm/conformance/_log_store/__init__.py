@@ -1,8 +1,14 @@
 """The kit for the stores of shared logs, which tests the clauses of `dengine_sm.log.store`.
 
-suite.py      LogStoreTests, the class to inherit from; `installed.py` applies it to a plugin
-subject.py    the store under test, and the secrets among its options
-trial.py      what a check works with: scratch logs, and connections to them
-records.py    the checks of STORE-1 to STORE-6; `rest.py` has STORE-7 to 9, and NODES
-waiting.py    STORE-10; `isolation.py` has STORE-11, and `size.py` SIZE
+suite.py        LogStoreTests, the class to inherit from
+installed.py    that class, applied to an installed plugin
+subject.py      the store under test, and the secrets among its options
+trial.py        one run of a check, with its scratch logs and the connections to them
+records.py      STORE-1 to STORE-6
+blobs.py        STORE-7
+membership.py   STORE-8 and STORE-9
+waiting.py      STORE-10
+isolation.py    STORE-11
+size.py         SIZE
+nodes.py        NODES
 """

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from dengine_sm.conformance._log_store.blobs import chunks_of
 from dengine_sm.conformance._log_store.records import Written, compare_records
-from dengine_sm.conformance._log_store.rest import chunks_of
 from dengine_sm.conformance._log_store.trial import (
     Connection,
     StoreTrial,

@@ -6,13 +6,13 @@ import time
 from collections.abc import AsyncIterator
 from functools import partial
 
+from dengine_sm.conformance._log_store.blobs import chunks_of, digest
 from dengine_sm.conformance._log_store.records import (
     Written,
     compare_records,
     is_trimmed,
     write_record,
 )
-from dengine_sm.conformance._log_store.rest import chunks_of, digest
 from dengine_sm.conformance._log_store.trial import (
     Connection,
     StoreTrial,

@@ -12,7 +12,15 @@ import pytest
 from dengine_sm.conformance._harness.findings import failure_text
 from dengine_sm.conformance._harness.reproducing import reproduce, seed_of
 from dengine_sm.conformance._harness.skips import partly_tested
-from dengine_sm.conformance._log_store import isolation, records, rest, size, waiting
+from dengine_sm.conformance._log_store import (
+    blobs,
+    isolation,
+    membership,
+    nodes,
+    records,
+    size,
+    waiting,
+)
 from dengine_sm.conformance._log_store.subject import StoreSubject, shown_options
 from dengine_sm.conformance._log_store.trial import StoreTrial
 from dengine_sm.log.store import LogStore
@@ -24,13 +32,13 @@ CHECKS: Mapping[str, Callable[[StoreTrial], Awaitable[None]]] = {
     "STORE-4": records.tail,
     "STORE-5": records.places,
     "STORE-6": records.trimming,
-    "STORE-7": rest.snapshots,
-    "STORE-8": rest.identity,
-    "STORE-9": rest.members,
+    "STORE-7": blobs.snapshots,
+    "STORE-8": membership.identity,
+    "STORE-9": membership.members,
     "STORE-10": waiting.waiting,
     "STORE-11": isolation.neighbours,
     "SIZE": size.size,
-    "NODES": rest.nodes,
+    "NODES": nodes.nodes,
 }
 
 

@@ -1,0 +1,124 @@
+"""The check of STORE-7: the blobs that hold snapshots, and their manifest."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Any
+
+from dengine_sm.conformance._log_store.trial import (
+    Connection,
+    StoreTrial,
+    Violation,
+    expect,
+    own,
+    require,
+    together,
+)
+from dengine_sm.errors import DEngineError
+
+
+class _UploadError(Exception):
+    """The source of a blob fails."""
+
+
+async def chunks_of(chunks: Sequence[bytes], *, fails: bool = False) -> AsyncIterator[bytes]:
+    """Yield the chunks of a blob, and let other tasks run between them."""
+    for chunk in chunks:
+        yield chunk
+        await asyncio.sleep(0)
+    if fails:
+        raise _UploadError
+
+
+def digest(data: bytes | None) -> str:
+    """Describe what `read_blob` has returned."""
+    if data is None:
+        return "PurgedError"
+    return f"{len(data)} bytes, sha256 {hashlib.sha256(data).hexdigest()[:16]}"
+
+
+async def snapshots(trial: StoreTrial) -> None:
+    """STORE-7: concurrent, unfinished and trimmed blobs; races for the manifest."""
+    connections = await trial.new_log(4)
+    await _manifest(trial, connections)
+    await _blobs(trial, connections)
+    expect("records after blobs and swaps", [], own(await connections[0].read_all()))
+
+
+async def _blobs(trial: StoreTrial, connections: Sequence[Connection]) -> None:
+    reader, first, second, third = connections
+
+    async def write(writer: Connection, *sizes: int) -> tuple[Any, bytes]:
+        chunks = [trial.random.randbytes(size) for size in sizes]
+        return await writer.write_blob(partial(chunks_of, chunks)), b"".join(chunks)
+
+    async def compare(what: str, reference: Any, data: bytes | None) -> None:
+        expect(what, digest(data), digest(await reader.read_blob(reference)))
+
+    largest, many = first.store.max_record_bytes // 2, [1000] * 12 * trial.scale
+    old = await together([write(first, 1), write(second, *many), write(third, *many)])
+    old.append(await write(first, 10, int(min(largest, first.store.max_bytes / 8)), 1))
+    with suppress(_UploadError):
+        await second.write_blob(partial(chunks_of, [b"never", b"finished"], fails=True))
+        raise Violation("write_blob whose chunks raise", "their error", "a reference")
+    async with aclosing(reader.store.read_blob(old[1][0])) as unfinished:
+        await anext(unfinished, None)
+    for blob in old:
+        await compare("a blob, read by another node", *blob)
+    kept = [await write(second, 500, 500, 500)]
+    kept += await together([write(first, *many), write(third, *many)])
+    # As a node does: the manifest is always newer than the oldest blob that is kept.
+    await first.call("swap_manifest", b"kept", (await first.call("read_manifest"))[1])
+    for reference in kept[0][0], kept[0][0], old[0][0]:
+        await first.call("trim_blobs", reference)
+    expect("the manifest after trim_blobs", b"kept", (await reader.call("read_manifest"))[0])
+    for blob in kept:
+        await compare("a blob that trim_blobs must keep", *blob)
+    for reference, _ in old:
+        await compare("a blob that was written before the one to keep", reference, None)
+
+    newer: list[tuple[Any, bytes]] = []
+
+    async def overtaken() -> AsyncIterator[bytes]:
+        yield b"before "
+        newer.append(await write(second, 100))
+        await second.call("trim_blobs", newer[-1][0])
+        yield b"after"
+
+    observed = None
+    with suppress(DEngineError):
+        observed = await reader.read_blob(await first.write_blob(overtaken))
+    holds = observed in (None, b"before after")
+    require("a blob that was trimmed while written", holds, "all of it or PurgedError", observed)
+    for blob in newer[-1:]:
+        await compare("a blob that overtook another", *blob)
+
+
+async def _manifest(trial: StoreTrial, connections: Sequence[Connection]) -> None:
+    first, second, *_ = connections
+    versions = [(await first.call("read_manifest"))[1]]
+
+    async def swap(connection: Connection, data: bytes, version: int) -> tuple[bytes, int]:
+        await connection.call("swap_manifest", data, version)
+        return (*await connection.call("read_manifest"),)
+
+    for turn in range(6 * trial.scale):
+        values = [b"\0\xff %d %s" % (turn, one.label.encode()) for one in connections]
+        outcomes = await together(
+            swap(one, value, versions[-1]) for one, value in zip(connections, values, strict=True)
+        )
+        expect("the manifest after a race for one version", outcomes[:1] * len(values), outcomes)
+        data, version = outcomes[0]
+        require("the manifest after a race", data in values, f"one of {values}", data)
+        await first.call("swap_manifest", data, version)
+        current = await second.call("read_manifest")
+        for one in version, current[1]:
+            require("version after a swap", one not in versions, f"none of {versions}", one)
+            versions.append(one)
+        for stale in versions[0], version, versions[-1] + 1000:
+            observed = await swap(second, b"stale", stale)
+            expect("the manifest after a swap with another version", (*current,), observed)

@@ -1,0 +1,98 @@
+"""The checks of STORE-8 and STORE-9: the identity of a log, and the nodes that use it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from dengine_sm.conformance._log_store.trial import (
+    Connection,
+    StoreTrial,
+    Violation,
+    expect,
+    own,
+    require,
+    together,
+    until,
+)
+from dengine_sm.errors import CommitLogError, DataLossError, DEngineError
+from dengine_sm.log.store import Identity, Member
+
+_NODE_NAMES = ("Host.example:/var/d ü/0", "host.example:/var/d ü/0", "host.example:/var/d ü/0 '%*>")
+"""In order; they differ only by case, or by characters that patterns and queries use."""
+
+
+async def identity(trial: StoreTrial) -> None:
+    """STORE-8: nodes that make a log at once, reopening, and a log that is missing."""
+    first, *others = await trial.new_log(4)
+    known = first.identity
+    holds = isinstance(known, Identity) and isinstance(known.text, str) and bool(known.text)
+    require("what open returns", holds, "an Identity with a text", known)
+    holds = isinstance(known.created_s, int) and 10**9 < known.created_s < 10**10
+    require("created_s", holds, "Unix seconds", known.created_s)
+    for one in others:
+        expect("identity for nodes that make a log at once", known, one.identity)
+    await first.append(b"data")
+    await first.read_all()
+    waiting = asyncio.create_task(first.store.read(first.place))
+    await asyncio.sleep(0.01)
+    await together(one.close() for one in (first, *others))
+    await asyncio.wait([waiting], timeout=trial.timeout_s)
+    require("a read during close", not waiting.cancel(), "that it ends", "it still waits")
+    if not waiting.cancelled() and not isinstance(error := waiting.exception(), DEngineError):
+        expect("error of a read during close, if no DEngineError", None, error)
+    for text in known.text, "":
+        await first.close()
+        expect(f"identity from open({text!r})", known, (await first.open(text)).identity)
+        expect("records after reopening", [b"data"], [r.data for r in own(await first.read_all())])
+    missing = trial.connection(trial.new_name())
+    for _ in range(2):
+        with suppress(CommitLogError, DataLossError, TimeoutError):
+            async with asyncio.timeout(min(trial.refusal_s, trial.timeout_s / 2)):
+                await missing.open(known.text)
+            raise Violation("open of a missing log with an identity", "CommitLogError", "no error")
+        await missing.close()
+    other = (await missing.open()).identity
+    require("identity of another log", other.text != known.text, "another text", other)
+
+
+async def members(trial: StoreTrial) -> None:
+    """STORE-9: nodes announce themselves, change, and go silent."""
+    connections = await trial.new_log(3)
+
+    def member(number: int, turn: int) -> Member:
+        address = f"[::1]:{9000 + turn}" if number else ""
+        return Member(
+            _NODE_NAMES[number],
+            address,
+            connections[number].place.position,
+            10**10 * (turn + 1),
+        )
+
+    async def agree(active: Sequence[Connection], turn: int) -> bool:
+        await together(one.read(one.place) for one in active)  # a node reads all the time
+        expected = [member(number, turn) for number in range(len(active))]
+        await together(one.call("announce", expected[n]) for n, one in enumerate(active))
+        for seen in await together(one.call("members") for one in active):
+            if sorted(one[:3] for one in seen) != [one[:3] for one in expected]:
+                await asyncio.sleep(0.05)
+                return False
+            least = expected[0].elapsed_ms
+            for one in seen:
+                holds = one.elapsed_ms == 0 or least <= one.elapsed_ms < least + 600_000
+                require("elapsed_ms", holds, f"0, or {least} plus the time since", one.elapsed_ms)
+        return True
+
+    for turn in range(2):
+        await connections[0].append(b"moves the positions")
+        what = "each node once in members, as it was last announced"
+        await until(trial, what, partial(agree, connections, turn))
+    json.dumps(dict(await connections[0].call("describe")), allow_nan=False)
+    if trial.scale > 1:
+        await connections[-1].close()
+        await until(trial, "members without a silent node", partial(agree, connections[:-1], 2))
+    else:
+        trial.not_tested("that a silent node expires", "use the profile standard")
