@@ -24,7 +24,7 @@ from dengine_sm._base.codec import decode_any, encode
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import Changes, OwnRows, calls, effects
 from dengine_sm.conformance._application.rerun import Batch, Change, Rerun, words_of
-from dengine_sm.conformance._faults.nondeterminism import Tripwire
+from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.contract import ApplyResult, Entry, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
@@ -123,7 +123,11 @@ def _record_effects(
 ) -> list[Batch]:
     """Apply entries, and run the calls of each accepted effect on the state before it."""
     stored, batches = {**first_rows}, []
-    state, rerun, tripwire = Patched(OwnRows(), stored), Rerun(machine), Tripwire(Path(os.devnull))
+    state, rerun, tripwire = (
+        Patched(OwnRows(), stored),
+        Rerun(machine),
+        NondeterminismDetector(Path(os.devnull)),
+    )
     for entry in log:
         written = Changes()
         applying = effects.Applying(state, progress, written)

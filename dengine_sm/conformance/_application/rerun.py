@@ -32,7 +32,7 @@ from dengine_sm.application._internal import (
     notes_of,
 )
 from dengine_sm.application.failures import ConversionFailed, SchemaError
-from dengine_sm.conformance._faults.nondeterminism import Tripwire
+from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.findings import differ
 from dengine_sm.contract import Entry
 from dengine_sm.storage._overlay import Overlay, Patched
@@ -99,7 +99,9 @@ class Rerun:
             answer = (evaluation.run_once if call.once else evaluation.run_call)(call, seed)
         return evaluation.rows.changes, words_of(answer)
 
-    def record(self, state: Rows, index: int, effect: Effect, tripwire: Tripwire) -> Batch:
+    def record(
+        self, state: Rows, index: int, effect: Effect, detector: NondeterminismDetector
+    ) -> Batch:
         """Return the batch of an effect, given the state before it.
 
         A step is compared later only if it gives the logged rows, does the same twice, and uses no
@@ -122,10 +124,10 @@ class Rerun:
             for command in dict.fromkeys([b"", call]):
                 changed, result = self._step(rows, batch, at, command)
                 if command or any(key >= _FIELDS for key in changed):
-                    tripwire.found.clear()
-                    with tripwire:
+                    detector.found.clear()
+                    with detector:
                         again = self._step(rows, batch, at, command)
-                    is_pure = all(what.startswith("math.") for what in tripwire.found)
+                    is_pure = all(what.startswith("math.") for what in detector.found)
                     is_known = is_pure and again == (changed, result)
                     is_known &= not result.startswith("is refused")
                     steps.append([at, command, changed, result if is_known else None])

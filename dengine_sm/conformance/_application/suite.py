@@ -26,7 +26,7 @@ from dengine_sm.conformance._application.history import changes
 from dengine_sm.conformance._application.sequences import Search
 from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
-from dengine_sm.conformance._faults.nondeterminism import Tripwire
+from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.effect_log import Reference
 from dengine_sm.conformance._harness.findings import differ
@@ -110,7 +110,7 @@ class MachineTests(Fixtures):
         if not earlier:
             not_bound("there is one version")
 
-        tripwire = Tripwire(trial.directory())
+        detector = NondeterminismDetector(trial.directory())
 
         def run(case: Case) -> None:
             before = case.open()
@@ -122,7 +122,7 @@ class MachineTests(Fixtures):
                 with closing(Reference(after, trial.directory())) as reference:
                     reference.evaluate(attrs.evolve(case.log[-1], data=b""))
                 after.state()
-            _expect_pure_converters(case, before.machine.machine, newest, tripwire)
+            _expect_pure_converters(case, before.machine.machine, newest, detector)
 
         for old in earlier:
             of_old = copy.copy(trial)  # shares the findings
@@ -145,7 +145,7 @@ class MachineTests(Fixtures):
 
 
 def _expect_pure_converters(
-    case: Case, old: Machine, newest: type[Machine], tripwire: Tripwire
+    case: Case, old: Machine, newest: type[Machine], detector: NondeterminismDetector
 ) -> None:
     """Convert each value of a dict twice: until it is stored, every read converts it anew."""
     expected = "a result that depends on the argument alone"
@@ -153,10 +153,10 @@ def _expect_pure_converters(
         values = [*getattr(old, name).values()] if field.has_keys else []
         for version, cls in newest.versions.items():
             if version > old.version and (convert := cls.converters.get(name)):
-                tripwire.found.clear()
-                with tripwire:
+                detector.found.clear()
+                with detector:
                     pairs = [(convert(value), convert(value)) for value in values]
-                for what, place in tripwire.found.items():
+                for what, place in detector.found.items():
                     case.expect(f"{convert.__qualname__}()", expected, f"{place} uses {what}")
                 for one, other in pairs:
                     if differ(one, other):

@@ -35,7 +35,7 @@ class DeterminismChecks:
 
     @check("DET-2")
     def test_det_2_applying_looks_at_the_log_alone(self, trial: Trial) -> None:
-        """Apply with tripwires on clocks, randomness, environment, files and network."""
+        """Apply a log, and detect any use of clocks, randomness, environment, files or network."""
         with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
             process = trial.spawn(apply_watched, trial.directory(), case.chunks)
             for what, place in process:

@@ -82,7 +82,7 @@ _FILE_EVENTS = ("open", "os.listdir", "os.scandir")
 _OTHER_EVENTS = ("socket.", "subprocess.")
 
 
-class Tripwire:
+class NondeterminismDetector:
     """Writes down what a machine looks at, besides its own directory.
 
     Args:
@@ -186,8 +186,8 @@ def apply_watched(
 ) -> Iterator[tuple[str, str]]:
     """Apply a log; yield each thing that the machine looked at, and the line that did."""
     driver = subject.open(directory)
-    tripwire = Tripwire(directory)
+    detector = NondeterminismDetector(directory)
     for chunk in chunks:
-        with tripwire:
+        with detector:
             driver.apply(chunk)
-    yield from tripwire.found.items()
+    yield from detector.found.items()

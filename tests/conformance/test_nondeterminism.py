@@ -9,7 +9,7 @@ from pathlib import Path
 from support.nodes import JournalEngine
 
 from dengine_sm import Entry
-from dengine_sm.conformance._faults.nondeterminism import Tripwire
+from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.kv import KeyValueStateMachine
 
 
@@ -22,12 +22,12 @@ class DatingEngine(JournalEngine):
 def test_a_storage_engine_may_look_at_the_clock(tmp_path: Path) -> None:
     machine = KeyValueStateMachine(tmp_path, DatingEngine(tmp_path))
     machine.start()
-    tripwire = Tripwire(tmp_path)
+    detector = NondeterminismDetector(tmp_path)
 
-    with tripwire:
+    with detector:
         asyncio.run(machine.apply_chunk([Entry(1, 1, 0, 0, b"")]))
 
-    assert tripwire.found == {}
+    assert detector.found == {}
     machine.stop()
 
 
@@ -35,9 +35,9 @@ def test_a_lazy_import_is_no_look_at_files(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "imported_late.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr("sys.meta_path", [PathFinder])  # without pytest's, as in the kit's process
-    tripwire = Tripwire(tmp_path / "state")
+    detector = NondeterminismDetector(tmp_path / "state")
 
-    with tripwire:
+    with detector:
         __import__("imported_late")
 
-    assert tripwire.found == {}
+    assert detector.found == {}
