@@ -47,6 +47,8 @@ def test_an_entry_without_its_data_is_refused(arguments):
 def test_the_lint_finds_private_members_of_other_packages(tmp_path):
     (package := tmp_path / "p").mkdir()
     (package / "a.py").write_text("class A:\n    def _hidden(self): self._hidden()")
-    (package / "b.py").write_text("from p.a import A, _x\nfrom p.a._y.inner import z\nA()._hidden()")
+    (package / "b.py").write_text(
+        "from p.a import A, _x\nfrom p.a._y.inner import z\nA()._hidden()"
+    )
 
     assert sorted(private_uses(package)) == ["p/b.py:1: _x", "p/b.py:2: _y", "p/b.py:3: _hidden"]

@@ -1,11 +1,13 @@
-"""Compares an object's methods with those of a protocol, without calling any."""
+"""Compares an object's members with those of a protocol, without calling any method."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any
+from functools import cache
+from typing import Any, TypeVar, cast
 
+T = TypeVar("T")
 Method = Callable[..., Any]
 
 
@@ -17,6 +19,22 @@ def methods_of(*protocols: type) -> dict[str, Method]:
         for name, method in vars(protocol).items()
         if inspect.isfunction(method) and not name.startswith("_")
     }
+
+
+def offered(owner: object, protocol: Callable[..., T]) -> T | None:
+    """Return `owner` if it has every member that an optional protocol declares, and else None.
+
+    Unlike `isinstance`, this finds members that a wrapper forwards with `__getattr__`, on every
+    version of Python. A member that is None counts as missing.
+    """
+    has_all = all(getattr(owner, name, None) is not None for name in _members_of(protocol))
+    return cast("T", owner) if has_all else None
+
+
+@cache
+def _members_of(protocol: Any) -> list[str]:
+    names = [*vars(protocol), *inspect.get_annotations(protocol)]
+    return [name for name in names if not name.startswith("_")]
 
 
 def attribute(owner: object, name: str) -> Any:

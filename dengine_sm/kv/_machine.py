@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import attrs
 
 from dengine_sm._base.codec import decode
+from dengine_sm._base.signatures import offered
 from dengine_sm.contract import (
     OLDEST_CONTRACT_VERSION,
     ApplyResult,
@@ -53,6 +54,7 @@ from dengine_sm.kv._state import (
 from dengine_sm.plugins import Backend
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._machine import MachineOnEngine, Storage
+from dengine_sm.storage._optional import SupportsWriteInSteps
 from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, Rows, read_rows
 from dengine_sm.storage._store import refuse
 from dengine_sm.storage.engine import Engine, ExternalEngine, View
@@ -251,7 +253,8 @@ class KeyValueStateMachine(MachineOnEngine):
         self._has_expired_keys |= has_expired_keys
         try:
             if is_long:
-                write = getattr(self._engine, "write_in_steps", self._engine.write)
+                stepwise = offered(self._engine, SupportsWriteInSteps)
+                write = self._engine.write if stepwise is None else stepwise.write_in_steps
                 await asyncio.to_thread(write, execution.rows)
             else:
                 self._engine.write(execution.rows)

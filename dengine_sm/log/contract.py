@@ -1,7 +1,8 @@
 """What a node needs of a commit log. Logs are plugins, like state machines.
 
-A log orders commands and makes them durable. It may be files of this machine (`log/files.py`), or
-shared by several nodes, which all follow it.
+A log orders commands and makes them durable. It may be files of this machine (`log/_embedded/`),
+or shared by several nodes, which all follow it. The `Supports...` protocols are optional: a log
+offers one by having its members, and need not inherit from it.
 """
 
 from __future__ import annotations
@@ -107,11 +108,7 @@ class PurgedError(DEngineError):
 
 
 class CommitLog(Protocol):
-    """An ordered, durable sequence of committed entries; all calls come from one event loop.
-
-    A log that stores the built-in format has the attribute `segment_directory: Path`. If that is
-    `log/` in the data directory, the node migrates earlier formats and refuses foreign files there.
-    """
+    """An ordered, durable sequence of committed entries; all calls come from one event loop."""
 
     @property
     def is_shared(self) -> bool:
@@ -189,16 +186,7 @@ class CommitLog(Protocol):
 
 
 class SharedCommitLog(CommitLog, Protocol):
-    """A commit log that several nodes follow and append to.
-
-    It may have an attribute `outage: str`: why its servers have been out of reach for some seconds,
-    and empty otherwise. The node polls it on the event loop, so it must not block. While it is set,
-    the node reports that it is cut off, and ends watches. Without it, a node is never cut off.
-
-    A log that polls may add `def hurry(self) -> None`, which is called when the node begins to
-    wait for an entry of another node. If it has `def compare_snapshots(self, format: str) -> None`,
-    the node calls that before `follow`, for a machine that declares `has_reproducible_snapshots`.
-    """
+    """A commit log that several nodes follow and append to."""
 
     @property
     def node_name(self) -> str:
@@ -247,3 +235,49 @@ class SharedCommitLog(CommitLog, Protocol):
     async def describe(self) -> Mapping[str, Any]:
         """Return what is known of servers, replicas and nodes, as JSON values."""
         ...
+
+
+class SupportsSegments(Protocol):
+    """A log that stores the built-in format."""
+
+    segment_directory: Path
+    """If this is `log/` in the data directory, the node migrates earlier formats there, and refuses
+    foreign files.
+    """
+
+
+class SupportsOutage(Protocol):
+    """A shared log that notices when it is cut off. Without it, a node is never cut off."""
+
+    @property
+    def outage(self) -> str:
+        """Why the servers have been out of reach for some seconds, and empty otherwise.
+
+        The node polls it on the event loop, so it must not block. While it is set, the node reports
+        that it is cut off, and ends watches.
+        """
+
+
+class SupportsClusterId(Protocol):
+    """A shared log that provides `Node.cluster_id`. Without it, the id is 1."""
+
+    @property
+    def cluster_id(self) -> int:
+        """In `[1, 2**63)`, and equal on all nodes; known once the log is open."""
+
+
+class SupportsHurry(Protocol):
+    """A shared log, or a `LogStore`, that polls its servers."""
+
+    def hurry(self) -> None:
+        """Poll soon: the node has begun to wait for an entry of another node."""
+
+
+class SupportsComparison(Protocol):
+    """A shared log that compares the snapshots of custom state machines between its nodes."""
+
+    def compare_snapshots(self, format: str) -> None:
+        """Note that equal states give identical snapshots in this format.
+
+        The node calls it before `follow`, for a machine that declares `has_reproducible_snapshots`.
+        """

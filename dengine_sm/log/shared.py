@@ -22,6 +22,7 @@ from typing import Any
 
 from dengine_sm._base.clock import LogClock
 from dengine_sm._base.retries import sleep
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import (
@@ -36,7 +37,7 @@ from dengine_sm.log._local_metadata import Known
 from dengine_sm.log._records import Counting, Position, pack_commands, pack_mark, pack_state
 from dengine_sm.log._retry import PAUSE_S, InDoubtError, Outage, Patience
 from dengine_sm.log._snapshot_manifest import Published, SnapshotBoard
-from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark
+from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark, SupportsHurry
 from dengine_sm.log.store import (
     Identity,
     LogStore,
@@ -368,8 +369,8 @@ class SharedLog:
 
     def hurry(self) -> None:
         """Tell the store that this node waits for an entry of another."""
-        if self._is_open and (hurry := getattr(self.store, "hurry", None)):
-            hurry()
+        if self._is_open and (store := offered(self.store, SupportsHurry)) is not None:
+            store.hurry()
 
     def _starts(self) -> list[Position]:
         """Return from where entries can be counted, the newest first."""

@@ -34,6 +34,7 @@ __all__ = [
     "Record",
     "StoreFullError",
     "StoreUnavailableError",
+    "SupportsGroupTrim",
 ]
 
 
@@ -103,9 +104,7 @@ class LogStore(Protocol):
     `append` and one `read` at a time. Each may raise `StoreUnavailableError`, and is then repeated.
     Any other `DEngineError` is final, and from `append` it means that this call stored nothing.
 
-    A store that polls may add `def hurry(self) -> None`, which is called when the node begins to
-    wait for a record of another node. If `trim` deletes only whole groups of records, the attribute
-    `trim_records` has their size, so that `dengine-sm purge` can fill the last one.
+    A store may also offer `SupportsGroupTrim` and `dengine_sm.log.contract.SupportsHurry`.
     """
 
     @property
@@ -217,3 +216,11 @@ class LogStore(Protocol):
     async def describe(self) -> Mapping[str, Any]:
         """Return JSON values for the node's status, such as `size_bytes`; no secret."""
         ...
+
+
+class SupportsGroupTrim(Protocol):
+    """A store whose `trim` deletes only whole groups of records. Optional."""
+
+    @property
+    def trim_records(self) -> int:
+        """The size of a group, so that `dengine-sm purge` can fill the last one."""

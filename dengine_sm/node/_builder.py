@@ -24,6 +24,7 @@ from dengine_sm.contract import (
 )
 from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
 from dengine_sm.log.contract import CommitLog
+from dengine_sm.node._capabilities import engine_of
 from dengine_sm.node._lifecycle import MachineSource, format_of
 from dengine_sm.node._node import Node
 from dengine_sm.node._preflight import check_instance, check_log, check_machine
@@ -150,7 +151,7 @@ class NodeBuilder:
             logger.warning("state_machine.options.history_bytes has no effect on a Machine")
 
         def create(directory: Path) -> StateMachine:
-            engine = getattr(backend.create(directory, options), "storage_engine", None)
+            engine = engine_of(backend.create(directory, options))
             if engine is None or backend.on_engine is not None:
                 raise ConfigError(
                     f"the backend {storage!r} has no storage engine that could hold {name}; "

@@ -9,7 +9,7 @@ from typing import Any, NoReturn, Protocol
 
 import attrs
 
-from dengine_sm._base.signatures import attribute, methods_of, mismatches
+from dengine_sm._base.signatures import attribute, methods_of, mismatches, offered
 from dengine_sm.contract import (
     EvaluationHost,
     Evaluator,
@@ -18,6 +18,7 @@ from dengine_sm.contract import (
     SupportsAnswerLimit,
     SupportsDeadlines,
     SupportsDestroy,
+    SupportsEngine,
     SupportsEvaluation,
     SupportsGetMany,
     SupportsOperations,
@@ -66,6 +67,16 @@ class _SupportsLogHooks(Protocol):
 
     def upgrade_commands(self, commands: list[bytes]) -> list[bytes]: ...
     def renewals_during(self, chunk: EntryBlock) -> Renewals | None: ...
+
+
+class SupportsReadSets(Protocol):
+    """A `SupportsOperations` that records what a query reads, so that a watch can skip reruns."""
+
+    def run_query(self, call: Any, args: Any, kwargs: Any, read: dict[Any, Any]) -> Any:
+        """Run a query, and record in `read` what it has read."""
+
+    def has_changed(self, read: dict[Any, Any]) -> bool:
+        """Tell whether anything that was recorded has changed since."""
 
 
 class _ScansWithoutMaxBytes(Protocol):
@@ -167,6 +178,12 @@ class Capabilities:
             repeats_settings=attribute(machine, "repeats_settings") is not False,
         )
         return cls(**found)
+
+
+def engine_of(machine: object) -> Any:
+    """Return a machine's storage engine; None without `SupportsEngine`."""
+    owner = offered(machine, SupportsEngine)
+    return None if owner is None else owner.storage_engine
 
 
 def is_reproducible(machine: object) -> bool:

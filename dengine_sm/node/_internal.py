@@ -7,8 +7,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dengine_sm._base.signatures import offered
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import ApplyResult, ReadConsistency
+from dengine_sm.log._optional import SupportsLocalFiles
 from dengine_sm.node._node import Node
 from dengine_sm.node._shared_rows import SharedRows as SharedRows
 from dengine_sm.node._shared_rows import open_shared_rows as open_shared_rows
@@ -20,8 +22,9 @@ T = TypeVar("T")
 def share(node: Node, processes: object) -> None:
     """Tell the evaluator, before the start, of the processes that call the node."""
     node._processes = processes
-    if hasattr(node._log, "may_block"):  # only a public server has other work for the event loop
-        node._log.may_block = not node.config.server.enabled
+    if (log := offered(node._log, SupportsLocalFiles)) is not None:
+        # Only a public server has other work for the event loop.
+        log.may_block = not node.config.server.enabled
 
 
 def machine_of(node: Node) -> Any:

@@ -16,6 +16,7 @@ import attrs
 
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._identity import create_identity, identity_of, states_under
 from dengine_sm.contract import (
@@ -39,13 +40,15 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import is_full_disk, remove_directory
-from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.log._optional import SupportsConversion
+from dengine_sm.log.contract import CommitLog, SharedCommitLog, SupportsSegments
 from dengine_sm.node import _formats as formats
-from dengine_sm.node._capabilities import Capabilities, Renewals
+from dengine_sm.node._capabilities import Capabilities, Renewals, engine_of
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage._checks import unseal
+from dengine_sm.storage._optional import SupportsSize
 from dengine_sm.storage._store import directory_bytes
 
 _ANSWERS_BYTES = 64 << 20
@@ -187,8 +190,8 @@ class MachineManager:
         """Held while a new state is filled from a snapshot: beginning one discards any other."""
         self._backlog: _Backlog | None = None
         self._defragmenting: asyncio.Task[None] | None = None
-        if use_machine := getattr(log, "use_machine", None):
-            use_machine(source)  # a shared log converts an earlier release's entries with it
+        if (converting := offered(log, SupportsConversion)) is not None:
+            converting.use_machine(source)
 
     @property
     def is_rebuilding(self) -> bool:
@@ -220,8 +223,8 @@ class MachineManager:
 
     async def open_directory(self, require_data: bool, now_ms: int) -> None:
         """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
-        path, log = self._directory.path, self._log
-        is_embedded = getattr(log, "segment_directory", None) == self._directory.log
+        path, log = self._directory.path, offered(self._log, SupportsSegments)
+        is_embedded = log is not None and log.segment_directory == self._directory.log
         # These checks precede the lock, which creates a file: a refused directory stays unchanged.
         if is_old := formats.is_first_release(path):
             adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
@@ -384,8 +387,8 @@ class MachineManager:
 
     def state_bytes(self) -> int | None:
         """Return the size of the state in use; None if the node cannot see where it is stored."""
-        engine, source = getattr(self.machine, "storage_engine", None), self._source
-        if isinstance(size_bytes := getattr(engine, "size_bytes", None), int):
+        engine, source = offered(engine_of(self.machine), SupportsSize), self._source
+        if engine is not None and isinstance(size_bytes := engine.size_bytes, int):
             return size_bytes
         if source.survives is Survives.NOTHING or source.is_one_instance or source.destroys:
             return None

@@ -20,6 +20,7 @@ import attrs
 from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.deprecation import warn
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import (
@@ -42,10 +43,18 @@ from dengine_sm.errors import (
 )
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
 from dengine_sm.kv._reads import operations_in
-from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm.log._optional import SupportsSyncTimes
+from dengine_sm.log.contract import (
+    CommitLog,
+    SharedCommitLog,
+    SupportsClusterId,
+    SupportsComparison,
+    SupportsHurry,
+    SupportsOutage,
+)
 from dengine_sm.node import _timer
 from dengine_sm.node._applier import Follower
-from dengine_sm.node._capabilities import Capabilities, is_reproducible
+from dengine_sm.node._capabilities import Capabilities, SupportsReadSets, is_reproducible
 from dengine_sm.node._committer import Committer, Host
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
@@ -101,7 +110,7 @@ class Node:
         self._source = source
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
-        self._hurry: Callable[[], None] | None = getattr(self._shared, "hurry", None)
+        self._polling = offered(self._shared, SupportsHurry)
         self._directory = DataDirectory(config.node.data_dir)
         self._store = SnapshotStore(self._directory.snapshots)
         self._clock_source = clock
@@ -184,11 +193,11 @@ class Node:
         await self._host.open()
         if self._shared is None:
             self._cluster_id = await in_thread(self._directory.cluster_id)
-        else:
-            self._cluster_id = getattr(self._shared, "cluster_id", 1)
-        compare_snapshots = getattr(self._shared, "compare_snapshots", None)
-        if compare_snapshots and is_reproducible(machine := self._source.sample()):
-            compare_snapshots(format_of(machine))
+        elif (identified := offered(self._shared, SupportsClusterId)) is not None:
+            self._cluster_id = identified.cluster_id
+        comparing = offered(self._shared, SupportsComparison)
+        if comparing is not None and is_reproducible(machine := self._source.sample()):
+            comparing.compare_snapshots(format_of(machine))
         applied, follower = self._host.applied, self._follower
         # Entries before an evaluator's start may be of an older format, whose snapshots differ.
         if not self._host.evaluates:
@@ -273,8 +282,8 @@ class Node:
             self._spawn(self._runner.run())
 
     async def _wait_for_others(self, index: int) -> None:
-        if self._hurry and index > self._follower.applied.index:
-            self._hurry()
+        if self._polling is not None and index > self._follower.applied.index:
+            self._polling.hurry()
         await self._follower.wait_applied(index)
 
     async def _catch_up(self, applied: LogId) -> None:
@@ -445,7 +454,7 @@ class Node:
         """Id of the store, in `[1, 2**63)`; known once the node has started.
 
         It is equal on all nodes of a cluster, lasts over restarts, and is new after a restore.
-        A shared log provides it in the optional attribute `cluster_id`; it is 1 without that.
+        On a shared log without `SupportsClusterId`, it is 1.
         """
         return self._cluster_id
 
@@ -455,7 +464,8 @@ class Node:
 
         Its state falls behind meanwhile. It reconnects and catches up by itself.
         """
-        return "" if self._stopped.is_set() else getattr(self._shared, "outage", "")
+        log = None if self._stopped.is_set() else offered(self._shared, SupportsOutage)
+        return "" if log is None else log.outage
 
     def unless_cut_off(self) -> AbstractAsyncContextManager[None]:
         """Return a context that cancels its block during an `outage`, like `asyncio.timeout`.
@@ -534,9 +544,8 @@ class Node:
         last, read = _NOTHING, dict[Any, Any]()
 
         def rerun(can: Capabilities) -> Any:
-            machine: Any = self._operations(can)
-            if not hasattr(machine, "has_changed"):
-                return machine.run_query(call, args, kwargs)
+            if (machine := offered(can.operations, SupportsReadSets)) is None:
+                return self._operations(can).run_query(call, args, kwargs)
             return (
                 machine.run_query(call, args, kwargs, read) if machine.has_changed(read) else last
             )
@@ -858,9 +867,10 @@ class Node:
                 taken_at = newest.directory.stat().st_mtime
         is_open = not self._stopped.is_set()
         index = newest.metadata.last_included.index if newest else 0
+        timed = offered(self._log, SupportsSyncTimes)
         return NodeStatistics(
             commands=self._front.durations,
-            syncs=getattr(self._log, "syncs", None),
+            syncs=None if timed is None else timed.syncs,
             pending=self._front.pending,
             failed=self._front.failed,
             replay_bytes=self._log.bytes_since(index) if is_open else 0,

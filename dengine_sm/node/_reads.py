@@ -11,9 +11,11 @@ from typing import TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loop_guard import require_loop, running_loop, settle
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import CorruptionError, NotRunningError
+from dengine_sm.log._optional import SupportsLocalFiles
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._applier import Follower
 from dengine_sm.node._capabilities import Capabilities
@@ -45,7 +47,8 @@ class Reads:
     ) -> None:
         self._clock = clock
         self._queries = QueryThreads()
-        self._host, self._follower, self._log, self._running = host, follower, log, running
+        self._host, self._follower, self._running = host, follower, running
+        self._files = offered(log, SupportsLocalFiles)
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._unapplied = 0
         """An index that queries no longer wait for, as while the disk is full."""
@@ -107,7 +110,8 @@ class Reads:
 
     async def _reach_synced(self) -> None:
         """Wait for the entries that other processes can already read in the log's files."""
-        synced, applied = getattr(self._log, "synced_index", 0), self._follower.applied.index
+        synced = 0 if self._files is None else self._files.synced_index
+        applied = self._follower.applied.index
         if synced > max(applied, self._unapplied) and not self._host.is_rebuilding:
             try:
                 async with asyncio.timeout(_APPLY_S):

@@ -11,6 +11,7 @@ from dengine_sm.contract import destroy_method
 from dengine_sm.errors import StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.node._builder import ON, with_installed_names
+from dengine_sm.node._capabilities import engine_of
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._preflight import check_shared_reader
 from dengine_sm.plugins import Backend, find, structure_options
@@ -77,7 +78,7 @@ def open_shared_rows(data_dir: Path, config: NodeConfig | None) -> SharedRows | 
     is_configured = storage == (section.storage or section.backend)
     options = structure_options(backend, section.options if is_configured else {})
     sample = backend.create(data_dir, options)  # touches nothing (START-1)
-    if shared_reader_method(getattr(sample, "storage_engine", None)) is None:
+    if shared_reader_method(engine_of(sample)) is None:
         return None
     needs_identity = destroy_method(sample) is not None
 
@@ -89,6 +90,6 @@ def open_shared_rows(data_dir: Path, config: NodeConfig | None) -> SharedRows | 
         return path, status.st_dev, status.st_ino
 
     state = find_state()
-    engine = getattr(backend.create(state[0], options), "storage_engine")  # noqa: B009 - optional
+    engine = engine_of(backend.create(state[0], options))
     check_shared_reader(name, engine)
     return SharedRows(data_dir, CheckedReader(state[0], engine), lambda: find_state() == state)

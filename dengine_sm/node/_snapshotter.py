@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 from dengine_sm._base.loop_guard import cancel_all, settle
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import SnapshotMetadata
@@ -21,6 +22,7 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import remove_directory, storage_errors
+from dengine_sm.log._optional import SupportsLocalFiles, SupportsRetention
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._lifecycle import MachineManager, format_of
 from dengine_sm.node._retention import LEAST, kept_count
@@ -61,8 +63,8 @@ class Snapshotter:
         self._history = history
         self.purges = 0
         """While there are any, the least is retained."""
-        if hasattr(log, "count_retained"):
-            log.count_retained = self._count_published
+        if (retaining := offered(log, SupportsRetention)) is not None:
+            retaining.count_retained = self._count_published
         self._host = host
         self._log = log
         self._store = store
@@ -70,8 +72,7 @@ class Snapshotter:
         self._on_damage = on_damage
         self._was_due = False
         """When the node started."""
-        self._require_in_place = getattr(log, "require_in_place", lambda: None)
-        """Stops an idle node whose directory was replaced, before it writes into the new one."""
+        self._files = offered(log, SupportsLocalFiles)
         self._writing = host.snapshotting
         self._tasks: set[asyncio.Task[Any]] = set()
         self._waiting_for_mark: list[asyncio.Future[PublishedSnapshot | None]] = []
@@ -96,6 +97,11 @@ class Snapshotter:
             except DEngineError as exc:
                 logger.warning("no snapshot was taken, the log is kept: %s", exc)
                 await asyncio.sleep(_RETRY_S)
+
+    def _require_in_place(self) -> None:
+        """Stop an idle node whose directory was replaced, before it writes into the new one."""
+        if self._files is not None:
+            self._files.require_in_place()
 
     async def pay_off(self) -> None:
         """Take a snapshot that has been due since the start; short runs would never get to it."""
@@ -203,9 +209,9 @@ class Snapshotter:
                         await self._publish(newest)
                         await self._log.purge(newest.metadata.last_included.index)
                     return newest
-            if begin_file := getattr(self._log, "begin_file", None):
+            if self._files is not None:
                 with suppress(StorageError):  # then the entries before it are purged later
-                    await begin_file()
+                    await self._files.begin_file()
             directory = await in_thread(self._store.new_directory, "taken")
             try:
                 async with self._host.turn:

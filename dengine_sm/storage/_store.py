@@ -19,10 +19,12 @@ from weakref import ref
 from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as that of `zlib`
 
 from dengine_sm._base.codec import encode
+from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
 from dengine_sm.storage._catalog import OTHER_ROWS, Cataloged, build_catalog, has_catalog
 from dengine_sm.storage._checks import CompleteRows, is_sealed, scrub, seal, unseal
+from dengine_sm.storage._optional import SupportsLockFiles, SupportsSealing
 from dengine_sm.storage._rows import DATA, STATE, look_up_all
 from dengine_sm.storage.engine import Engine, View
 
@@ -109,7 +111,8 @@ class StoredEngine:
         self._users: list[None] = []
         """An item for each call; `append` and `pop` are atomic."""
         self._views: _OpenViews = {}
-        self._lock_files = getattr(engine, "lock_files", ())
+        locking = offered(engine, SupportsLockFiles)
+        self._lock_files = () if locking is None else locking.lock_files
         self.max_key_bytes = engine.max_key_bytes
         self._to_seal: Path | None = None
         """The engine's directory, unless it takes no seal or may be damaged."""
@@ -119,12 +122,12 @@ class StoredEngine:
 
     def open_checked(self, directory: Path, complete_rows: CompleteRows) -> None:
         """Open the engine with a catalog, and check all rows: in the background if it is sealed."""
-        skip_next_check = getattr(self._engine, "skip_next_check", None)
-        was_sealed = skip_next_check is not None and is_sealed(directory, self._lock_files)
-        if skip_next_check is not None:
+        sealing = offered(self._engine, SupportsSealing)
+        was_sealed = sealing is not None and is_sealed(directory, self._lock_files)
+        if sealing is not None:
             unseal(directory)
             if was_sealed:
-                skip_next_check()
+                sealing.skip_next_check()
         self.open()
         try:
             if not (had_catalog := has_catalog(self._engine)):
@@ -137,7 +140,7 @@ class StoredEngine:
         except BaseException:
             self.close()
             raise
-        self._to_seal = directory if skip_next_check else None
+        self._to_seal = None if sealing is None else directory
         if was_sealed:
             self._scrubbing = threading.Thread(
                 target=self._scrub,

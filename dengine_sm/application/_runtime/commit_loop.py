@@ -8,8 +8,9 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_daemon
 from dengine_sm.application._deploy.coordinator import Deployer
 from dengine_sm.application._model import schema
@@ -43,6 +44,13 @@ _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
 logger = logging.getLogger("dengine_sm.application")
 
 
+class _SupportsPresent(Protocol):
+    """An `EvaluationHost` that also tells the wall-clock time, which may be before the log's."""
+
+    def present(self) -> tuple[int, int]:
+        """Return what `stamp` does, but with the time that the wall clock shows."""
+
+
 class Evaluator:
     """Evaluates the requests of one node, and appends what they changed.
 
@@ -52,7 +60,8 @@ class Evaluator:
 
     def __init__(self, host: EvaluationHost) -> None:
         self._host, self._node = host, host.node
-        self._present: Callable[[], tuple[int, int]] = getattr(host, "present", host.stamp)
+        clock = offered(host, _SupportsPresent)
+        self._present = host.stamp if clock is None else clock.present
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
         self._note = TimerNote(

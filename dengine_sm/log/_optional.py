@@ -1,0 +1,76 @@
+"""Optional members of the built-in logs, which only this project relies on.
+
+`contract.py` has the optional protocols that a plugin may implement. Callers ask for either kind
+with `offered(log, protocol)`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+from dengine_sm._base.histogram import Durations
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.log._records import Position
+from dengine_sm.log.store import LogStore
+
+
+class SupportsLocalFiles(Protocol):
+    """A log in local files, which other processes read while the node appends."""
+
+    may_block: bool
+    """Whether a short sync may run on the event loop; the node sets it."""
+
+    @property
+    def synced_index(self) -> int:
+        """Index of the newest entry that another process can see."""
+
+    def require_in_place(self) -> None:
+        """Raise `StorageError` if the log's directory was moved or replaced."""
+
+    async def begin_file(self) -> None:
+        """Append to a new file from now on, so that a snapshot makes whole files obsolete."""
+
+
+class SupportsSyncTimes(Protocol):
+    """A log that measures how long its syncs take."""
+
+    syncs: Durations
+
+
+class SupportsRetention(Protocol):
+    """A shared log that retains published snapshots, and the entries after the oldest one."""
+
+    count_retained: Callable[[Sequence[int]], int]
+    """Returns how many snapshots to keep, given their times, newest first; the node sets it."""
+
+
+class SupportsOldest(Protocol):
+    """A shared log that knows where its retained history begins."""
+
+    @property
+    def oldest(self) -> Position:
+        """The position of the oldest published snapshot."""
+
+
+class SupportsLogStore(Protocol):
+    """A `SharedLog`, whose store can be read without a node."""
+
+    has_log_store: bool
+    """Must be true: the `store` of another log may be something else."""
+    store: LogStore
+
+
+class SupportsSeeding(Protocol):
+    """A shared log that can begin with the state of another log."""
+
+    async def seed(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        """Begin this log, which must be new, after a snapshot."""
+
+
+class SupportsConversion(Protocol):
+    """A log that needs the state machine to convert the entries of an earlier release."""
+
+    def use_machine(self, source: Any) -> None:
+        """Keep the node's `MachineSource`; called before `open`."""
