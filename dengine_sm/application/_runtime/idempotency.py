@@ -14,7 +14,7 @@ from dengine_sm.application._containers.layout import IDEMPOTENCY_KEYS
 from dengine_sm.application._containers.table import IndexNotReady
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._runtime.calls import Call, caller_of
-from dengine_sm.application._types.wire_compat import essence, without_zones
+from dengine_sm.application._types.wire_compat import canonical, without_zones
 from dengine_sm.application.failures import Rejected, answer_of
 from dengine_sm.storage._overlay import Overlay
 
@@ -73,7 +73,7 @@ class IdempotencyKeys:
         """Return digests that outlast edits of the arguments' types: of values, and of members."""
         operation, tags = caller_of(self._newest, call.version, call.name), list[str]()
         plain = zip(operation.types, operation.plainest(call.values), strict=False)
-        values = [essence(type_, data, tags) for type_, data in plain]
+        values = [canonical(type_, data, tags) for type_, data in plain]
         return [_digest_of(call.name, values), _digest_of(call.name, tags) if tags else b""]
 
     def _was_edited(self, call: Call, used: list[Any]) -> bool:

@@ -75,7 +75,7 @@ def without_defaults(type_: Type, data: Any) -> Any:
     return _mapped(type_, data, without_defaults)
 
 
-def essence(type_: Type, data: Any, tags: list[str]) -> Any:
+def canonical(type_: Type, data: Any, tags: list[str]) -> Any:
     """Return what compatible edits of a type leave unchanged in a value's data.
 
     Args:
@@ -87,9 +87,9 @@ def essence(type_: Type, data: Any, tags: list[str]) -> Any:
         name, inner = member_in({"bare": type_.only}, data)
         if name in type_.members:
             tags += [name] * (inner is not data)
-            return essence(type_.members[name], inner, tags)
+            return canonical(type_.members[name], inner, tags)
     if isinstance(type_, Scalar) and type_.kind in ("bool", "int", "float", "Decimal"):
         return identity(call_codec(type_).decode(data))
-    data = _mapped(type_, data, lambda part, one: essence(part, one, tags))
+    data = _mapped(type_, data, lambda part, one: canonical(part, one, tags))
     is_set = type_.kind in ("set of any", "frozenset of any")
     return sorted(data, key=repr) if is_set else data
