@@ -133,7 +133,7 @@ class Part:
     def __deepcopy__(self, memo: object) -> Self:
         copy = object.__new__(type(self))
         if self.__scope__.loans is not None and not self.__scope__.rows.has_savepoint:
-            self.__scope__.loans.settle()
+            self.__scope__.loans.flush()
         scope = BareScope(copy, dict(self.__scope__.rows.scan(b"", None)))
         scope.set_times(self.__scope__.time_ms, self.__scope__.elapsed_ms)
         return copy

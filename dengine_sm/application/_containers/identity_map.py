@@ -15,7 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm.application._containers.containers import COPIES, Changes, StateDict, StateList
 from dengine_sm.application._containers.layout import PLAIN, Column
-from dengine_sm.application._containers.undo import Snapshots
+from dengine_sm.application._containers.undo import UndoLog
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -26,7 +26,7 @@ Slot: TypeAlias = tuple[bytes, Any]
 _SWEPT, _WATCHED = 64, 32
 
 
-class Loan:
+class Tracked:
     """A value, the row that it came from, and what stores it at a place."""
 
     __slots__ = ("column", "contents", "row", "save", "value")
@@ -52,18 +52,18 @@ class Loan:
 class _Call:
     """An inner call: the loans that it has reached, and what they and its arguments held."""
 
-    __slots__ = ("arguments", "loans", "objects")
+    __slots__ = ("arguments", "objects", "reached")
 
     def __init__(self) -> None:
-        self.loans: dict[Slot, Loan | None] = {}
-        self.objects, self.arguments = Snapshots(), Snapshots()
+        self.reached: dict[Slot, Tracked | None] = {}
+        self.objects, self.arguments = UndoLog(), UndoLog()
 
 
 class IdentityMap:
     """The values that one machine has lent, with savepoints like those of its rows."""
 
     def __init__(self) -> None:
-        self._held: dict[Slot, Loan] = {}
+        self._held: dict[Slot, Tracked] = {}
         self._calls: list[_Call] = []
         self._indexed: dict[bytes, dict[Any, None]] = {}
         """By field: the places whose values may have changed since its indexes were last read."""
@@ -74,42 +74,42 @@ class IdentityMap:
         self.queries = 0
         """How many of the running calls are queries."""
 
-    def _note(self, slot: Slot) -> Loan | None:
-        loan = self._held.get(slot)
-        if self._calls and slot not in (call := self._calls[-1]).loans:
-            call.loans[slot] = loan
-            if loan is not None:
-                call.objects.take([loan.value])
-        return loan
+    def _note(self, slot: Slot) -> Tracked | None:
+        tracked = self._held.get(slot)
+        if self._calls and slot not in (call := self._calls[-1]).reached:
+            call.reached[slot] = tracked
+            if tracked is not None:
+                call.objects.record([tracked.value])
+        return tracked
 
-    def lend(
+    def load(
         self, slot: Slot, row: bytes, column: Column, save: Callable[[Any, Any], object]
     ) -> Any:
         """Return the value of a row: the same object until the command ends."""
-        loan = self._note(slot) if self._calls else self._held.get(slot)
-        if loan is None:
-            loan = self._held[slot] = Loan(column.unpack(row), row, column, save)
-            if (recent := self._recent) is not None and loan.contents is not None:
+        tracked = self._note(slot) if self._calls else self._held.get(slot)
+        if tracked is None:
+            tracked = self._held[slot] = Tracked(column.unpack(row), row, column, save)
+            if (recent := self._recent) is not None and tracked.contents is not None:
                 if len(recent) == _SWEPT:
                     self._sweep(recent)
                 recent.append(slot)
-        return loan.value
+        return tracked.value
 
     def _sweep(self, recent: list[Slot]) -> None:
         """Forget the flat values that a query has let go of, so that a scan needs no memory."""
         held, references = self._held, _fewest_references()
         for slot in recent:
-            loan = held.get(slot)
-            if loan and getrefcount(loan.value) == references and not loan.has_changed():
+            tracked = held.get(slot)
+            if tracked and getrefcount(tracked.value) == references and not tracked.has_changed():
                 del held[slot]
         recent.clear()
 
-    def put(self, slot: Slot, loan: Loan) -> None:
+    def put(self, slot: Slot, tracked: Tracked) -> None:
         """Note a value that was stored, and that the command still has."""
         self._note(slot)
-        self._held[slot] = loan
+        self._held[slot] = tracked
 
-    def take(self, slot: Slot) -> Loan | None:
+    def take(self, slot: Slot) -> Tracked | None:
         """Forget the value of a slot."""
         self._note(slot)
         return self._held.pop(slot, None)
@@ -135,27 +135,29 @@ class IdentityMap:
             return False
         kept, has_saved, references = [], False, _fewest_references()
         for place in places:
-            if (loan := self._held.get((field, place))) is None:
+            if (tracked := self._held.get((field, place))) is None:
                 continue
-            if loan.contents is None or getrefcount(loan.value) > references:
+            if tracked.contents is None or getrefcount(tracked.value) > references:
                 kept.append(place)
             with suppress(TypeError, ValueError):  # it may be right by the end of the command
-                if loan.has_changed():
-                    row = loan.column.pack(loan.value)
-                    loan.save(place, loan.value)
-                    self.put((field, place), Loan(loan.value, row, loan.column, loan.save))
+                if tracked.has_changed():
+                    row = tracked.column.pack(tracked.value)
+                    tracked.save(place, tracked.value)
+                    self.put(
+                        (field, place), Tracked(tracked.value, row, tracked.column, tracked.save)
+                    )
                     has_saved = True
         self._indexed[field] = dict.fromkeys(kept[-_WATCHED:])
         return has_saved
 
-    def settle(self, *, for_query: bool = False) -> None:
+    def flush(self, *, for_query: bool = False) -> None:
         """Store the values that have changed, check the constraints, and forget all."""
         held, self._held, self._indexed = self._held, {}, {}
         self._recent = [] if for_query else None
         try:
-            for (_, place), loan in held.items():
-                if loan.has_changed():
-                    loan.save(place, loan.value)
+            for (_, place), tracked in held.items():
+                if tracked.has_changed():
+                    tracked.save(place, tracked.value)
             for check in self.checks:
                 check()
         finally:
@@ -170,20 +172,20 @@ class IdentityMap:
         """Begin an inner call."""
         self._calls.append(call := _Call())
         if self._held:  # otherwise no argument is a part of the state
-            call.arguments.take(arguments)
+            call.arguments.record(arguments)
 
     def has_changed(self) -> bool:
         """Tell whether the inner call has changed a part of the state in place."""
         call = self._calls[-1]
-        lent = [self._held.get(slot) for slot, before in call.loans.items() if before is None]
-        if call.objects.changed_beyond_caches() or any(one and one.has_changed() for one in lent):
+        loaded = [self._held.get(slot) for slot, before in call.reached.items() if before is None]
+        if call.objects.changed_beyond_caches() or any(one and one.has_changed() for one in loaded):
             return True
         changed = call.arguments.changed_beyond_caches()
         return bool(changed and changed & self._objects())
 
     def _objects(self) -> KeysView[int]:
-        found = Snapshots()
-        found.take(loan.value for loan in self._held.values())
+        found = UndoLog()
+        found.record(tracked.value for tracked in self._held.values())
         return found.keys()
 
     def release(self) -> None:
@@ -191,8 +193,8 @@ class IdentityMap:
         call = self._calls.pop()
         if self._calls:
             outer = self._calls[-1]
-            for slot, loan in call.loans.items():
-                outer.loans.setdefault(slot, loan)
+            for slot, tracked in call.reached.items():
+                outer.reached.setdefault(slot, tracked)
             for key, snapshot in call.objects.items():
                 outer.objects.setdefault(key, call.arguments.get(key, snapshot))
 
@@ -202,10 +204,10 @@ class IdentityMap:
             self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
             return
         call = self._calls.pop()
-        for slot, loan in call.loans.items():
+        for slot, tracked in call.reached.items():
             self._held.pop(slot, None)
-            if loan is not None:
-                self._held[slot] = loan
+            if tracked is not None:
+                self._held[slot] = tracked
                 if slot[0] in self._indexed:
                     self.note_indexed(*slot)
         arguments = call.arguments.changed()
@@ -217,15 +219,15 @@ class IdentityMap:
 
 def _fewest_references() -> int:
     """Return what `getrefcount` says of a value that only its loan has."""
-    unused = Loan([], b"", PLAIN, PLAIN.replacing)
+    unused = Tracked([], b"", PLAIN, PLAIN.replacing)
     return getrefcount(unused.value)
 
 
-class LendingDict(StateDict[K, V]):
+class TrackingDict(StateDict[K, V]):
     """A dict of mutable values."""
 
-    __slots__ = ("loans",)
-    loans: IdentityMap
+    __slots__ = ("identity_map",)
+    identity_map: IdentityMap
 
     def _save(self, item: bytes, value: V) -> None:
         old = self._present(self._rows.get(item))
@@ -234,31 +236,31 @@ class LendingDict(StateDict[K, V]):
         )
 
     def _value(self, item: bytes, row: bytes) -> V:
-        value: V = self.loans.lend((self._key, item), row[8:], self._values, self._save)
+        value: V = self.identity_map.load((self._key, item), row[8:], self._values, self._save)
         return value
 
     def __setitem__(self, key: K, value: V) -> None:
         super().__setitem__(key, value)
         item, row = self._item(key)
-        loan = Loan(value, self._present(row)[8:], self._values, self._save)
-        self.loans.put((self._key, item), loan)
+        tracked = Tracked(value, self._present(row)[8:], self._values, self._save)
+        self.identity_map.put((self._key, item), tracked)
 
     def __delitem__(self, key: K) -> None:
         item = self._item(key)[0]
         super().__delitem__(key)
-        self.loans.take((self._key, item))
+        self.identity_map.take((self._key, item))
 
     def clear(self) -> None:
         """Remove everything."""
         super().clear()
-        self.loans.take_all(self._key)
+        self.identity_map.take_all(self._key)
 
 
-class LendingList(StateList[V]):
+class TrackingList(StateList[V]):
     """A list of mutable values; a loop sees changes, as one over Python's own list does."""
 
-    __slots__ = ("loans",)
-    loans: IdentityMap
+    __slots__ = ("identity_map",)
+    identity_map: IdentityMap
 
     def _save(self, position: int, value: V) -> None:
         header, column = self._header(), self._values
@@ -270,7 +272,7 @@ class LendingList(StateList[V]):
             return [self[at] for at in range(len(self))[place]]
         header, at = self._header(), self._index(place)
         slot = self._key, header[1] + at
-        return self.loans.lend(slot, self._row(header, at), self._values, self._save)
+        return self.identity_map.load(slot, self._row(header, at), self._values, self._save)
 
     def __iter__(self) -> Iterator[V]:
         at = 0
@@ -284,11 +286,11 @@ class LendingList(StateList[V]):
         super()._splice(start, stop, new, also)
         shift, growth = self._header()[1] - first, len(new) - (stop - start)
         for at in range(start, stop):
-            self.loans.take((self._key, first + at))
+            self.identity_map.take((self._key, first + at))
         moved = range(start) if shift else range(stop, length if growth else stop)
-        for at, loan in [(at, self.loans.take((self._key, first + at))) for at in moved]:
-            if loan is not None:
-                self.loans.put((self._key, first + at + (shift or growth)), loan)
+        for at, tracked in [(at, self.identity_map.take((self._key, first + at))) for at in moved]:
+            if tracked is not None:
+                self.identity_map.put((self._key, first + at + (shift or growth)), tracked)
 
     def __setitem__(self, place: Any, value: Any) -> None:
         if not isinstance(place, slice):
@@ -302,7 +304,7 @@ class LendingList(StateList[V]):
         rows = self._packed(values, range(start, stop))
         self._splice(start, max(start, stop), rows)
         for at, (one, row) in enumerate(zip(values, rows, strict=True), self._header()[1] + start):
-            self.loans.put((self._key, at), Loan(one, row, self._values, self._save))
+            self.identity_map.put((self._key, at), Tracked(one, row, self._values, self._save))
 
     def __delitem__(self, place: Any) -> None:
         if isinstance(place, slice) and place.step not in (None, 1):
@@ -320,14 +322,14 @@ class LendingList(StateList[V]):
         """Reverse the items in place."""
         self[:] = self[::-1]
 
-    def __imul__(self, count: int) -> LendingList[V]:
+    def __imul__(self, count: int) -> TrackingList[V]:
         self[:] = self[:] * count
         return self
 
     def clear(self) -> None:
         """Remove everything."""
         super().clear()
-        self.loans.take_all(self._key)
+        self.identity_map.take_all(self._key)
 
 
-COPIES[LendingDict], COPIES[LendingList] = COPIES[StateDict], COPIES[StateList]
+COPIES[TrackingDict], COPIES[TrackingList] = COPIES[StateDict], COPIES[StateList]

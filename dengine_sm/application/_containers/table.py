@@ -28,7 +28,7 @@ from dengine_sm.application._containers.containers import (
     borrowing,
     leave_to_collect,
 )
-from dengine_sm.application._containers.identity_map import IdentityMap, Loan
+from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
 from dengine_sm.application._containers.indexes import Declared, Fields, Keys, Order
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.selection import END, Index, Selection
@@ -81,7 +81,7 @@ class Table(MappingContainer[K, V]):
     without those that were deleted since.
     """
 
-    __slots__ = ("_in_force", "_keys", "_loans", "_orders")
+    __slots__ = ("_identity_map", "_in_force", "_keys", "_orders")
 
     def __init__(
         self,
@@ -92,11 +92,12 @@ class Table(MappingContainer[K, V]):
         keys: Column = PLAIN,
         orders: Mapping[str, Order] = _BY_KEY,
         in_force: Mapping[str, Order] = {},
-        loans: IdentityMap | None = None,
+        identity_map: IdentityMap | None = None,
     ) -> None:
         """Bind it to rows; a machine does this for its fields."""
         super().__init__(rows, key, values, pending)
-        self._keys, self._orders, self._in_force, self._loans = keys, orders, in_force, loans
+        self._keys, self._orders, self._in_force = keys, orders, in_force
+        self._identity_map = identity_map
 
     def _read_header(self) -> tuple[int, dict[str, bytes], list[str]]:
         row = self._rows.get(self._key)
@@ -131,12 +132,12 @@ class Table(MappingContainer[K, V]):
 
     def _value(self, sort: bytes, packed: bytes) -> V:
         value: V
-        if self._loans is None:
+        if self._identity_map is None:
             value = self._values.unpack(packed)
         else:
-            value = self._loans.lend((self._key, sort), packed, self._values, self._save)
+            value = self._identity_map.load((self._key, sort), packed, self._values, self._save)
             if self._in_force:
-                self._loans.note_indexed(self._key, sort)
+                self._identity_map.note_indexed(self._key, sort)
         return value
 
     def __getitem__(self, key: K) -> V:
@@ -150,8 +151,8 @@ class Table(MappingContainer[K, V]):
 
     def _ready_trees(self, name: str) -> Mapping[str, bytes]:
         """Return the trees, before one of them is read."""
-        if name and self._loans is not None:
-            self._loans.save_indexed(self._key)
+        if name and self._identity_map is not None:
+            self._identity_map.save_indexed(self._key)
         trees, unready = self._trees()
         if name in unready:
             self._rows.has_missed_index = True
@@ -253,18 +254,18 @@ class Table(MappingContainer[K, V]):
         """Set a row; raises `UniqueViolation`."""
         packed_key, packed = self._keys.pack(key), self._values.pack(value)
         sort = _limited(self._orders[""].key(key), "the key")
-        loans = self._loans
+        identity_map = self._identity_map
         try:
             self._change(sort, [packed_key, packed], value)
         except UniqueViolation:
             # The other row may have been changed in place.
-            if loans is None or not loans.save_indexed(self._key):
+            if identity_map is None or not identity_map.save_indexed(self._key):
                 raise
             self._change(sort, [packed_key, packed], value)
-        if loans is not None:
-            loans.put((self._key, sort), Loan(value, packed, self._values, self._save))
+        if identity_map is not None:
+            identity_map.put((self._key, sort), Tracked(value, packed, self._values, self._save))
             if self._in_force:
-                loans.note_indexed(self._key, sort)
+                identity_map.note_indexed(self._key, sort)
 
     def add(self: Table[int, V], value: V) -> int:
         """Store a value under `next_key()`, and return that key."""
@@ -295,8 +296,8 @@ class Table(MappingContainer[K, V]):
 
     def _save(self, sort: bytes, value: V) -> None:
         """Store a change in place; other rows may still change, so constraints are checked last."""
-        assert self._loans is not None
-        self._change(sort, [b"", self._values.pack(value)], value, self._loans.checks)
+        assert self._identity_map is not None
+        self._change(sort, [b"", self._values.pack(value)], value, self._identity_map.checks)
 
     def __delitem__(self, key: K) -> None:
         sort, row = self._find(key)
@@ -304,8 +305,8 @@ class Table(MappingContainer[K, V]):
             raise KeyError(key)
         self._change(sort, None)
         self._retire(key)
-        if self._loans is not None:
-            self._loans.take((self._key, sort))
+        if self._identity_map is not None:
+            self._identity_map.take((self._key, sort))
 
     def _change(
         self,
@@ -383,8 +384,8 @@ class Table(MappingContainer[K, V]):
             [one for one in tree.walk(fields, fields + END) if one != entry] if is_unique else ()
         )
         if others:
-            if self._loans is not None:  # see `__setitem__`
-                self._loans.note_indexed(self._key, sort_key_in(others[0]))
+            if self._identity_map is not None:  # see `__setitem__`
+                self._identity_map.note_indexed(self._key, sort_key_in(others[0]))
             raise UniqueViolation(index=self._in_force[name].label)
         tree.add(entry)
 
@@ -406,8 +407,8 @@ class Table(MappingContainer[K, V]):
         if self._has_numbers():
             self._retire(next(reversed(self), 0))
         self._discard(self._read_header()[1], None)
-        if self._loans is not None:
-            self._loans.take_all(self._key)
+        if self._identity_map is not None:
+            self._identity_map.take_all(self._key)
 
     def _discard(self, trees: Mapping[str, bytes], header: bytes | None) -> None:
         """Leave the rows of some trees to be collected, and set the header."""

@@ -20,10 +20,10 @@ _UNSET: Any = object()
 _ATOMS = frozenset([int, str, float, bool, bytes, type(None)])
 
 
-class Snapshots(dict[int, tuple[Any, tuple[Any, ...]]]):
+class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
     """Each object with what it held, by its id."""
 
-    def take(self, values: Iterable[Any]) -> None:
+    def record(self, values: Iterable[Any]) -> None:
         """Add the objects within some values; one that is known keeps its earlier contents."""
         waiting = [*values]
         while waiting:
@@ -32,9 +32,9 @@ class Snapshots(dict[int, tuple[Any, tuple[Any, ...]]]):
                 self[id(value)] = value, contents
                 waiting += [one for one in contents if type(one) not in _ATOMS]
 
-    def changed(self) -> Snapshots:
+    def changed(self) -> UndoLog:
         """Return the present contents of the objects that have changed."""
-        found = Snapshots()
+        found = UndoLog()
         for key, (value, before) in self.items():
             now = _contents(value) or ()
             if len(now) != len(before) or not all(map(is_, now, before)):

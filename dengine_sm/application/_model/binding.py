@@ -10,7 +10,7 @@ import attrs
 
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
-from dengine_sm.application._containers.identity_map import IdentityMap, LendingDict, LendingList
+from dengine_sm.application._containers.identity_map import IdentityMap, TrackingDict, TrackingList
 from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.layout import SCHEMA, Cache, Column, field_key
 from dengine_sm.application._containers.table import Table
@@ -121,21 +121,21 @@ class Binding:
                 value = converted(cls, name, value)
         return value
 
-    def container(self, name: str, rows: Overlay, loans: IdentityMap | None = None) -> Any:
-        """Return the container of a field; without loans, changes in place are not saved."""
+    def container(self, name: str, rows: Overlay, identity_map: IdentityMap | None = None) -> Any:
+        """Return the container of a field; only an identity map saves changes in place."""
         field, (*keys, values) = self.cls.fields[name], self.columns[name]
         arguments = rows, self.keys[name], values, self.pending[name]
-        loans = loans if name in self.mutable else None
+        identity_map = identity_map if name in self.mutable else None
         if field.container is Table:
-            return Table(*arguments, keys[0], *self._orders[name], loans)
+            return Table(*arguments, keys[0], *self._orders[name], identity_map)
         held: Any
         if field.container is list:
-            held = (StateList if loans is None else LendingList)(*arguments)
+            held = (StateList if identity_map is None else TrackingList)(*arguments)
         else:
-            kind = StateDict if loans is None else LendingDict
+            kind = StateDict if identity_map is None else TrackingDict
             held = kind(*arguments, keys[0], *self._lookups[name])
-        if loans is not None:
-            held.loans = loans
+        if identity_map is not None:
+            held.identity_map = identity_map
         return StateSet(held) if field.container is set else held
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect, copied
-from dengine_sm.application._containers.identity_map import IdentityMap, Loan
+from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
@@ -73,14 +73,14 @@ class Scope:
                 return binding.cls.fields[name].default
             row = column.pack(binding.cls.fields[name].default)
         if self.loans is not None and name in binding.mutable:
-            return self.loans.lend((key, name), row, column, self._save)
+            return self.loans.load((key, name), row, column, self._save)
         return column.unpack(row)
 
     def write(self, name: str, value: Any) -> None:
         """Set a field that is no container."""
         row, binding = self._save(name, value), self.binding
         if self.loans is not None and name in binding.mutable:
-            loan = Loan(value, row, binding.columns[name][0], self._save)
+            loan = Tracked(value, row, binding.columns[name][0], self._save)
             self.loans.put((binding.keys[name], name), loan)
 
     def _save(self, name: str, value: Any) -> bytes:
@@ -107,7 +107,7 @@ class Scope:
         rows, loans = self.rows, self.loans
         if loans is not None:
             if not rows.has_savepoint:
-                loans.settle(for_query=read_only)  # a test may have changed values in place
+                loans.flush(for_query=read_only)  # a test may have changed values in place
             else:
                 if read_only:
                     loans.prepare_query()
@@ -121,7 +121,7 @@ class Scope:
             if savepoint == 1:
                 result = copied(result)
                 if loans is not None:
-                    loans.settle()
+                    loans.flush()
             if read_only and (
                 rows.has_changed() or (savepoint > 1 and loans and loans.has_changed())
             ):
@@ -195,7 +195,7 @@ class BareScope(Scope):
     def commit(self) -> OwnRows:
         """Write the changes, and return all rows."""
         if self.loans is not None:
-            self.loans.settle()
+            self.loans.flush()
         while collect(self.rows, 10_000):
             pass
         self.own.write(self.rows.take())
