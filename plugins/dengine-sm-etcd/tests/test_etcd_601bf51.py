@@ -1,0 +1,47 @@
+"""A log that release 0.3.0 stored on etcd opens whole, also on a node that has no files.
+
+`tests/releases/data/write_601bf51.py` of the core wrote the logs. `etcd.json` lists their keys
+without a lease, in the order of their last writes: key, version, and the value in base64.
+"""
+
+import json
+from base64 import b64encode
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+from etcd_machinery import members
+from releases.data.read_1602308 import unpack
+from releases.stored_601bf51 import assert_whole
+
+
+def put_back(endpoint, stored):
+    """A log depends on the versions of its keys, their order, and a revision that keeps rising."""
+
+    def put(key, value=""):
+        request = {"key": b64encode(key.encode()).decode(), "value": value}
+        connection.request("POST", "/v3/kv/put", json.dumps(request))
+        return int(json.load(connection.getresponse())["header"]["revision"])
+
+    with closing(HTTPConnection(endpoint, timeout=60)) as connection:
+        for key, version, _ in stored["keys"]:
+            for _ in range(version - 1):
+                put(key)
+        for key, _, value in stored["keys"]:
+            revision = put(key, value)
+        while revision < stored["revision"]:
+            revision = put("filler")
+
+
+@pytest.mark.parametrize(
+    "case", ["machine-sqlite-etcd-stopped", "machine-sqlite-etcd-purged-newnode"]
+)
+def test_a_log_of_601bf51_opens_whole(case, tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    unpack(Path(__file__).with_name("releases") / "601bf51.tar.xz", case)
+
+    with members(tmp_path_factory.mktemp("etcd"), 1) as etcd:
+        (endpoint,) = etcd.options()["endpoints"]
+        put_back(endpoint, json.loads(Path("etcd.json").read_text()))
+        assert_whole(case, endpoint, goes_on=True)
