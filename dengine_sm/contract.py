@@ -464,8 +464,8 @@ class SupportsEngine(Protocol):
         ...
 
 
-class EvaluationHost(Protocol):
-    """What a node offers to an `Evaluator`."""
+class EvaluationContext(Protocol):
+    """The parts of a node that an `Evaluator` uses."""
 
     node: str
     """Name of this node among those of its log; empty if there are no others."""
@@ -496,6 +496,10 @@ class EvaluationHost(Protocol):
     async def repair(self, damage: CorruptionError, machine: Any) -> None:
         """Return when a damaged machine was replaced."""
         ...
+
+
+EvaluationHost = EvaluationContext
+"""The name of `EvaluationContext` until 0.3.0."""
 
 
 class Evaluator(Protocol):
@@ -554,7 +558,7 @@ class SupportsTasks(Protocol):
 class SupportsEvaluation(Protocol):
     """A machine that logs the effects of commands: no client's bytes become a log entry."""
 
-    def open_evaluator(self, host: EvaluationHost) -> Evaluator:
+    def open_evaluator(self, host: EvaluationContext) -> Evaluator:
         """Return the evaluator for one run of a node."""
         ...
 

@@ -1,7 +1,8 @@
-"""Values to deterministic CBOR (RFC 8949 §4.2) and back; the only importer of cbor2.
+"""Encodes values as CBOR and decodes them; the only importer of cbor2.
 
-Only arrays, integers, byte strings, text and null are written, so that cbor2's default output is
-the core deterministic encoding.
+Arrays, integers, byte strings, text and null come out in the core deterministic encoding (RFC 8949
+§4.2). The rows, calls and effects of a `Machine` also have maps, which keep their insertion order,
+and floats, which are not shortened: equal values may have different bytes there.
 """
 
 from __future__ import annotations

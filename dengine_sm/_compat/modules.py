@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import importlib
+import pkgutil
 import sys
 from functools import partial
 from importlib.machinery import ModuleSpec
+from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
@@ -155,6 +157,24 @@ MOVED = {
     for (source, target), moves in _MOVES.items()
     for old, _, new in (move.partition(">") for move in moves.split())
 }
+_RENAMED_IN_LOG = (
+    ("_retry", "Patience", "RetryPolicy"),
+    ("_retry:RetryPolicy", "ask", "call"),
+    ("_snapshot_manifest", "SnapshotBoard", "SnapshotManifest"),
+    ("_local_metadata", "Known", "LocalMetadata"),
+    ("_records", "Counting", "RecordDecoder"),
+)
+"""Owner, old name and new name of what the plugins of 0.2.0 and 0.3.0 use in `dengine_sm.log`."""
+
+
+def _restore_log_names() -> None:
+    """Serve a plugin of an earlier release, which shows itself by importing an old path."""
+    for path, old, new in _RENAMED_IN_LOG:
+        owner = pkgutil.resolve_name(f"dengine_sm.log.{path}")
+        setattr(owner, old, getattr(owner, new))
+    shared_log = pkgutil.resolve_name("dengine_sm.log.shared:SharedLog")  # the base of `NatsLog`
+    shared_log._board = property(attrgetter("_manifest"))
+    shared_log._known = property(attrgetter("_metadata"))
 
 
 class _Finder:
@@ -171,6 +191,8 @@ class _Finder:
         name = module.__name__
         if name in MOVED:  # the import returns what it finds here: one module under both names
             sys.modules[name] = importlib.import_module(MOVED[name])
+            if name.startswith("dengine_sm.log."):
+                _restore_log_names()
         else:
             deprecated, removed = GONE_MODULES[name.partition(".")[2]]
             old_names(name, deprecated, removed=removed)

@@ -15,10 +15,10 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError
-from dengine_sm.log._local_metadata import Known
-from dengine_sm.log._records import Counting, Position
-from dengine_sm.log._retry import Patience
-from dengine_sm.log._snapshot_manifest import SnapshotBoard
+from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._records import Position, RecordDecoder
+from dengine_sm.log._retry import RetryPolicy
+from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
 from dengine_sm.log.store import LogStore, Place
 from dengine_sm.node._formats import stored_formats
@@ -54,11 +54,11 @@ class _OnServers:
         self._store, self._run, self._patience = (
             store,
             loop.run_until_complete,
-            Patience(_TIMEOUT_S),
+            RetryPolicy(_TIMEOUT_S),
         )
-        self._board, self._fetched = SnapshotBoard(store, self._patience), scratch / "fetched"
+        self._board, self._fetched = SnapshotManifest(store, self._patience), scratch / "fetched"
         # Without an identity, a store would make a log that is missing.
-        if not (identity := Known(directory / "log").identity):
+        if not (identity := LocalMetadata(directory / "log").identity):
             raise ConfigError(f"{directory}: expected the data directory of a node of the cluster")
         self.format = stored_formats(directory).get(directory / "STATE", "")
         self._term = self._run(store.open(identity)).created_s
@@ -70,7 +70,7 @@ class _OnServers:
             self._positions[start] = one.position
         if any(one.origin.term != self._term for one in self._published.values()):  # seeded
             del self._positions[LogId.ZERO]
-        tail = self._patience.ask("find the end of the log", partial(store.tail, Place()))
+        tail = self._patience.call("find the end of the log", partial(store.tail, Place()))
         self._tail: int = self._run(tail)
 
     def starts(self) -> list[LogId]:
@@ -102,10 +102,10 @@ class _OnServers:
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         position, clock = self._positions[start], LogClock(SystemClock())
-        counting = Counting(position, position.index + 1, self._term, "", clock, {})
+        counting = RecordDecoder(position, position.index + 1, self._term, "", clock, {})
         place = Place(position.sequence)
         while place.position < self._tail:
-            read = self._patience.ask("read the log", partial(self._store.read, place))
+            read = self._patience.call("read the log", partial(self._store.read, place))
             if records := self._run(read):
                 place = Place(*records[-1][:2])
                 yield from (one.entries for one in counting.read(records) if type(one) is Committed)

@@ -1,4 +1,4 @@
-"""What a node of a shared log keeps in its directory.
+"""The metadata that a node of a shared log keeps in its directory.
 
     NODE      its name
     STREAM    CBOR [identity of the log, position that release 6286cdb had read]
@@ -34,8 +34,8 @@ def unknown_format(what: str, observed: object, expected: str) -> CommitLogError
     )
 
 
-class Known:
-    """Reads the files, and changes nothing before `open`."""
+class LocalMetadata:
+    """The node's name, the log's identity, and how far the node has read; only `open` writes."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -116,8 +116,8 @@ class Mark:
         return [one for one in self.told.values() if (bool(one), one[_CHECKSUM_BYTES:]) == kind]
 
 
-class Counting:
-    """Reads the records after a position.
+class RecordDecoder:
+    """Decodes the records after a position into numbered entries and snapshot marks.
 
     Args:
         start: the position.

@@ -22,7 +22,7 @@ from dengine_sm.errors import CommitLogError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log._records import Position
-from dengine_sm.log._retry import Patience
+from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.store import LogStore
 from dengine_sm.snapshots import receive_files, send_files
 
@@ -44,16 +44,16 @@ class Published:
     """The store's reference to its files, as a tar archive."""
 
 
-class SnapshotBoard:
+class SnapshotManifest:
     """The published snapshots of one log; `count_retained` gets their times."""
 
     def __init__(
         self,
         store: LogStore,
-        patience: Patience,
+        retry: RetryPolicy,
         count_retained: Callable[[Sequence[int]], int] = lambda _: 2,
     ) -> None:
-        self._store, self._ask, self._count_retained = store, patience.ask, count_retained
+        self._store, self._call, self._count_retained = store, retry.call, count_retained
 
     def retained(self, published: list[Published]) -> int:
         """Return how many are kept; one more than there are if the log before them is, too."""
@@ -64,20 +64,22 @@ class SnapshotBoard:
         published, version = await self._read()
         while (count := self.retained(published)) < len(published):
             swap = partial(self._store.swap_manifest, _pack(published[:count]), version)
-            await self._ask("delete old snapshots", swap)
+            await self._call("delete old snapshots", swap)
             published, version = await self._read()
             await self._trim_blobs(published[-1])
         return published
 
     async def _trim_blobs(self, oldest: Published) -> None:
-        await self._ask("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))
+        await self._call("delete old snapshots", partial(self._store.trim_blobs, oldest.blob))
 
     async def published(self) -> list[Published]:
         """Return what is published, the newest first."""
         return (await self._read())[0]
 
     async def _read(self) -> tuple[list[Published], int]:
-        data, version = await self._ask("read which snapshots there are", self._store.read_manifest)
+        data, version = await self._call(
+            "read which snapshots there are", self._store.read_manifest
+        )
         return (_unpack(data) if data else []), version
 
     async def upload(
@@ -97,7 +99,7 @@ class SnapshotBoard:
                 with closing(pieces):
                     return await self._store.write_blob(chunks(pieces))
 
-        blob = await self._ask("upload a snapshot", write, may_be_long=True)
+        blob = await self._call("upload a snapshot", write, may_be_long=True)
         return Published(metadata, position, metadata.last_included, blob)
 
     async def commit(self, new: Published, *, only_as_first: bool = False) -> bool:
@@ -112,7 +114,7 @@ class SnapshotBoard:
                 new = attrs.evolve(new, origin=published[0].origin)
             kept = [new, *published][: self.retained([new, *published])]
             swap = partial(self._store.swap_manifest, _pack(kept), version)
-            await self._ask("publish a snapshot", swap)
+            await self._call("publish a snapshot", swap)
         await self._trim_blobs(published[-1])
         return encode(published[0].blob) == encode(new.blob)
 
@@ -136,7 +138,7 @@ class SnapshotBoard:
                 file.seek(0)
                 await in_thread(receive_files, file, directory)
 
-        await self._ask("download a snapshot", download, may_be_long=True)
+        await self._call("download a snapshot", download, may_be_long=True)
 
 
 def _pack(published: list[Published]) -> bytes:

@@ -1,6 +1,6 @@
 """`SharedLog`: the commit log of a cluster, on any `LogStore`.
 
-Every node follows the store by itself, and reads its records as `_counting.py` describes. A command
+Every node follows the store by itself, and reads its records as `_records.py` describes. A command
 is acknowledged only when its node has read it back.
 """
 
@@ -33,10 +33,11 @@ from dengine_sm.errors import (
     ProposalOutcomeUnknown,
 )
 from dengine_sm.log._embedded import check_log, segment_paths
-from dengine_sm.log._local_metadata import Known
-from dengine_sm.log._records import Counting, Position, pack_commands, pack_mark, pack_state
-from dengine_sm.log._retry import PAUSE_S, InDoubtError, Outage, Patience
-from dengine_sm.log._snapshot_manifest import Published, SnapshotBoard
+from dengine_sm.log._health import Outage
+from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._records import Position, RecordDecoder, pack_commands, pack_mark, pack_state
+from dengine_sm.log._retry import PAUSE_S, InDoubtError, RetryPolicy
+from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark, SupportsHurry
 from dengine_sm.log.store import (
     Identity,
@@ -93,39 +94,41 @@ class SharedLog:
         self._keys = count(secrets.randbits(62) + 1)
         self._outage = Outage()
         self._identity = Identity("", 0)
-        self._counting: Counting | None = None
+        self._decoder: RecordDecoder | None = None
 
     # Life
 
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Connect, and find or make the log."""
-        self._clock, self._patience = clock, Patience(self._timeout_s)
-        self._board = SnapshotBoard(self.store, self._patience, self.count_retained)
-        self._progress, self._turn = asyncio.Event(), asyncio.Lock()
+        self._clock, self._retry = clock, RetryPolicy(self._timeout_s)
+        self._manifest = SnapshotManifest(self.store, self._retry, self.count_retained)
+        self._progress, self._appending = asyncio.Event(), asyncio.Lock()
         self._announce_now, self._outage = asyncio.Event(), Outage()
         self._loss: DataLossError | None = None
         self._beating: asyncio.Task[None] | None = None
-        self._known = known = await in_thread(Known, self._directory)
+        self._metadata = metadata = await in_thread(LocalMetadata, self._directory)
         self._sent.clear()
         self._is_open = True
         try:
-            self._identity = await self._patience.ask(
+            self._identity = await self._retry.call(
                 f"open {self.store.name}", self._open_store, may_be_long=True
             )
-            if known.identity not in ("", self._identity.text):
+            if metadata.identity not in ("", self._identity.text):
                 raise self._foreign("this node's data")
-            if not known.identity:
+            if not metadata.identity:
                 await self._check_embedded()
-            await in_thread(known.open, self._identity.text)
-            if known.place.position:
-                await self._ask("find the end of the log", partial(self.store.tail, known.place))
-            self._published = await self._board.published()
+            await in_thread(metadata.open, self._identity.text)
+            if metadata.place.position:
+                await self._call(
+                    "find the end of the log", partial(self.store.tail, metadata.place)
+                )
+            self._published = await self._manifest.published()
             # The newest entry may be old. If this node went on with its time, what has passed
             # since would be lost, and keys would live longer.
-            for member in await self._ask("find the other nodes", self.store.members):
-                clock.observe(0, member.elapsed_ms if member.name != known.node else 0)
-            self._count_from(self._starts()[0], 0)
-            await self._ask("announce this node", self._announce)
+            for member in await self._call("find the other nodes", self.store.members):
+                clock.observe(0, member.elapsed_ms if member.name != metadata.node else 0)
+            self._decode_from(self._starts()[0], 0)
+            await self._call("announce this node", self._announce)
         except BaseException:
             await self.close()
             raise
@@ -137,12 +140,12 @@ class SharedLog:
         if not segments:
             return
         last = (await in_thread(check_log, self._directory))[0][-1].last_id
-        if last.index and last not in [one.origin for one in await self._board.published()]:
+        if last.index and last not in [one.origin for one in await self._manifest.published()]:
             raise self._foreign(f"the embedded log in {self._directory}")
 
     async def _open_store(self) -> Identity:
         try:
-            return await self.store.open(self._known.identity)
+            return await self.store.open(self._metadata.identity)
         except StoreUnavailableError:
             await self.store.close()
             raise
@@ -151,7 +154,7 @@ class SharedLog:
         """Disconnect; the follower ends."""
         if not self._is_open:
             return
-        self._is_open, self._patience.is_closed = False, True
+        self._is_open, self._retry.is_closed = False, True
         self._progress.set()
         if self._beating is not None:
             self._beating.cancel()
@@ -159,18 +162,18 @@ class SharedLog:
         try:
             await self.store.close()
         finally:
-            await in_thread(self._known.close)
+            await in_thread(self._metadata.close)
 
-    async def _ask(self, what: str, call: Callable[[], Awaitable[Any]]) -> Any:
+    async def _call(self, what: str, call: Callable[[], Awaitable[Any]]) -> Any:
         """Call the store; make room if it is full, and stop the node if it has lost records."""
         try:
             try:
-                return await self._patience.ask(what, call)
+                return await self._retry.call(what, call)
             except StoreFullError:
-                if not (published := await self._board.published()):
+                if not (published := await self._manifest.published()):
                     raise
                 await self._trim(published[0])  # else the one before is kept, too
-                return await self._patience.ask(what, call)
+                return await self._retry.call(what, call)
         except DataLossError as exc:
             raise self._lost(exc) from exc
 
@@ -197,8 +200,8 @@ class SharedLog:
                 self._outage.failed(
                     "announce", began_s, f"{self.store.name}: {str(exc) or 'no answer'}"
                 )
-            if not self._known.is_synced:
-                await in_thread(self._known.sync)
+            if not self._metadata.is_synced:
+                await in_thread(self._metadata.sync)
             while self._stored and self._stored[0][0] + self._timeout_s < began_s:
                 if batch := self._sent.pop(self._stored.popleft()[1], None):
                     text = "the command is committed and will be applied, but no server delivers it"
@@ -230,7 +233,7 @@ class SharedLog:
     @property
     def node_name(self) -> str:
         """Host and data directory, with some random digits that the directory keeps."""
-        return self._known.node
+        return self._metadata.node
 
     @property
     def outage(self) -> str:
@@ -254,12 +257,12 @@ class SharedLog:
 
     @property
     def oldest(self) -> Position:
-        """That of the oldest published snapshot."""
+        """The position of the oldest published snapshot."""
         return self._starts()[-1]
 
     @property
     def _position(self) -> Position:
-        return self._counting.position if self._counting else Position()
+        return self._decoder.position if self._decoder else Position()
 
     @property
     def last_log_id(self) -> LogId:
@@ -269,7 +272,7 @@ class SharedLog:
 
     def bytes_since(self, index: int) -> int:
         """Return about how many bytes the records after an index take."""
-        return self._counting.bytes_since(index) if self._counting else 0
+        return self._decoder.bytes_since(index) if self._decoder else 0
 
     # Appending
 
@@ -284,7 +287,7 @@ class SharedLog:
                     f"a command has {batch.size_bytes} bytes: {self.store.name} takes "
                     f"{self.max_append_bytes}{self._limit_advice}"
                 )
-            async with self._turn:
+            async with self._appending:
                 self._sent[key], is_sent = batch, True
                 data = pack_commands(key, self._clock.stamp(), batch.commands)
                 await self._store(key, "log", data)
@@ -296,9 +299,9 @@ class SharedLog:
             self._stored.append((time.monotonic(), key))
 
     async def _store(self, key: int, kind: str, data: bytes) -> int:
-        """Append one record, with the turn held."""
-        after = self._known.place
-        position: int = await self._ask(
+        """Append one record, with the lock `_appending` held."""
+        after = self._metadata.place
+        position: int = await self._call(
             "append to the log", partial(self.store.append, key, kind, data, after)
         )
         if position <= after.position:
@@ -306,7 +309,7 @@ class SharedLog:
         return position
 
     async def _store_own(self, kind: str, data: bytes) -> int:
-        async with self._turn:
+        async with self._appending:
             return await self._store(next(self._keys), kind, data)
 
     # Reading
@@ -318,20 +321,20 @@ class SharedLog:
         start = next((one for one in self._starts() if one.index < first_index), None)
         if start is None:
             raise PurgedError(f"the log begins at index {self.first_index}, not {first_index}")
-        counting, place = self._count_from(start, first_index), Place(start.sequence)
-        self._known.advance(place)
+        decoder, place = self._decode_from(start, first_index), Place(start.sequence)
+        self._metadata.advance(place)
         while self._is_open:
             try:
                 records = await self._read(place)
             except PurgedError as exc:
-                self._published = await self._board.published()
+                self._published = await self._manifest.published()
                 if start == self._starts()[0]:
                     raise DataLossError(f"{exc}, and no published snapshot has them") from exc
                 raise
             if records and self._is_open:
                 place = Place(*records[-1][:2])
-                self._known.advance(place)
-                items = counting.read(records)
+                self._metadata.advance(place)
+                items = decoder.read(records)
                 self._progress.set()
                 self._is_applying = True
                 try:
@@ -343,7 +346,7 @@ class SharedLog:
 
     async def _read(self, after: Place) -> Sequence[Record]:
         """Return the next records, if there are some soon."""
-        began_s, known = time.monotonic(), self._known.place
+        began_s, furthest = time.monotonic(), self._metadata.place
         try:
             records = () if self._loss else await self.store.read(after)
         except DEngineError as exc:
@@ -361,7 +364,7 @@ class SharedLog:
             if position != expected:
                 text = f"returned record {position} in place of {expected}, against STORE-1"
                 raise CommitLogError(f"{self.store.name} has {text}")
-            if position == known.position and known.tag not in (0, tag):
+            if position == furthest.position and furthest.tag not in (0, tag):
                 self._lost(f"record {position} is another one")
         if self._loss:
             raise self._loss
@@ -376,9 +379,9 @@ class SharedLog:
         """Return from where entries can be counted, the newest first."""
         return [one.position for one in self._published] or [Position()]
 
-    def _count_from(self, start: Position, first_index: int) -> Counting:
+    def _decode_from(self, start: Position, first_index: int) -> RecordDecoder:
         self._clock.observe(start.time_ms, start.elapsed_ms)
-        self._counting = counting = Counting(
+        self._decoder = decoder = RecordDecoder(
             start, first_index, self.term, self.node_name, self._clock, self._sent
         )
         # A custom snapshot may be of a node that does not declare it reproducible.
@@ -389,15 +392,15 @@ class SharedLog:
             and is_comparable
             and fetched.last_included.index == start.index == first_index - 1
         ):
-            counting.marks[start.index].checksum = self._comparable(fetched)
-        return counting
+            decoder.marks[start.index].checksum = self._comparable(fetched)
+        return decoder
 
     async def read_barrier(self) -> int:
         """Ask where the log ends, and return the index that is reached when that is read."""
-        known = self._known.place
-        tail = await self._ask("find the end of the log", partial(self.store.tail, known))
-        if tail < known.position:
-            raise self._lost(f"it ends at record {tail}, the node has read {known.position}")
+        furthest = self._metadata.place
+        tail = await self._call("find the end of the log", partial(self.store.tail, furthest))
+        if tail < furthest.position:
+            raise self._lost(f"it ends at record {tail}, the node has read {furthest.position}")
         await self._until(lambda: self._position.sequence >= tail, outlasts_apply=True)
         return self._position.index
 
@@ -454,31 +457,33 @@ class SharedLog:
         index, checksum = metadata.last_included.index, self._comparable(metadata)
         told_at = await self._store_own("state", pack_state(self.node_name, index, checksum))
         await self._until(lambda: self._position.sequence >= told_at)
-        mark = self._counting.marks.get(index) if self._counting else None
+        mark = self._decoder.marks.get(index) if self._decoder else None
         if mark is None or mark.uploader != self.node_name:
             return
         for _ in range(math.ceil(self._timeout_s)):  # a node that is gone counts for some seconds
             if len(mark.told) > 1:
                 break
-            if len(await self._ask("find the other nodes", self.store.members)) < 2:
+            if len(await self._call("find the other nodes", self.store.members)) < 2:
                 break
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):
                     await self._until(lambda: len(mark.told) > 1)
         if len(others := mark.comparable(checksum)) == 1 or others.count(checksum) > 1:
-            await self._board.commit(await self._board.upload(metadata, directory, mark.position))
+            await self._manifest.commit(
+                await self._manifest.upload(metadata, directory, mark.position)
+            )
 
     async def fetch_snapshot(self, newer_than: LogId, directory: Path) -> SnapshotMetadata | None:
         """Download the newest published snapshot."""
         while True:
-            self._published = await self._board.published()
+            self._published = await self._manifest.published()
             if not self._published or self._published[0].metadata.last_included <= newer_than:
                 return None
             newest = self._published[0]
             try:
-                await self._board.fetch(newest, directory)
+                await self._manifest.fetch(newest, directory)
             except PurgedError as exc:
-                if newest in await self._board.published():
+                if newest in await self._manifest.published():
                     raise DataLossError(f"the published snapshot is incomplete: {exc}") from exc
                 continue  # it was replaced meanwhile
             self._fetched = newest.metadata
@@ -486,13 +491,13 @@ class SharedLog:
 
     async def purge(self, up_to: int) -> None:
         """Drop what the oldest retained snapshot makes superfluous."""
-        self._published = kept = await self._board.cut()
-        if self._board.retained(kept) <= len(kept) and kept[-1].position.index <= up_to:
+        self._published = kept = await self._manifest.cut()
+        if self._manifest.retained(kept) <= len(kept) and kept[-1].position.index <= up_to:
             await self._trim(kept[-1])
 
     async def _trim(self, published: Published) -> None:
         trim = partial(self.store.trim, published.position.sequence)
-        await self._patience.ask("purge the log", trim)
+        await self._retry.call("purge the log", trim)
 
     async def seed(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Begin this log, which must be new, after a snapshot of another one.
@@ -502,8 +507,10 @@ class SharedLog:
         """
         start = Position(0, metadata.last_included.index)
         if not self._published and await self._is_unused():
-            uploaded = await self._board.upload(metadata, directory, start)
-            if await self._is_unused() and await self._board.commit(uploaded, only_as_first=True):
+            uploaded = await self._manifest.upload(metadata, directory, start)
+            if await self._is_unused() and await self._manifest.commit(
+                uploaded, only_as_first=True
+            ):
                 return
         raise CommitLogError(
             f"{self.store.name} is in use; expected a new one. Name another in [log.options]"
@@ -511,10 +518,10 @@ class SharedLog:
 
     async def _is_unused(self) -> bool:
         """Tell whether the store has only barriers, as `tail` may leave them."""
-        tail, place = await self._ask("find its end", partial(self.store.tail, Place())), Place()
+        tail, place = await self._call("find its end", partial(self.store.tail, Place())), Place()
         with suppress(PurgedError):
             while place.position < tail:
-                for record in await self._ask("read the log", partial(self.store.read, place)):
+                for record in await self._call("read the log", partial(self.store.read, place)):
                     if record.kind != "barrier":
                         return False
                     place = Place(*record[:2])

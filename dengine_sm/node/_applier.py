@@ -93,11 +93,11 @@ def _answer_renewals(item: _Item, renewals: Renewals) -> int:
     return sum(map(len, item.entries.payloads))
 
 
-class Follower:
+class Applier:
     """Applies the log to the machine of one run of a node.
 
     Args:
-        host: has the machine.
+        manager: has the machine.
         log: open before `run`.
         proposer: gets the results.
         data_dir: on the disk that may fill up.
@@ -106,13 +106,13 @@ class Follower:
 
     def __init__(
         self,
-        host: MachineManager,
+        manager: MachineManager,
         log: CommitLog,
         proposer: Proposer,
         data_dir: Path,
         spawn: Callable[[Coroutine[Any, Any, Any]], object],
     ) -> None:
-        self._host, self._log, self._proposer = host, log, proposer
+        self._manager, self._log, self._proposer = manager, log, proposer
         self._data_dir, self._spawn = data_dir, spawn
         self.applied = LogId.ZERO
         self.times = (0, 0)
@@ -146,8 +146,8 @@ class Follower:
 
     async def _follow(self) -> None:
         """Apply what the log yields, until it is closed."""
-        host = self._host
-        self.applied = host.applied
+        manager = self._manager
+        self.applied = manager.applied
         is_live = await self._note_progress()
         async with (
             aclosing(self._log.follow(self.applied.index + 1)) as committed,
@@ -157,17 +157,17 @@ class Follower:
                 if self._damage is not None:
                     raise StateDamagedError(str(self._damage)) from self._damage
                 if isinstance(item, Coming):
-                    host.prepare(item.entries)
+                    manager.prepare(item.entries)
                     continue
                 if isinstance(item, SnapshotMark):
                     if self.at_mark is not None:
                         await self.at_mark()
                     continue
-                if renewals := host.renewals_during(item.entries):
+                if renewals := manager.renewals_during(item.entries):
                     self.long_index = item.entries.last_id.index
-                    results = await ahead.during(host.apply(item.entries), item, renewals)
+                    results = await ahead.during(manager.apply(item.entries), item, renewals)
                 else:
-                    results = await host.apply(item.entries)
+                    results = await manager.apply(item.entries)
                 self.applied = item.entries.last_id
                 if item.batch is not None:
                     self._proposer.resolve(item.batch, results)
@@ -179,8 +179,8 @@ class Follower:
 
     async def _note_progress(self) -> bool:
         """Note progress; return whether the machine that answers reads is the one applied to."""
-        was_rebuilding = self._host.is_rebuilding
-        if not await self._host.finish_rebuild():
+        was_rebuilding = self._manager.is_rebuilding
+        if not await self._manager.finish_rebuild():
             return False
         if was_rebuilding:
             self._proposer.resume()
@@ -194,7 +194,9 @@ class Follower:
             raise cause  # the same entry again: it is not the storage
         self._rebuilt_at = self.applied.index
         self._proposer.pause("the state had to be rebuilt")
-        await self._host.rebuild(str(cause), max(self.applied.index, self._log.last_log_id.index))
+        await self._manager.rebuild(
+            str(cause), max(self.applied.index, self._log.last_log_id.index)
+        )
         self._damage = None
 
     async def _reopen(self, cause: StorageError) -> None:
@@ -209,7 +211,7 @@ class Follower:
             if has_room(self._data_dir):
                 break
         try:
-            await self._host.reopen()
+            await self._manager.reopen()
         except CorruptionError as exc:
             await self._rebuild(exc)
         if not self.is_stopping:
@@ -217,26 +219,26 @@ class Follower:
             self._proposer.accept()
 
     def on_damage(self, damage: CorruptionError) -> None:
-        """Have the state rebuilt; an empty entry wakes the follower."""
-        if self._damage is None and not self._host.is_rebuilding:
+        """Have the state rebuilt; an empty entry wakes the applier."""
+        if self._damage is None and not self._manager.is_rebuilding:
             self._damage = damage
-            self._spawn(self._wake_follower())
+            self._spawn(self._wake_up())
 
-    async def _wake_follower(self) -> None:
+    async def _wake_up(self) -> None:
         with suppress(DEngineError):  # its outcome is unknown: the state is rebuilt first
             await self._proposer.propose(b"")
 
     async def repair(self, damage: CorruptionError, machine: Any) -> None:
         """Return when a damaged machine was replaced."""
-        if self._host.machine is machine:
+        if self._manager.machine is machine:
             self.on_damage(damage)
-        while self._host.machine is machine:
+        while self._manager.machine is machine:
             self.require_running()
             await asyncio.sleep(0.01)
 
     def next_deadline(self) -> float:
         """Return the elapsed time at which something is due next."""
-        can = self._host.can
+        can = self._manager.can
         deadline = can.next_deadline() if can and can.next_deadline else None
         return math.inf if deadline is None else deadline
 
@@ -248,7 +250,7 @@ class Follower:
     async def wait_applied(self, index: int) -> None:
         """Return when the machine that answers reads has applied an index."""
         self.require_running()
-        if self.applied.index < index or self._host.is_rebuilding:
+        if self.applied.index < index or self._manager.is_rebuilding:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiters, (index, next(self._waiter_numbers), waiter))
             await waiter

@@ -11,7 +11,7 @@ import attrs
 
 from dengine_sm._base.signatures import attribute, methods_of, mismatches, offered
 from dengine_sm.contract import (
-    EvaluationHost,
+    EvaluationContext,
     Evaluator,
     ScanResult,
     StateMachine,
@@ -138,7 +138,7 @@ class Capabilities:
     times: Callable[[], tuple[int, int]] | None
     settings_command: Callable[[str], bytes | None] | None
     users: Callable[[], bytes] | None
-    open_evaluator: Callable[[EvaluationHost], Evaluator] | None
+    open_evaluator: Callable[[EvaluationContext], Evaluator] | None
     limit_answers: Callable[[int], None] | None
     operations: SupportsOperations | None
     upgrade_commands: Callable[[list[bytes]], list[bytes]] | None

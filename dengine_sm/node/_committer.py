@@ -32,8 +32,8 @@ logger = logging.getLogger("dengine_sm.node")
 
 
 @attrs.define
-class Host:
-    """The parts of a node as an `EvaluationHost`."""
+class NodeContext:
+    """The parts of a node as an `EvaluationContext`."""
 
     node: str
     directory: Path
@@ -47,7 +47,7 @@ class Host:
     wait_applied: Callable[[int], Any]
     repair: Callable[[CorruptionError, Any], Any]
     processes: Any = None
-    """Those that share the node through `connect`."""
+    """The processes that share the node through `connect`."""
 
 
 class Committer:
@@ -123,7 +123,7 @@ class Committer:
             except DEngineError as exc:
                 outcomes = [exc] * len(requests)
                 if not requests:
-                    logger.warning("upkeep is postponed: %s", exc)
+                    logger.warning("maintenance is postponed: %s", exc)
                     await self._wait(_RETRY_S)
             self._resolve(outcomes)
             self._began_s = began_s

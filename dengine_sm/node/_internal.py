@@ -29,7 +29,7 @@ def share(node: Node, processes: object) -> None:
 
 def machine_of(node: Node) -> Any:
     """Return the state machine that answers reads, or None; for any thread."""
-    return node._host.machine
+    return node._manager.machine
 
 
 def only_follow(node: Node) -> None:
@@ -77,7 +77,7 @@ def read_barrier(node: Node) -> Awaitable[None]:
 
 def wait_applied(node: Node, index: int) -> Awaitable[None]:
     """Wait until the entry with this index is applied."""
-    return node._follower.wait_applied(index)
+    return node._applier.wait_applied(index)
 
 
 async def read_machine(node: Node, read: Callable[[Any], T]) -> T:

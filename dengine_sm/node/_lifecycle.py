@@ -177,7 +177,7 @@ class MachineManager:
         self.machine: StateMachine | None = None
         self.can: Capabilities | None = None
         """What `machine` offers."""
-        self.turn = asyncio.Lock()
+        self.applying = asyncio.Lock()
         """Held while the machine is applied to, or pins its state for a snapshot."""
         self.snapshotting = asyncio.Lock()
         """Held while a snapshot is taken: the machine that it reads has to keep running."""
@@ -433,7 +433,7 @@ class MachineManager:
         try:
             await new.flush_async()
             await backlog.apply_to(new)
-            async with self.turn:
+            async with self.applying:
                 await backlog.apply_to(new)
                 if new.last_applied() != old.last_applied():
                     raise SnapshotError(
@@ -474,7 +474,7 @@ class MachineManager:
             StateDamagedError: the state has to be rebuilt.
             PluginError: the machine's answer breaks the contract.
         """
-        await self.turn.acquire()  # in half the time of `async with`
+        await self.applying.acquire()  # in half the time of `async with`
         try:
             machine = self._target()
             results = await machine.apply_chunk(entries)
@@ -484,7 +484,7 @@ class MachineManager:
         except CorruptionError as exc:
             raise StateDamagedError(str(exc)) from exc
         finally:
-            self.turn.release()
+            self.applying.release()
         if len(results) != len(entries):
             raise self._violation("APPLY-1", f"{len(entries)} results", f"{len(results)} results")
         if applied is not entries.last_id and applied != entries.last_id:
@@ -493,7 +493,7 @@ class MachineManager:
 
     async def reopen(self) -> None:
         """Stop and start the machine that entries go to, after a write that failed."""
-        async with self.turn:
+        async with self.applying:
             machine = self._target()
             with suppress(StorageError):  # what was not written is applied again
                 await in_thread(machine.stop)
@@ -506,7 +506,7 @@ class MachineManager:
 
     async def settings_command(self, node: str) -> bytes | None:
         """Ask the machine for its settings, between two chunks."""
-        async with self.turn:
+        async with self.applying:
             ask = self.can.settings_command if self.can else None
             return ask(node) if ask else None
 

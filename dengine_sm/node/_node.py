@@ -1,6 +1,6 @@
 """A node: commits commands to a log, applies them to a state machine, and answers reads.
 
-propose ─▶ (Committer ─▶ evaluate ─▶) Proposer ─▶ log ─▶ Follower ─▶ MachineManager.apply ─▶ result
+propose ─▶ (Committer ─▶ evaluate ─▶) Proposer ─▶ log ─▶ Applier ─▶ MachineManager.apply ─▶ result
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ from dengine_sm.log.contract import (
     SupportsOutage,
 )
 from dengine_sm.node import _timer
-from dengine_sm.node._applier import Follower
+from dengine_sm.node._applier import Applier
 from dengine_sm.node._capabilities import Capabilities, SupportsReadSets, is_reproducible
-from dengine_sm.node._committer import Committer, Host
+from dengine_sm.node._committer import Committer, NodeContext
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
 from dengine_sm.node._outage import OutageGuard
@@ -120,29 +120,29 @@ class Node:
         """Held while the node starts or stops."""
         self._renew()
         self._stopped.set()
-        self._follower.fail(self._refusal())
+        self._applier.fail(self._refusal())
 
     def _renew(self) -> None:
         """Forget the life before, and its event loop."""
         self._loop, self._pid = running_loop(), os.getpid()
         self._clock = LogClock(self._clock_source)
-        self._host = MachineManager(self._source, self._directory, self._store, self._log)
+        self._manager = MachineManager(self._source, self._directory, self._store, self._log)
         self._proposer = Proposer(self._log)
         self._committer: Committer | None = None
         self._runner: TaskRunner | None = None
         self._front: Proposer | Committer = self._proposer
         """Takes the commands of clients."""
-        self._follower = Follower(
-            self._host, self._log, self._proposer, self._directory.path, self._spawn
+        self._applier = Applier(
+            self._manager, self._log, self._proposer, self._directory.path, self._spawn
         )
-        self._reads = Reads(self._host, self._follower, self._log, self._running, self._clock)
+        self._reads = Reads(self._manager, self._applier, self._log, self._running, self._clock)
         self._snapshotter = Snapshotter(
-            self._host,
+            self._manager,
             self._log,
             self._store,
             min_log_bytes=self.config.snapshot.min_log_bytes,
             history=self._history,
-            on_damage=self._follower.on_damage,
+            on_damage=self._applier.on_damage,
         )
         self._tasks: set[asyncio.Task[Any]] = set()
         self._applying: asyncio.Task[None] | None = None
@@ -185,12 +185,12 @@ class Node:
 
     async def _open(self) -> None:
         config = self.config
-        await self._host.open_directory(config.node.require_data, self._clock_source.wall_ms())
+        await self._manager.open_directory(config.node.require_data, self._clock_source.wall_ms())
         await self._log.open(self._clock, is_new=self._directory.is_new)
         check_log(type(self._log).__name__, self._log, is_open=True)
         await in_thread(self._store.open)
         await in_thread(self._snapshotter.open)
-        await self._host.open()
+        await self._manager.open()
         if self._shared is None:
             self._cluster_id = await in_thread(self._directory.cluster_id)
         elif (identified := offered(self._shared, SupportsClusterId)) is not None:
@@ -198,18 +198,16 @@ class Node:
         comparing = offered(self._shared, SupportsComparison)
         if comparing is not None and is_reproducible(machine := self._source.sample()):
             comparing.compare_snapshots(format_of(machine))
-        applied, follower = self._host.applied, self._follower
+        applied, applier = self._manager.applied, self._applier
         # Entries before an evaluator's start may be of an older format, whose snapshots differ.
-        if not self._host.evaluates:
-            follower.at_mark = self._snapshotter.at_mark
-        self._applying = self._spawn(follower.run())
+        if not self._manager.evaluates:
+            applier.at_mark = self._snapshotter.at_mark
+        self._applying = self._spawn(applier.run())
         await self._unless_failed(self._catch_up(applied))
-        what = (
-            "new and empty" if follower.applied == LogId.ZERO else f"opened, at {follower.applied}"
-        )
+        what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"
         if times := self._running().times:
             self._clock.observe(*times())  # a snapshot may come from another log
-            follower.times = max(follower.times, times())  # a stored state replays no entry
+            applier.times = max(applier.times, times())  # a stored state replays no entry
         for lane in self._proposer.lanes:
             self._spawn(self._proposer.run(lane, self._running().upgrade_commands))
         self._proposer.resume()
@@ -219,8 +217,8 @@ class Node:
         if self._running().settings_command and self._running().repeats_settings:
             self._spawn(self._repeat_settings())
         self._spawn(self._snapshotter.run())
-        if not (self._is_copy and self._host.evaluates):
-            self._spawn(_timer.run_timer(follower, self._front.propose_many, self._clock))
+        if not (self._is_copy and self._manager.evaluates):
+            self._spawn(_timer.run_timer(applier, self._front.propose_many, self._clock))
         if self._shutdown_event is not None:
             self._spawn(self._stop_at(self._shutdown_event))
         logger.info("node %s has started: its state is %s", config.node.name, what)
@@ -230,7 +228,9 @@ class Node:
         self._begin_stop()
 
     async def _commit_settings(self) -> None:
-        command = await self._host.settings_command(self._shared.node_name if self._shared else "")
+        command = await self._manager.settings_command(
+            self._shared.node_name if self._shared else ""
+        )
         if command is not None:
             await self._proposer.propose(command)
 
@@ -239,16 +239,16 @@ class Node:
             await asyncio.sleep(_SETTINGS_S)
             # The next round retries.
             with suppress(CommitLogError, NotRunningError, ProposalOutcomeUnknown):
-                if not self._host.is_rebuilding:
+                if not self._manager.is_rebuilding:
                     await self._commit_settings()
 
     async def _start_evaluator(self) -> None:
         if (open_evaluator := self._running().open_evaluator) is None:
             return
         if self._is_copy:
-            self._follower.at_mark = self._snapshotter.at_mark
+            self._applier.at_mark = self._snapshotter.at_mark
             return
-        host = Host(
+        context = NodeContext(
             node=self._shared.node_name if self._shared else "",
             directory=self._directory.path,
             max_entry_bytes=self._log.max_append_bytes,
@@ -256,23 +256,23 @@ class Node:
             stamp=self._clock.stamp,
             present=self._clock.present,
             append=self._proposer.submit,
-            is_rebuilding=lambda: self._host.is_rebuilding,
+            is_rebuilding=lambda: self._manager.is_rebuilding,
             wait_applied=self._wait_for_others,
-            repair=self._follower.repair,
+            repair=self._applier.repair,
             processes=self._processes,
         )
-        self._front = self._committer = Committer(open_evaluator(host))
+        self._front = self._committer = Committer(open_evaluator(context))
         index = await self._committer.evaluator.start()
-        self._follower.at_mark = self._snapshotter.at_mark
+        self._applier.at_mark = self._snapshotter.at_mark
         self._spawn(self._committer.run())
         covering = self._spawn(self._snapshotter.cover(index))
         if self._shared is None:  # that of a cluster waits for the other nodes
             await covering
-        if self._follower.next_deadline() < math.inf:
+        if self._applier.next_deadline() < math.inf:
             # The wall clock has moved while no node ran: queries must not see overdue timers.
             with suppress(DEngineError):  # `run_timer` tries again
                 await self._proposer.propose(b"")
-                if self._follower.next_deadline() <= self._follower.times[1]:
+                if self._applier.next_deadline() <= self._applier.times[1]:
                     await self._committer.propose_many([b""])
         if (
             isinstance(evaluator := self._committer.evaluator, SupportsTasks)
@@ -282,9 +282,9 @@ class Node:
             self._spawn(self._runner.run())
 
     async def _wait_for_others(self, index: int) -> None:
-        if self._polling is not None and index > self._follower.applied.index:
+        if self._polling is not None and index > self._applier.applied.index:
             self._polling.hurry()
-        await self._follower.wait_applied(index)
+        await self._applier.wait_applied(index)
 
     async def _catch_up(self, applied: LogId) -> None:
         last = self._log.last_log_id.index
@@ -296,7 +296,7 @@ class Node:
                     f"log at index {last}: its servers have lost committed entries; nothing was "
                     "changed"
                 )
-        await self._follower.wait_applied(last)
+        await self._applier.wait_applied(last)
 
     async def _unless_failed(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Wait for work, or raise the failure that ends the applying."""
@@ -332,7 +332,7 @@ class Node:
 
     def _begin_stop(self) -> asyncio.Task[None]:
         if self._stopping is None:
-            self._follower.is_stopping = True
+            self._applier.is_stopping = True
             self._stopping = asyncio.create_task(self._stop())
         return self._stopping
 
@@ -352,7 +352,7 @@ class Node:
             if self._committer is not None:
                 self._committer.refuse(self._refusal())
                 await self._committer.drain()
-            if self._follower.next_deadline() < math.inf and not self._host.is_rebuilding:
+            if self._applier.next_deadline() < math.inf and not self._manager.is_rebuilding:
                 with suppress(DEngineError):
                     await self._proposer.propose(b"")
             self._proposer.refuse(self._refusal())
@@ -363,11 +363,11 @@ class Node:
         applying, self._applying = self._applying, None
         await cancel_all(self._tasks - {applying})
         try:
-            # This ends the follower: an entry that is being applied is not interrupted.
+            # This ends the applier: an entry that is being applied is not interrupted.
             await self._log.close()
             if applying is not None:
                 await asyncio.wait([applying])
-            await self._host.close(self._follower.applied, is_sound=self._failure is None)
+            await self._manager.close(self._applier.applied, is_sound=self._failure is None)
         except Exception as exc:  # what was acknowledged is in the log
             logger.warning("the state was not closed, the next start checks it: %s", exc)
         finally:
@@ -393,7 +393,7 @@ class Node:
         self._proposer.fail(self._refusal(), reason)
         if self._committer is not None:
             self._committer.fail(self._refusal(), reason)
-        self._follower.fail(self._refusal())
+        self._applier.fail(self._refusal())
 
     def _refusal(self) -> NotRunningError:
         name = self.config.node.name
@@ -441,7 +441,7 @@ class Node:
         return await self._entrance().propose_many(commands)
 
     def _entrance(self) -> Proposer | Committer:
-        if self._committer is None and self._host.evaluates:
+        if self._committer is None and self._manager.evaluates:
             raise self._refusal()  # it is starting: no client's bytes may reach the log
         return self._front
 
@@ -480,14 +480,14 @@ class Node:
     @property
     def last_applied(self) -> LogId:
         """Id of the last entry applied."""
-        return self._follower.applied
+        return self._applier.applied
 
     async def tick(self) -> None:
         """Apply what has become due by now, such as keys that expire and scheduled commands.
 
         The node does this by itself when something is due and nobody writes.
         """
-        await _timer.tick(self._follower, self._entrance().propose_many)
+        await _timer.tick(self._applier, self._entrance().propose_many)
 
     # Applications
 
@@ -551,12 +551,12 @@ class Node:
             )
 
         while True:
-            index = self._follower.applied.index
+            index = self._applier.applied.index
             value = await self._reads.run(_LINEARIZABLE, rerun, is_query=True)
             if value is not last and value != last:
                 yield value
                 last = value
-            await self._follower.wait_applied(index + 1)
+            await self._applier.wait_applied(index + 1)
 
     # Snapshots
 
@@ -576,7 +576,7 @@ class Node:
             StorageError, SnapshotError: as for `take_snapshot`.
         """
         self._running_here()
-        if self._follower.next_deadline() < math.inf:
+        if self._applier.next_deadline() < math.inf:
             with suppress(DEngineError):  # the remaining TTLs are those at the last entry
                 await self._entrance().propose_many([b""])
         pieces = send_files((await self._snapshotter.take()).directory)
@@ -594,7 +594,7 @@ class Node:
             NotRunningError: the node is stopped.
         """
         self._running_here()
-        await self._host.defragment(self._snapshotter.take)
+        await self._manager.defragment(self._snapshotter.take)
 
     def state_bytes(self) -> int:
         """Return the size of the state's files, without log and snapshots; cheap enough to poll.
@@ -602,13 +602,13 @@ class Node:
         In memory it is an estimate. For a state that the node cannot measure, such as one on a
         server, it is the size of the newest snapshot.
         """
-        size, newest = self._host.state_bytes(), self._snapshotter.newest
+        size, newest = self._manager.state_bytes(), self._snapshotter.newest
         return size if size is not None else newest.size_bytes if newest else 0
 
     # Reads
 
     def _running(self) -> Capabilities:
-        can = self._host.can
+        can = self._manager.can
         if can is None or self._failure is not None or self._stopped.is_set():
             raise self._refusal()
         return can
@@ -624,7 +624,7 @@ class Node:
 
         For use at once. When it raises `CorruptionError`, `read` repairs the state.
         """
-        machine = self._host.machine
+        machine = self._manager.machine
         if machine is None or (self._shared is not None and consistency is _LINEARIZABLE):
             return None
         return machine.get
@@ -678,7 +678,7 @@ class Node:
 
     def users(self) -> bytes | None:
         """Return the latest `SetUsers`, see `dengine_sm.users`; None if no state machine has it."""
-        can = self._host.can
+        can = self._manager.can
         users = can.users() if can and can.users else None
         return users if isinstance(users, bytes) else None  # else the method is the machine's own
 
@@ -743,7 +743,7 @@ class Node:
         self, key: bytes, consistency: ReadConsistency = _LINEARIZABLE
     ) -> tuple[int, KeyValue | None] | None:
         """Return the store's revision and one key without waiting; None if `range` has to."""
-        read = self._host.can.entry_at_once if self._host.can else None
+        read = self._manager.can.entry_at_once if self._manager.can else None
         if read is None or (self._shared is not None and consistency is _LINEARIZABLE):
             return None
         try:
@@ -784,19 +784,19 @@ class Node:
 
         index = 0
         while True:
-            read_up_to, index = index, self._follower.applied.index
+            read_up_to, index = index, self._applier.applied.index
             latest, _ = await self._reads.soon(True, lambda can: can.revisions())
             revision = revision or latest + 1
             if revision <= latest:
                 are_few = latest - revision < _FEW_REVISIONS
-                are_few &= self._follower.long_index <= read_up_to
+                are_few &= self._applier.long_index <= read_up_to
                 found = await self._reads.soon(True, read_few) if are_few else None
                 if found is None:
                     found = await self._reads.run(_EVENTUAL, read)
                 yield found
                 revision = found[0] + 1
             if revision > latest:
-                await self._follower.wait_applied(index + 1)
+                await self._applier.wait_applied(index + 1)
 
     async def revisions(self) -> tuple[int, int]:
         """Return the revision of the key-value store, and the oldest one that can be read."""
@@ -813,7 +813,7 @@ class Node:
         )
         if found is None:
             return None
-        passed_ms = max(0, self._clock.elapsed_ms() - (times or self._follower.times)[1])
+        passed_ms = max(0, self._clock.elapsed_ms() - (times or self._applier.times)[1])
         return attrs.evolve(found, remaining_ms=max(0, found.remaining_ms - passed_ms))
 
     async def describe_log(self) -> Mapping[str, Any] | None:
@@ -830,7 +830,7 @@ class Node:
 
     async def describe_machine(self) -> Mapping[str, Any] | None:
         """Return which versions of a `Machine` are in use; None for another state machine."""
-        if self._host.can is None or self._host.can.operations is None:
+        if self._manager.can is None or self._manager.can.operations is None:
             return None
         try:
             return await self._reads.run(
@@ -849,7 +849,7 @@ class Node:
             DEngineError: why the node is not ready.
         """
         await self._reads.barrier()
-        await self._follower.wait_applied(0)
+        await self._applier.wait_applied(0)
         if self._proposer.is_log_refusing or not self._proposer.is_accepting:
             await self._proposer.propose(b"")
 
@@ -887,7 +887,7 @@ class Node:
             name=self.config.node.name,
             backend=self._source.name,
             running=self._proposer.is_accepting,
-            last_applied=self._follower.applied,
+            last_applied=self._applier.applied,
             commit_index=self._log.last_log_id.index,
             first_index=self._log.first_index if is_open else 0,
             snapshot=newest.metadata if newest else None,
@@ -896,6 +896,6 @@ class Node:
             in_flight=self._front.pending,
             outage=self.outage,
         )
-        machine = self._host.machine
+        machine = self._manager.machine
         object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())
         return status

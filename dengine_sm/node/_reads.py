@@ -17,7 +17,7 @@ from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import CorruptionError, NotRunningError
 from dengine_sm.log._optional import SupportsLocalFiles
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
-from dengine_sm.node._applier import Follower
+from dengine_sm.node._applier import Applier
 from dengine_sm.node._capabilities import Capabilities
 from dengine_sm.node._lifecycle import MachineManager
 
@@ -30,8 +30,8 @@ class Reads:
     """Calls the reading methods of a node's machine.
 
     Args:
-        host: has the machine.
-        follower: applies to it.
+        manager: has the machine.
+        applier: applies to it.
         log: of the node.
         running: returns what the machine offers, or raises `NotRunningError`.
         clock: of the log.
@@ -39,15 +39,15 @@ class Reads:
 
     def __init__(
         self,
-        host: MachineManager,
-        follower: Follower,
+        manager: MachineManager,
+        applier: Applier,
         log: CommitLog,
         running: Callable[[], Capabilities],
         clock: LogClock,
     ) -> None:
         self._clock = clock
         self._queries = QueryThreads()
-        self._host, self._follower, self._running = host, follower, running
+        self._manager, self._applier, self._running = manager, applier, running
         self._files = offered(log, SupportsLocalFiles)
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._unapplied = 0
@@ -61,7 +61,7 @@ class Reads:
 
     async def _reach_barrier(self) -> None:
         assert self._shared is not None
-        await self._follower.wait_applied(await self._shared.read_barrier())
+        await self._applier.wait_applied(await self._shared.read_barrier())
 
     async def barrier(self) -> None:
         """Return when everything that was acknowledged before is applied."""
@@ -97,25 +97,25 @@ class Reads:
         while True:
             can = self._running()
             try:
-                async with self._host.turn if pauses_applying else nullcontext():
+                async with self._manager.applying if pauses_applying else nullcontext():
                     return await (self._query if is_query else asyncio.to_thread)(read, can)
             except NotRunningError:
-                if self._host.machine is can.machine:
+                if self._manager.machine is can.machine:
                     raise  # otherwise a new state has taken its place
             except CorruptionError as exc:
                 if damage is not None:
                     raise  # also by the rebuilt state: it is not the storage
                 damage = exc
-                await self._follower.repair(exc, can.machine)
+                await self._applier.repair(exc, can.machine)
 
     async def _reach_synced(self) -> None:
         """Wait for the entries that other processes can already read in the log's files."""
         synced = 0 if self._files is None else self._files.synced_index
-        applied = self._follower.applied.index
-        if synced > max(applied, self._unapplied) and not self._host.is_rebuilding:
+        applied = self._applier.applied.index
+        if synced > max(applied, self._unapplied) and not self._manager.is_rebuilding:
             try:
                 async with asyncio.timeout(_APPLY_S):
-                    await self._follower.wait_applied(synced)
+                    await self._applier.wait_applied(synced)
             except TimeoutError:
                 self._unapplied = synced
 
@@ -127,7 +127,7 @@ class Reads:
 
     async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
         """Read what was applied here, without a thread if that is short."""
-        if is_short and (can := self._host.can):
+        if is_short and (can := self._manager.can):
             with suppress(CorruptionError, NotRunningError):  # `run` repairs that, or waits
                 return read(can)
         return await self.run(ReadConsistency.EVENTUAL, read)

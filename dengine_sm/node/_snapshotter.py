@@ -40,7 +40,7 @@ class Snapshotter:
     """Takes the snapshots of a node, and purges the log behind them (NODE-9).
 
     Args:
-        host: has the state machine.
+        manager: has the state machine.
         log: of the node.
         store: where snapshots are published.
         min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
@@ -51,7 +51,7 @@ class Snapshotter:
 
     def __init__(
         self,
-        host: MachineManager,
+        manager: MachineManager,
         log: CommitLog,
         store: SnapshotStore,
         *,
@@ -65,7 +65,7 @@ class Snapshotter:
         """While there are any, the least is retained."""
         if (retaining := offered(log, SupportsRetention)) is not None:
             retaining.count_retained = self._count_published
-        self._host = host
+        self._manager = manager
         self._log = log
         self._store = store
         self._min_log_bytes = min_log_bytes
@@ -73,7 +73,7 @@ class Snapshotter:
         self._was_due = False
         """When the node started."""
         self._files = offered(log, SupportsLocalFiles)
-        self._writing = host.snapshotting
+        self._writing = manager.snapshotting
         self._tasks: set[asyncio.Task[Any]] = set()
         self._waiting_for_mark: list[asyncio.Future[PublishedSnapshot | None]] = []
 
@@ -88,7 +88,7 @@ class Snapshotter:
         while True:
             await asyncio.sleep(_POLL_S)
             self._require_in_place()
-            if self._host.is_rebuilding or self._writing.locked() or not self._is_due():
+            if self._manager.is_rebuilding or self._writing.locked() or not self._is_due():
                 continue
             try:
                 await self.take()
@@ -105,10 +105,10 @@ class Snapshotter:
 
     async def pay_off(self) -> None:
         """Take a snapshot that has been due since the start; short runs would never get to it."""
-        if self._was_due and not self._host.is_rebuilding:
+        if self._was_due and not self._manager.is_rebuilding:
             async with self._writing:
                 pass  # it may be under way
-            if self._was_due and (machine := self._host.machine):
+            if self._was_due and (machine := self._manager.machine):
                 await self.cover(machine.last_applied().index)
 
     async def _forget_damaged(self) -> None:
@@ -157,7 +157,7 @@ class Snapshotter:
         while True:
             async with self._writing:
                 pass  # marks that come meanwhile are passed over
-            if self._host.is_rebuilding:
+            if self._manager.is_rebuilding:
                 raise SnapshotError("the state is being rebuilt; no snapshot was taken")
             taken: asyncio.Future[PublishedSnapshot | None]
             taken = asyncio.get_running_loop().create_future()
@@ -177,7 +177,7 @@ class Snapshotter:
     async def at_mark(self) -> None:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
-        if self._writing.locked() or self._host.is_rebuilding:
+        if self._writing.locked() or self._manager.is_rebuilding:
             settle(waiting, None)
             return
         pinned = asyncio.Event()
@@ -200,7 +200,7 @@ class Snapshotter:
     async def _take(self, pinned: asyncio.Event) -> PublishedSnapshot:
         async with self._writing:
             self._require_in_place()
-            present, newest = self._host.machine, self.newest
+            present, newest = self._manager.machine, self.newest
             if present and newest and newest.metadata.last_included == present.last_applied():
                 pinned.set()
                 with suppress(SnapshotError):  # then a new one takes its place
@@ -214,9 +214,9 @@ class Snapshotter:
                     await self._files.begin_file()
             directory = await in_thread(self._store.new_directory, "taken")
             try:
-                async with self._host.turn:
-                    machine = self._host.machine
-                    if machine is None or self._host.is_rebuilding:
+                async with self._manager.applying:
+                    machine = self._manager.machine
+                    if machine is None or self._manager.is_rebuilding:
                         raise SnapshotError("the state is being rebuilt; no snapshot was taken")
                     last_included = machine.last_applied()
                     writing = asyncio.ensure_future(
@@ -236,7 +236,9 @@ class Snapshotter:
                 await in_thread(remove_directory, directory)
             if self._log.is_shared:
                 await self._publish(self.newest)
-            if present := self._host.machine:  # a rebuilt one may have taken the place of the other
+            if (
+                present := self._manager.machine
+            ):  # a rebuilt one may have taken the place of the other
                 present.update_last_snapshot_metadata(metadata)
                 # A crash must not leave a state that the log begins behind.
                 await present.flush_async()

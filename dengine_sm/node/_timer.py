@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from dengine_sm._base.clock import LogClock
 from dengine_sm.errors import DEngineError
-from dengine_sm.node._applier import Follower
+from dengine_sm.node._applier import Applier
 
 _TICKS_AT_ONCE = 8
 _LONGEST_GAP_MS = 60_000
@@ -21,34 +21,34 @@ Propose = Callable[[Sequence[bytes]], Awaitable[object]]
 logger = logging.getLogger("dengine_sm.node")
 
 
-async def tick(follower: Follower, propose: Propose) -> None:
+async def tick(applier: Applier, propose: Propose) -> None:
     """Propose empty commands until nothing is left that was due at the first."""
     await propose([b""])
-    until_ms = follower.times[1]
-    while follower.next_deadline() <= until_ms:
+    until_ms = applier.times[1]
+    while applier.next_deadline() <= until_ms:
         await propose([b""] * _TICKS_AT_ONCE)
 
 
-async def run_timer(follower: Follower, propose: Propose, clock: LogClock) -> None:
+async def run_timer(applier: Applier, propose: Propose, clock: LogClock) -> None:
     """Tick whenever something is due.
 
     While something has a deadline, the log gets the time at least once a minute: a crash makes
     deadlines late by no more than that.
     """
     while True:
-        follower.timer_ms = follower.next_deadline()
-        if follower.timer_ms < math.inf:
-            follower.timer_ms = min(follower.timer_ms, follower.times[1] + _LONGEST_GAP_MS)
-        remaining_s = (follower.timer_ms - clock.elapsed_ms()) / 1000
+        applier.timer_ms = applier.next_deadline()
+        if applier.timer_ms < math.inf:
+            applier.timer_ms = min(applier.timer_ms, applier.times[1] + _LONGEST_GAP_MS)
+        remaining_s = (applier.timer_ms - clock.elapsed_ms()) / 1000
         if remaining_s <= 0:
             try:
-                await tick(follower, propose)
+                await tick(applier, propose)
             except DEngineError as exc:
-                if not follower.is_stopping:
+                if not applier.is_stopping:
                     logger.warning("what is due waits for the log: %s", exc)
                 await asyncio.sleep(_RETRY_S)
             continue
-        follower.has_earlier_deadline.clear()
+        applier.has_earlier_deadline.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(None if remaining_s == math.inf else remaining_s):
-                await follower.has_earlier_deadline.wait()
+                await applier.has_earlier_deadline.wait()

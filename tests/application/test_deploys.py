@@ -205,7 +205,7 @@ async def test_a_dropped_record_field_is_deleted_and_its_name_is_free(
         monkeypatch.setattr("dengine_sm.application._model.migration.convert_some", lambda *_: None)
 
     async with node_of(site(User="__dropped__ = 'nick'"), tmp_path) as node:
-        while is_converted and application_of(node).state.has_upkeep(converts=True):
+        while is_converted and application_of(node).state.has_maintenance(converts=True):
             await node.propose(b"")
         assert any(b"secret" in row for row in rows_of(node).values()) != is_converted
 

@@ -256,7 +256,7 @@ async def test_an_index_is_built_from_existing_rows_and_dropped(tmp_path):
 
     async with node_of(plain, tmp_path) as node:
         await node.execute(plain.add, 0, 0)
-        while application_of(node).state.has_upkeep(converts=True):
+        while application_of(node).state.has_maintenance(converts=True):
             await node.propose(b"")
         assert len(rows_of(node)) == count + 1  # the empty list of garbage
         await node.execute(plain.add, 707, 1)
@@ -304,7 +304,7 @@ async def test_a_conversion_rebuilds_the_indexes(tmp_path):
 
     dropped = program("class App(Machine, version=2, dropped=['people']): ...").App
     async with node_of(dropped, tmp_path) as node:
-        while application_of(node).state.has_upkeep(converts=True):
+        while application_of(node).state.has_maintenance(converts=True):
             await node.propose(b"")
         assert not [key for key in rows_of(node) if key >= layout.ITEMS]
 

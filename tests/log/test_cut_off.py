@@ -12,12 +12,12 @@ import pytest
 from support.tickets import Tickets
 
 from dengine_sm import NodeBuilder
-from dengine_sm._base.clock import SystemClock
+from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.api import client_pb2
 from dengine_sm.client import Client
 from dengine_sm.config import NodeConfig, NodeSection
 from dengine_sm.etcd.messages import pb
-from dengine_sm.log import _retry
+from dengine_sm.log import _health
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Identity, Record, StoreUnavailableError
 from dengine_sm.node import CutOffError, Node
@@ -102,7 +102,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster_of(tmp_path, monkeypatch):
-    monkeypatch.setattr(_retry, "_OUTAGE_S", 0)
+    monkeypatch.setattr(_health, "_OUTAGE_S", 0)
 
     @asynccontextmanager
     async def run(machine="memory"):
@@ -284,3 +284,18 @@ async def test_a_block_in_the_process_is_interrupted(cluster_of):
         with pytest.raises(CutOffError, match="unplugged"):
             async with node.unless_cut_off():
                 await anext(node.events())
+
+
+async def test_the_names_that_the_plugins_of_earlier_releases_use_still_work(tmp_path):
+    from dengine_sm.log.board import SnapshotBoard
+    from dengine_sm.log.patience import Patience
+
+    store = Cable([], {})
+    log = SharedLog(tmp_path, store)
+    await log.open(LogClock(SystemClock()), is_new=True)
+    try:
+        assert await Patience(1).ask("read", store.read_manifest, may_be_long=True) == (b"", 0)
+        assert isinstance(log._board, SnapshotBoard)
+        assert log._known.node == log.node_name
+    finally:
+        await log.close()

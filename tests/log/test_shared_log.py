@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from dengine_sm._base.clock import LogClock, ManualClock
-from dengine_sm.log._records import Counting, Position, pack_commands, pack_mark
+from dengine_sm.log._records import Position, RecordDecoder, pack_commands, pack_mark
 from dengine_sm.log.contract import Committed, SnapshotMark
 from dengine_sm.log.store import Record
 
@@ -22,7 +22,7 @@ def test_entries_are_the_same_from_every_position() -> None:
 
     def count_from(start: Position, first_index: int) -> tuple[list[object], list[Position]]:
         clock = LogClock(ManualClock(0))
-        counting = Counting(start, first_index, 5, "node", clock, {})
+        counting = RecordDecoder(start, first_index, 5, "node", clock, {})
         entries: list[object] = []
         positions = []
         for record in records[start.sequence :]:
@@ -49,7 +49,7 @@ def test_a_mark_counts_only_if_its_node_had_read_the_last_one() -> None:
     records = [Record(at, at, *one, 0) for at, one in enumerate(stored, 1)]
 
     def marked_after(start: Position) -> list[int]:
-        counting = Counting(start, start.index + 1, 5, "node", LogClock(ManualClock(0)), {})
+        counting = RecordDecoder(start, start.index + 1, 5, "node", LogClock(ManualClock(0)), {})
         items = counting.read(records[start.sequence :])
         return [one.index for one in items if isinstance(one, SnapshotMark)]
 

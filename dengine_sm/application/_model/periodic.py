@@ -1,7 +1,7 @@
 """Periodic commands. Each has one timer on the wall clock, which is set again after every run.
 
 The row `SCHEDULES` has `{command: [number of its timer, interval in ms or cron expression, zone,
-missed]}`. Every host follows that row, whatever its own code declares.
+missed]}`. Every node follows that row, whatever its own code declares.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def set_next(timers: Timers, number: int, call: bytes, schedule: Schedule, time_
     """Set a timer for the first run after a time."""
     try:
         timers[number] = 1, schedule.after(time_ms), call
-    except ValueError as exc:  # another host has checked it
+    except ValueError as exc:  # another node has checked it
         logger.error("the schedule %s pauses until a node adopts it again: %s", schedule, exc)
 
 

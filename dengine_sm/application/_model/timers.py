@@ -82,14 +82,16 @@ def _described(constant: Any) -> Any:
 
 
 @attrs.frozen
-class Reader:
+class ArgumentReader:
     """Decodes the arguments of the timers with one signature, for today's command."""
 
     bind: Callable[[Sequence[Any], dict[str, Any]], Sequence[Any]]
     codecs: dict[str, Codec]
 
     @classmethod
-    def of(cls, machine: MachineClass, signature: list[Any], problems: list[str]) -> Reader | None:
+    def of(
+        cls, machine: MachineClass, signature: list[Any], problems: list[str]
+    ) -> ArgumentReader | None:
         """Return the reader; or None, and add why the class cannot run such timers."""
         version, name, arguments, shapes = signature
         operation = machine.versions.get(version, machine).operations.get(name)
@@ -263,7 +265,7 @@ class Timers(StateDict[int, Scheduled]):
         unreadable: dict[bytes, list[str]] = {}
         for identity, signature in self.signatures.items():
             problems: list[str] = []
-            if Reader.of(machine, signature, problems) is None:
+            if ArgumentReader.of(machine, signature, problems) is None:
                 unreadable[identity] = problems
         used = {n: decode_prefix(one[2])[3] for n, one in self.items()} if unreadable else {}
         for identity in unreadable.keys() - used.values():

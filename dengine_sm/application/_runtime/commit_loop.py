@@ -1,4 +1,4 @@
-"""Commits evaluations through a node's log: retries after a conflict, turns, large effects."""
+"""Commits evaluations through a node's log: conflicts, write leases and large effects."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dengine_sm.application._runtime.watchdog import TimerNote
 from dengine_sm.application._tasks.scheduler import TaskRunner
 from dengine_sm.application._tasks.workers import report_parked
 from dengine_sm.application.failures import SchemaError, outdated
-from dengine_sm.contract import ApplyResult, EvaluationHost, Outcome
+from dengine_sm.contract import ApplyResult, EvaluationContext, Outcome
 from dengine_sm.errors import (
     CommitLogError,
     CorruptionError,
@@ -34,18 +34,18 @@ from dengine_sm.errors import (
     ProposalOutcomeUnknown,
 )
 
-_SILENT_TURN_S = 1.0
-"""Waiters end a turn that was not renewed for so long."""
+_SILENT_LEASE_S = 1.0
+"""Waiters end a write lease that was not renewed for so long."""
 _RENEW_S = 0.25
-_LONGEST_TURN_S = 30.0
-_UPKEEP_S = 0.005
+_LONGEST_LEASE_S = 30.0
+_MAINTENANCE_S = 0.005
 _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
 
 logger = logging.getLogger("dengine_sm.application")
 
 
 class _SupportsPresent(Protocol):
-    """An `EvaluationHost` that also tells the wall-clock time, which may be before the log's."""
+    """An `EvaluationContext` that also tells the wall-clock time, which may be before the log's."""
 
     def present(self) -> tuple[int, int]:
         """Return what `stamp` does, but with the time that the wall clock shows."""
@@ -55,22 +55,22 @@ class Evaluator:
     """Evaluates the requests of one node, and appends what they changed.
 
     A lone node evaluates on its event loop. A node of a cluster uses a thread and a read view,
-    because it has to apply the others' effects and renew its turn meanwhile.
+    because it has to apply the others' effects and renew its write lease meanwhile.
     """
 
-    def __init__(self, host: EvaluationHost) -> None:
-        self._host, self._node = host, host.node
-        clock = offered(host, _SupportsPresent)
-        self._present = host.stamp if clock is None else clock.present
+    def __init__(self, context: EvaluationContext) -> None:
+        self._context, self._node = context, context.node
+        clock = offered(context, _SupportsPresent)
+        self._present = context.stamp if clock is None else clock.present
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
         self._note = TimerNote(
-            host.directory / "TIMER", code_of(*self._state().newest.operations.values())
+            context.directory / "TIMER", code_of(*self._state().newest.operations.values())
         )
-        self._deployer = Deployer(host, self._commit_chore)
+        self._deployer = Deployer(context, self._commit_chore)
 
     def _state(self) -> ApplicationState:
-        state: ApplicationState = self._host.machine().state
+        state: ApplicationState = self._context.machine().state
         return state
 
     async def start(self) -> int:
@@ -89,7 +89,7 @@ class Evaluator:
 
     def open_tasks(self, commit: Callable[[Any], Awaitable[object]]) -> TaskRunner:
         """Return what runs the tasks that commands have stored."""
-        return TaskRunner(self._host, commit)
+        return TaskRunner(self._context, commit)
 
     def _begin(self, evaluation: Evaluation) -> None:
         timers, binding = evaluation.scope.timers, evaluation.scope.binding
@@ -108,9 +108,9 @@ class Evaluator:
         return calls.parse(self._evaluation.newest, command)
 
     def idle_s(self) -> float:
-        """Return the time after which there is upkeep to commit."""
-        if self._state().has_upkeep(converts=not self._evaluation.conversion_error):
-            return _UPKEEP_S
+        """Return the time after which there is maintenance to commit."""
+        if self._state().has_maintenance(converts=not self._evaluation.conversion_error):
+            return _MAINTENANCE_S
         return self._deployer.idle_s()
 
     def close(self) -> None:
@@ -133,19 +133,19 @@ class Evaluator:
             raise _nothing_committed(exc) from exc  # no request was in that effect
 
     async def _commit(self, requests: Sequence[Call | bytes], chore: Chore = None) -> Sequence[Any]:
-        # The first attempt asks for no turn: without contention, a commit is one append.
-        wants_turn = False
+        # The first attempt asks for no write lease: without contention, a commit is one append.
+        wants_lease = False
         damage: CorruptionError | None = None
         backlog: Backlog | None = None
         while True:
-            if self._host.is_rebuilding():
-                await self._host.wait_applied(0)
-            has_turn = not self._node or await self._take_turn(wants_turn)
+            if self._context.is_rebuilding():
+                await self._context.wait_applied(0)
+            has_lease = not self._node or await self._acquire_lease(wants_lease)
             # Read after the wait: it has applied the others' effects, and a rebuild may have ended.
             state, began_s = self._state(), time.monotonic()
             self._evaluation.resumed, backlog = backlog, None
             try:
-                effect, answers = await self._evaluate(state, requests, chore, has_turn)
+                effect, answers = await self._evaluate(state, requests, chore, has_lease)
             except NotRunningError:
                 if state is self._state():
                     raise
@@ -154,19 +154,20 @@ class Evaluator:
                 if damage is not None:
                     raise  # also by the rebuilt state: it is not the storage
                 damage = exc
-                await self._host.repair(exc, state.machine)
+                await self._context.repair(exc, state.machine)
                 continue
             if requests and self._evaluation.needs_deploy and await self._deployer.meet_need():
                 continue
             if requests and not answers:
-                wants_turn = True  # a timer is due, or was parked
+                wants_lease = True  # a timer is due, or was parked
                 backlog = await self._commit_timers(effect)
                 continue
-            # The holder of a turn appends even an empty effect, which passes the turn on. Requests
-            # that changed nothing append one too: its base proves that they read the newest state.
-            if not (requests or effect.rows or (self._node and has_turn)):
+            # The holder of the write lease appends even an empty effect, which passes the lease on.
+            # Requests that changed nothing append one too: its base shows that they read the newest
+            # state.
+            if not (requests or effect.rows or (self._node and has_lease)):
                 return []
-            is_too_slow = time.monotonic() - began_s > _LONGEST_TURN_S
+            is_too_slow = time.monotonic() - began_s > _LONGEST_LEASE_S
             try:
                 result = await self._append_effect(effect)
             except DEngineError as exc:
@@ -175,10 +176,10 @@ class Evaluator:
                 return [exc] * len(answers)
             if result.succeeded:
                 return [*map(partial(self._outcome, result.index), requests, answers)]
-            # It has lost, and changed nothing. Another attempt is safe, but one that outlasts a
-            # turn could lose for ever.
+            # The effect has lost a conflict, and changed nothing. Another attempt is safe, but one
+            # that outlasts a write lease could lose for ever.
             if is_too_slow and answers:
-                text = f"a command ran longer than a turn may last, {_LONGEST_TURN_S:g} s"
+                text = f"a command ran longer than a write lease may last, {_LONGEST_LEASE_S:g} s"
                 return [CommitLogError(f"{text}; nothing was committed")] * len(answers)
 
     async def _commit_timers(self, effect: Effect) -> Backlog | None:
@@ -200,13 +201,13 @@ class Evaluator:
     # Evaluating
 
     async def _evaluate(
-        self, state: ApplicationState, requests: Sequence[Any], chore: Chore, has_turn: bool
+        self, state: ApplicationState, requests: Sequence[Any], chore: Chore, has_lease: bool
     ) -> tuple[Effect, list[Answer]]:
         if state is not self._evaluated:
             self._evaluation, self._evaluated = state.new_evaluation(), state
         evaluation = self._evaluation
         # Only one node at a time runs timers, so that one that hangs stops no other.
-        evaluation.may_run_timers, evaluation.note_timer = has_turn, self._note.write
+        evaluation.may_run_timers, evaluation.note_timer = has_lease, self._note.write
         if not self._node:
             return state.evaluate(evaluation, requests, self._present(), chore)
         # The base is read from the same view as the rows, so an effect that is applied meanwhile
@@ -218,7 +219,7 @@ class Evaluator:
                 "dengine-sm-evaluate",
             )
             try:
-                if not await self._hold_turn(running, has_turn):
+                if not await self._renew_lease(running, has_lease):
                     return await running
             finally:
                 running.cancel()
@@ -228,21 +229,21 @@ class Evaluator:
         self._note.forget()
         return Effect(b"", b"", {}, b""), []  # nothing is answered, so it is evaluated again
 
-    async def _hold_turn(self, running: asyncio.Future[Any], has_turn: bool) -> bool:
-        """Renew the turn while an evaluation runs; return whether its timer had to be parked."""
-        number, end_s = 0, time.monotonic() + _LONGEST_TURN_S
-        while has_turn and time.monotonic() < end_s:
+    async def _renew_lease(self, running: asyncio.Future[Any], has_lease: bool) -> bool:
+        """Renew the write lease during an evaluation; return whether a timer was quarantined."""
+        number, end_s = 0, time.monotonic() + _LONGEST_LEASE_S
+        while has_lease and time.monotonic() < end_s:
             if (await asyncio.wait([running], timeout=_RENEW_S))[0]:
                 return False
             if number != (number := self._note.running):  # each timer has the whole time
-                end_s = time.monotonic() + _LONGEST_TURN_S
+                end_s = time.monotonic() + _LONGEST_LEASE_S
             with suppress(DEngineError):  # then its effect may lose, and is evaluated again
                 await self._append(effects.wait_entry(self._node))
-        # A thread cannot be killed. Park its timer through the log, or each next holder of the turn
-        # would hang in it too. That takes a new evaluation: the thread still uses the old one.
+        # A thread cannot be killed. Quarantine its timer through the log, or each next holder of
+        # the lease would hang in it too. That takes a new evaluation: the thread uses the old one.
         with suppress(DEngineError):
-            while has_turn and number and not running.done():
-                await self._take_turn(True)
+            while has_lease and number and not running.done():
+                await self._acquire_lease(True)
                 state = self._state()
                 park = partial(Evaluation.park, number=number)
                 effect, _ = state.evaluate(state.new_evaluation(), (), self._present(), park)
@@ -253,7 +254,7 @@ class Evaluator:
 
     # The log
 
-    async def _take_turn(self, is_wanted: bool) -> bool:
+    async def _acquire_lease(self, is_wanted: bool) -> bool:
         """Wait until this node may write; return whether the others wait for it."""
         while True:
             progress = self._state().progress
@@ -262,29 +263,29 @@ class Evaluator:
             if self._node not in progress.turns:
                 await self._append(effects.wait_entry(self._node))
                 continue
-            # The time counts for one turn's number: a renewal starts it again. The end names that
-            # number, so it is void if the renewal reaches the log first.
+            # The timeout applies to one lease number, and a renewal starts it again. The entry that
+            # ends the lease names that number, so it is void if the renewal reaches the log first.
             try:
-                async with asyncio.timeout(_SILENT_TURN_S):
+                async with asyncio.timeout(_SILENT_LEASE_S):
                     while (latest := self._state().progress).turn == progress.turn:
-                        await self._host.wait_applied(latest.index + 1)
+                        await self._context.wait_applied(latest.index + 1)
             except TimeoutError:
                 await self._append(effects.end_entry(progress.turn))
 
     async def _append(self, entry: bytes) -> ApplyResult:
         """Append an entry that commits no command."""
         try:
-            return await self._host.append(entry)
+            return await self._context.append(entry)
         except ProposalOutcomeUnknown as exc:
             raise _nothing_committed(exc) from exc
 
     async def _append_effect(self, effect: Effect) -> ApplyResult:
         """Append an effect. If the outcome is unknown, it is not evaluated again: it may land."""
-        *parts, last = effect.entries(self._node, self._host.max_entry_bytes)
+        *parts, last = effect.entries(self._node, self._context.max_entry_bytes)
         for part in parts:  # they commit nothing, so only the last one's outcome can be unknown
             if not (result := await self._append(part)).succeeded:
                 return result
-        return await self._host.append(last)
+        return await self._context.append(last)
 
 
 def _nothing_committed(cause: Exception) -> CommitLogError:

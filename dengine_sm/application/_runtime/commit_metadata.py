@@ -1,6 +1,6 @@
 """What an effect tells the history about its commands. Applying ignores it.
 
-The notes are two CBOR items; release 1602308 writes and reads only the first:
+The notes are two CBOR items; 0.2.0 writes and reads only the first:
 
     [time, elapsed, [command, ...]]
     [[signature id, ...], [outcome, ...], [[number of next command, timer's call, outcome], ...]]

@@ -1,4 +1,4 @@
-"""Runs calls, timers and upkeep on an overlay. All user code that changes the state runs here."""
+"""Runs calls, timers and maintenance on an overlay: all user code that changes the state."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks
-from dengine_sm.application._model.timers import Backlog, Reader, Scheduled
+from dengine_sm.application._model.timers import ArgumentReader, Backlog, Scheduled
 from dengine_sm.application._runtime import calls, purge
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_metadata import Run
@@ -62,7 +62,7 @@ _OPEN_SESSION = encode_command(OpenSession())
 _REPORT_S = 60.0
 _BATCH_S = 0.02
 _BATCH_ROWS = 10_000
-_UPKEEP_ITEMS = 250
+_MAINTENANCE_ITEMS = 250
 """Converting them takes a few milliseconds."""
 _RETRY_MS, _LONGEST_RETRY_MS = 1000, 60_000
 
@@ -101,7 +101,7 @@ class Evaluation:
         self._postponed: set[str] = set()
         self.scope: Scope
         self._schema: bytes | None = None
-        self._readers: dict[bytes, Reader | None] = {}
+        self._readers: dict[bytes, ArgumentReader | None] = {}
         self._swept_ms = 0
 
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
@@ -159,7 +159,7 @@ class Evaluation:
     # Commands
 
     def run_batch(self, requests: Sequence[Call | bytes], seed: int) -> list[Answer]:
-        """Run due timers and the first requests, for about 20 ms; then do some upkeep.
+        """Run due timers and the first requests, for about 20 ms; then do some maintenance.
 
         Fewer are answered, even none, while timers are due: see `may_run_timers` and `backlog`.
         """
@@ -190,7 +190,7 @@ class Evaluation:
             if is_full():
                 break
         self.needs_deploy |= rows.has_missed_index
-        self._keep_up()
+        self._maintain()
         return answers
 
     def run_call(self, call: Call, seed: tuple[int, ...]) -> Answer:
@@ -363,7 +363,7 @@ class Evaluation:
         _, name, values, signature = decode_prefix(timer[2])
         cls, timers = self.scope.binding.cls, self.scope.timers
         if signature not in self._readers:
-            self._readers[signature] = Reader.of(cls, timers.signatures[signature], [])
+            self._readers[signature] = ArgumentReader.of(cls, timers.signatures[signature], [])
         reader, operation = self._readers[signature], cls.operations.get(name)
         try:
             if reader is None or operation is None:
@@ -389,18 +389,18 @@ class Evaluation:
         """Keep a timer from running until its command is edited."""
         self.scope.timers.park(number, self.scope.binding.cls)
 
-    # Upkeep
+    # Maintenance
 
-    def _keep_up(self) -> None:
+    def _maintain(self) -> None:
         """Expire sessions and keys, collect rows, and convert values: a little of each."""
         rows = self.rows
         if not 0 <= self.elapsed_ms - self._swept_ms < 1000:
             self._swept_ms = self.elapsed_ms
-            self.expire_sessions(_UPKEEP_ITEMS)
+            self.expire_sessions(_MAINTENANCE_ITEMS)
             self.keys.expire(self.elapsed_ms)
         if rows.get(GARBAGE):
-            collect(rows, 4 * _UPKEEP_ITEMS + len(rows.changes))  # faster than it can arise
-        self.convert(_UPKEEP_ITEMS)
+            collect(rows, 4 * _MAINTENANCE_ITEMS + len(rows.changes))  # faster than it can arise
+        self.convert(_MAINTENANCE_ITEMS)
 
     def convert(self, most: int) -> None:
         """Convert some values."""

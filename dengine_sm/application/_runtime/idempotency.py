@@ -78,7 +78,7 @@ class IdempotencyKeys:
 
     def _was_edited(self, call: Call, used: list[Any]) -> bool:
         """Tell whether a call is the one that a key was used for, in code with other types."""
-        if len(used) == 4:  # of release 1602308
+        if len(used) == 4:  # 0.2.0 wrote this row
             operation = caller_of(self._newest, call.version, call.name)
             plain = attrs.evolve(call, values=[*map(without_zones, operation.types, call.values)])
             plainest = _digest_of(call.name, operation.plainest(call.values))

@@ -169,7 +169,7 @@ class ApplicationState(ReadableState):
         """Tell whether any task is pending."""
         return any(length_in(self.watched[key]) for key in (NEW_TASKS, FAILING_TASKS))
 
-    def has_upkeep(self, *, converts: bool) -> bool:
+    def has_maintenance(self, *, converts: bool) -> bool:
         """Tell whether rows wait to be collected or converted."""
         garbage = self.watched[GARBAGE]
         return bool((garbage and length_in(garbage)) or (converts and self.watched[CONVERTING]))

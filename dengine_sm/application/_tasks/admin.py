@@ -13,7 +13,13 @@ from dengine_sm.application._inspect.browse import Json
 from dengine_sm.application._model import periodic
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, state_of
-from dengine_sm.application._model.timers import MILLISECOND, Reader, Scheduled, Timers, name_in
+from dengine_sm.application._model.timers import (
+    MILLISECOND,
+    ArgumentReader,
+    Scheduled,
+    Timers,
+    name_in,
+)
 from dengine_sm.application._runtime.calls import ORDER
 from dengine_sm.application._runtime.effects import Effect, Progress
 from dengine_sm.application._types.scalars import EPOCH
@@ -49,7 +55,7 @@ def _next_attempt(scope: Scope, key: Any) -> Json:
 
 def _timer(scope: Scope, number: int, timer: Scheduled, schedule: object) -> Json:
     _, name, values, signature = decode_prefix(timer[2])
-    reader = Reader.of(scope.binding.cls, scope.timers.signatures[signature], [])
+    reader = ArgumentReader.of(scope.binding.cls, scope.timers.signatures[signature], [])
     arguments = dict.fromkeys(scope.timers.signatures[signature][2], "(unknown type)")
     with suppress(Exception):  # the class was edited; constructors may raise anything
         if reader is not None:

@@ -14,7 +14,7 @@ from dengine_sm.application._containers.layout import TASK_SIGNATURES
 from dengine_sm.application._model.tasks import LEASE_MS, TASK_REPORT, Tasks, defined_tasks
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.application._tasks.workers import AT_ONCE, Attempts
-from dengine_sm.contract import EvaluationHost
+from dengine_sm.contract import EvaluationContext
 from dengine_sm.errors import DEngineError
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._store import engine_errors
@@ -30,15 +30,17 @@ class TaskRunner:
     """The runner of one node. In a cluster, the node with a lease in the state runs all tasks.
 
     Args:
-        host: of the node's evaluator.
+        context: the same that the node's evaluator has.
         commit: evaluates and commits a request of the node's own.
     """
 
-    def __init__(self, host: EvaluationHost, commit: Callable[[bytes], Awaitable[object]]) -> None:
-        self._host, self._commit = host, commit
+    def __init__(
+        self, context: EvaluationContext, commit: Callable[[bytes], Awaitable[object]]
+    ) -> None:
+        self._context, self._commit = context, commit
         self._wake, self._is_idle = asyncio.Event(), asyncio.Event()
         self._attempts = Attempts(
-            host.machine().state.newest, self._wake.set, host.directory / "TASKS"
+            context.machine().state.newest, self._wake.set, context.directory / "TASKS"
         )
         self._waiting: dict[Any, str] = {}
         """The names of the tasks that wait for other code, by their keys."""
@@ -94,11 +96,11 @@ class TaskRunner:
 
     def _start_due(self) -> bool:
         """Start what this node may run; return whether it has to take or renew the lease."""
-        state: ApplicationState = self._host.machine().state
+        state: ApplicationState = self._context.machine().state
         state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
         if self._is_finishing or not state.has_tasks():
             return False
-        now_ms = max(self._host.stamp()[1], state.progress.elapsed_ms)
+        now_ms = max(self._context.stamp()[1], state.progress.elapsed_ms)
         with state.pinned() as view, engine_errors(state.directory, "read"):
             tasks = Tasks(Overlay(view))
             due = [*islice(self._due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))]
@@ -109,7 +111,7 @@ class TaskRunner:
         if suspects:
             self._attempts.park_killers(suspects)
             due = [] if self._attempts.keys else suspects[:1]
-        node = self._host.node
+        node = self._context.node
         if node and (holder != node or until_ms <= now_ms):
             return until_ms <= now_ms and bool(due or self._attempts.keys)
         for key, stored in due:
@@ -128,6 +130,6 @@ class TaskRunner:
 
     async def _report(self) -> None:
         outcomes = [(key, *one) for key, one in self._attempts.outcomes.copy().items()]
-        await self._commit(TASK_REPORT + encode([self._host.node, outcomes]))
+        await self._commit(TASK_REPORT + encode([self._context.node, outcomes]))
         for key, *_ in outcomes:
             self._attempts.forget(key)

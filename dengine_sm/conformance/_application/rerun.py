@@ -16,12 +16,12 @@ from dengine_sm._base.codec import decode_any, decode_prefix
 from dengine_sm.application import Machine, Table
 from dengine_sm.application._internal import (
     Answer,
+    ArgumentReader,
     Binding,
     Changes,
     Effect,
     Evaluation,
     OwnRows,
-    Reader,
     Scheduled,
     Scope,
     Watchdog,
@@ -249,6 +249,6 @@ def _changed_rows(scope: Scope, name: str, keys: Sequence[bytes]) -> list[Any]:
 def _call_of(scope: Scope, timer: Scheduled) -> tuple[Any, ...]:
     """Return a timer's command, its arguments and when it is due, whichever version stored it."""
     _, name, values, signature = decode_prefix(timer[2])
-    reader = Reader.of(scope.binding.cls, scope.timers.signatures[signature], [])
+    reader = ArgumentReader.of(scope.binding.cls, scope.timers.signatures[signature], [])
     clock = "wall clock" if timer[0] else "elapsed"
     return name, [*reader.decode(values)] if reader else values, f"due at {timer[1]} ms, {clock}"

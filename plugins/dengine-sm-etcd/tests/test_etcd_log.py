@@ -19,7 +19,7 @@ from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig
 from dengine_sm.cli import main
 from dengine_sm.config import NodeSection, config_to_toml
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.log._retry import Patience
+from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Member, Place
 
@@ -35,7 +35,7 @@ def encoded(text):
 
 
 async def ask(call, *arguments):
-    return await Patience(60).ask("test", partial(call, *arguments))
+    return await RetryPolicy(60).call("test", partial(call, *arguments))
 
 
 async def fill(store, keys):

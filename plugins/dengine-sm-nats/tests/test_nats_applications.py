@@ -172,17 +172,17 @@ async def test_a_slow_command_keeps_its_turn_among_quick_ones(start):
     slow, quick = await start("slow"), await start("quick")
 
     async with writing(quick), asyncio.timeout(60):
-        await slow.execute(Notes.add, "slow", 1.5 * commit_loop._SILENT_TURN_S)
+        await slow.execute(Notes.add, "slow", 1.5 * commit_loop._SILENT_LEASE_S)
 
     assert (await quick.query(Notes.all)).count("slow") == 1
 
 
 async def test_a_command_that_outlasts_the_longest_turn_fails_alone(start, monkeypatch):
-    monkeypatch.setattr(commit_loop, "_LONGEST_TURN_S", 0.3)
+    monkeypatch.setattr(commit_loop, "_LONGEST_LEASE_S", 0.3)
     slow, quick = await start("slow"), await start("quick")
 
     async with writing(quick):
-        with pytest.raises(CommitLogError, match="longer than a turn may last"):
+        with pytest.raises(CommitLogError, match="longer than a write lease may last"):
             await slow.execute(Notes.add, "slow", 3.0)
 
     await slow.execute(Notes.add, "next")
@@ -336,8 +336,8 @@ async def test_clients_leave_a_node_that_lacks_the_version_in_force(start, monke
 
 
 async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
-    monkeypatch.setattr(commit_loop, "_LONGEST_TURN_S", 0.5)
-    monkeypatch.setattr(commit_loop, "_SILENT_TURN_S", 60.0)  # or a slow machine tries it twice
+    monkeypatch.setattr(commit_loop, "_LONGEST_LEASE_S", 0.5)
+    monkeypatch.setattr(commit_loop, "_SILENT_LEASE_S", 60.0)  # or a slow machine tries it twice
     stuck = await start("stuck")
 
     async def is_parked():
@@ -370,7 +370,7 @@ async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
 
 
 async def test_timers_that_outlast_a_turn_only_together_are_not_parked(start, monkeypatch):
-    monkeypatch.setattr(commit_loop, "_LONGEST_TURN_S", 2.0)
+    monkeypatch.setattr(commit_loop, "_LONGEST_LEASE_S", 2.0)
     node = await start("node")
 
     await node.execute(Notes.add_soon, 50, 0.05)

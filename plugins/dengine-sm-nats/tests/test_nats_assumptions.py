@@ -46,7 +46,7 @@ async def open_store():
 
 
 async def patiently(store, call, *arguments):
-    return await store.servers.patience.ask("test", lambda: call(*arguments))
+    return await store.servers.retry.call("test", lambda: call(*arguments))
 
 
 async def read_up_to(store, position):
@@ -105,7 +105,7 @@ async def test_a_limit_on_consumers_is_named(tmp_path, open_store):
         first, second = await open_store(servers), await open_store(servers)
         await patiently(first, first.announce, Member("first", "", 0, 0))
 
-        second.servers.patience.timeout_s = 2
+        second.servers.retry.timeout_s = 2
 
         with pytest.raises(CommitLogError, match="maximum consumers"):
             await patiently(second, second.announce, Member("second", "", 0, 0))

@@ -29,7 +29,7 @@ from dengine_sm.config import config_to_toml
 from dengine_sm.errors import CommitLogError, DEngineError, SnapshotError
 from dengine_sm.kv import CompareAndSwap, InSession, Put, encode_command
 from dengine_sm.log._records import pack_commands
-from dengine_sm.log._snapshot_manifest import SnapshotBoard
+from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.node import NodeBuilder
 
 FIRST, SECOND = "d706cf8", "6286cdb"
@@ -217,14 +217,14 @@ async def test_old_nodes_are_fenced_after_their_last_write(old, tmp_path, monkey
 
 
 async def test_a_damaged_upload_is_not_published(old, tmp_path, monkeypatch):
-    upload = SnapshotBoard.upload
+    upload = SnapshotManifest.upload
 
     async def damaged(board, metadata, directory, position):
         (directory / "rows.cbor").write_bytes(b"x")
         return await upload(board, metadata, directory, position)
 
     with monkeypatch.context() as patch:
-        patch.setattr(SnapshotBoard, "upload", damaged)
+        patch.setattr(SnapshotManifest, "upload", damaged)
         with pytest.raises(SnapshotError, match="checksum"):
             await old.node(tmp_path, "dengine").start()
 

@@ -31,7 +31,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import make_directory, remove_directory, storage_errors
 from dengine_sm.log._records import Position
-from dengine_sm.log._snapshot_manifest import SnapshotBoard
+from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._lifecycle import MachineSource
 from dengine_sm.snapshots import PublishedSnapshot
@@ -49,7 +49,7 @@ class Migration:
     """What one node does for the migration of a stream."""
 
     store: NatsStore
-    board: SnapshotBoard
+    manifest: SnapshotManifest
     options: NatsLogOptions
     directory: Path
     """Of the node's log."""
@@ -76,7 +76,7 @@ class Migration:
             DEngineError: the data is damaged, or belongs to another stream or state machine.
         """
         # In this order: another node may finish between the two.
-        is_published = bool(await self.board.published())
+        is_published = bool(await self.manifest.published())
         info = await self.servers.open_stream(self._name, -1, created="by the first release")
         if (self.directory / "IDENTITY").exists():
             await self._refuse_other_stream(info)
@@ -87,7 +87,7 @@ class Migration:
                 with storage_errors(self._work, "migrate the stream"):
                     await self._migrate(info)
         except DEngineError:
-            if not await self.board.published():  # the winner purges what the others still use
+            if not await self.manifest.published():  # the winner purges what the others still use
                 raise
         finally:
             discard = self.source.discard_tree if self.source else remove_directory
@@ -160,12 +160,12 @@ class Migration:
         return await self.servers.store(f"{self._name}.fence", frame(encode([2])), after=0)
 
     async def _publish(self, snapshot: PublishedSnapshot, position: Position) -> None:
-        if await self.board.published():
+        if await self.manifest.published():
             return
         logger.info("migrating: uploading and verifying %d bytes", snapshot.size_bytes)
-        uploaded = await self.board.upload(snapshot.metadata, snapshot.directory, position)
+        uploaded = await self.manifest.upload(snapshot.metadata, snapshot.directory, position)
         copy = attrs.evolve(snapshot, directory=self._work / "downloaded")
         make_directory(copy.directory)
-        await self.board.fetch(uploaded, copy.directory)
+        await self.manifest.fetch(uploaded, copy.directory)
         await asyncio.to_thread(copy.verify)
-        await self.board.commit(uploaded, only_as_first=True)
+        await self.manifest.commit(uploaded, only_as_first=True)

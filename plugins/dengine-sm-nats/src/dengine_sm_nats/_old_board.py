@@ -1,4 +1,4 @@
-"""`SnapshotBoard` and `Published` of release 6286cdb, on the board of the core."""
+"""`SnapshotBoard` and `Published` of release 6286cdb, on the core's `SnapshotManifest`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import attrs
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.log import _snapshot_manifest
 from dengine_sm.log._records import Position
-from dengine_sm.log._retry import Patience
+from dengine_sm.log._retry import RetryPolicy
 from dengine_sm_nats._store import NatsStore
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers
@@ -33,7 +33,9 @@ class SnapshotBoard:
     def __init__(self, servers: Servers, options: NatsLogOptions) -> None:
         self._store = NatsStore(options)
         self._store.servers = servers
-        self._board = _snapshot_manifest.SnapshotBoard(self._store, Patience(options.timeout_s))
+        self._manifest = _snapshot_manifest.SnapshotManifest(
+            self._store, RetryPolicy(options.timeout_s)
+        )
 
     async def open(self) -> None:
         """Find the stream of snapshots, or make it."""
@@ -41,18 +43,18 @@ class SnapshotBoard:
 
     async def published(self) -> list[Published]:
         """Return what is published, the newest first."""
-        found = await self._board.published()
+        found = await self._manifest.published()
         return [Published(one.metadata, one.position, one.origin, *one.blob) for one in found]
 
     async def publish(
         self, metadata: SnapshotMetadata, directory: Path, position: Position
     ) -> None:
         """Upload a snapshot, and then say that it is there."""
-        await self._board.commit(await self._board.upload(metadata, directory, position))
+        await self._manifest.commit(await self._manifest.upload(metadata, directory, position))
 
     async def fetch(self, published: Published, directory: Path) -> None:
         """Download a snapshot into an empty directory."""
         metadata, position, origin, *blob = attrs.astuple(published, recurse=False)
-        await self._board.fetch(
+        await self._manifest.fetch(
             _snapshot_manifest.Published(metadata, position, origin, blob), directory
         )

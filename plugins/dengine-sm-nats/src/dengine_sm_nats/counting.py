@@ -2,12 +2,14 @@
 
 from dengine_sm._base.deprecation import old_names
 
-_NAMES = "Counting", "Mark", "Position", "pack_commands", "pack_state", "unpack_commands"
+_NAMES = "Mark", "Position", "pack_commands", "pack_state", "unpack_commands"
+
+_TARGETS = {"Counting": "RecordDecoder"} | {name: name for name in _NAMES}
 
 old_names(
     __name__,
     {
-        name: (f"dengine_sm.log._records:{name}", "use dengine_sm_nats.log.NatsLog")
-        for name in _NAMES
+        name: (f"dengine_sm.log._records:{target}", "use dengine_sm_nats.log.NatsLog")
+        for name, target in _TARGETS.items()
     },
 )

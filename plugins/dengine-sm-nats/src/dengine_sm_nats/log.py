@@ -50,17 +50,17 @@ class NatsLog(SharedLog):
         return super().max_append_bytes + HEADER_BYTES
 
     async def _open_store(self) -> Identity:
-        store, known = self.store, self._known
+        store, metadata = self.store, self._metadata
         store.elapsed_ms = self._clock.elapsed_ms
         await store.connect()
         if (self._directory / "IDENTITY").exists() or await self._has_first_format():
             from dengine_sm_nats._migration import Migration
 
             await Migration(
-                store, self._board, self._options, self._directory, self._clock, self._source
+                store, self._manifest, self._options, self._directory, self._clock, self._source
             ).run()
-        identity = await store.open(known.identity, known.place)
-        if await self._has_first_format() and not await self._board.published():
+        identity = await store.open(metadata.identity, metadata.place)
+        if await self._has_first_format() and not await self._manifest.published():
             raise CommitLogError(  # servers that had just started did not know the stream yet
                 f"{store.name} of release d706cf8 is not migrated; start again"
             )
@@ -70,6 +70,6 @@ class NatsLog(SharedLog):
         """Tell whether this node's stream was made by d706cf8; it may have been migrated since."""
         with suppress(NotFoundError):
             info = await self.store.servers.info(self._options.stream)
-            is_own = self._known.identity in ("", identity_of(info))
+            is_own = self._metadata.identity in ("", identity_of(info))
             return is_own and is_from_first_release(info.config)
         return False

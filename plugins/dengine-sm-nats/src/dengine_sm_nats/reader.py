@@ -123,7 +123,7 @@ class Reader:
         try:
             while not self._is_closed:
                 what = f"read the stream {self._stream!r}"
-                if messages := await self._servers.patience.ask(what, self.read, may_be_long=True):
+                if messages := await self._servers.retry.call(what, self.read, may_be_long=True):
                     yield messages
         finally:
             await self.release()

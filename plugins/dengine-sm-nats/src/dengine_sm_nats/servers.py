@@ -23,7 +23,7 @@ from nats.js.errors import APIError, BadRequestError, NoStreamResponseError, Not
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log._retry import InDoubtError as InDoubtError
-from dengine_sm.log._retry import Patience
+from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm_nats._formats import (
     CREATED_KEY,
@@ -98,7 +98,7 @@ class Servers:
     def __init__(self, options: NatsLogOptions) -> None:
         self.client = Link()
         self.js: JetStreamContext = self.client.jetstream(timeout=_ATTEMPT_S)
-        self.patience = Patience(options.timeout_s)
+        self.retry = RetryPolicy(options.timeout_s)
         self._options = options
 
     async def open(self) -> None:
@@ -180,7 +180,7 @@ class Servers:
 
     async def close(self) -> None:
         """Disconnect; a client that hangs is left alone."""
-        self.patience.is_closed = True
+        self.retry.is_closed = True
         await self.client.note_loss()
         ending = asyncio.ensure_future(self.client.close())
         await asyncio.wait([ending], timeout=_CLOSE_S)
@@ -203,7 +203,7 @@ class Servers:
                 except NotFoundError as exc:
                     return exc
 
-        answer = await self.patience.ask(what, attempt, may_be_long=True)
+        answer = await self.retry.call(what, attempt, may_be_long=True)
         if isinstance(answer, NotFoundError):
             raise answer
         return answer
@@ -334,7 +334,7 @@ class Servers:
             CommitLogError: the message was refused.
             InDoubtError: it may or may not be stored.
         """
-        sequence, _ = await self.patience.ask(
+        sequence, _ = await self.retry.call(
             "store a message", lambda: self.publish(subject, data, after=after), may_be_long=True
         )
         return sequence
