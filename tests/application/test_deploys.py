@@ -464,7 +464,7 @@ Colour, Mode = Enum("Colour", "RED"), Flag("Mode", "WRITE READ")
 def test_stored_data_sorts_as_its_value_does(hint, value):
     type_ = type_of(hint, {})
 
-    key = sort_key(sortable_at(type_.shape(), call_codec(type_).encode(value)))
+    key = sort_key(sortable_at(type_.graph({}), call_codec(type_).encode(value)))
 
     assert key == sort_key(value)
     assert (joined((parsed := parse(key + b"rest"))[0]), parsed[1]) == (key, len(key))

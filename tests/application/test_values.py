@@ -38,7 +38,7 @@ from dengine_sm._compat.machine_values import released_codec
 from dengine_sm.application._inspect.schema_reader import json_in
 from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._types import records
-from dengine_sm.application._types.shapes import unfolded
+from dengine_sm.application._types.shapes import parse_shape
 from dengine_sm.application._types.values import (
     JSON,
     MAX_NESTING,
@@ -241,7 +241,7 @@ def test_every_reference_of_a_schema_has_its_component(hint: Any) -> None:
 def test_a_shape_alone_gives_the_json_of_a_dump(hint: Any, value: Any) -> None:
     type_, expected = type_of(hint, {}), json.dumps(stored_json_of(value))
 
-    observed = json_in(unfolded(type_.shape()), call_codec(type_).encode(value))
+    observed = json_in(parse_shape(type_.shape()), call_codec(type_).encode(value))
 
     assert json.dumps(observed) == expected.replace("eMail", "mail")  # only the class has aliases
 

@@ -13,6 +13,7 @@ import attrs
 
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.enums import SortValues
+from dengine_sm.application._types.shapes import NONE, RecordShape, Shape, UnionShape
 from dengine_sm.application._types.sort_keys import (
     SORTABLE,
     Member,
@@ -23,7 +24,7 @@ from dengine_sm.application._types.sort_keys import (
     sort_key,
 )
 from dengine_sm.application._types.stored_sort_keys import SEVERAL, Tuples, key_of, sortable_at
-from dengine_sm.application._types.values import Document, OneOf, Shape, Structure, Type
+from dengine_sm.application._types.values import Document, OneOf, Structure, Type
 
 Fields: TypeAlias = str | tuple[str, ...] | list[str]
 Keys: TypeAlias = dict[bytes, bool]
@@ -266,15 +267,13 @@ def can_index(shape: Shape, name: str) -> bool:
     """Tell whether values of a shape have the fields of an index, given its stored name."""
 
     def has(shape: Shape, path: Sequence[str]) -> bool:
-        if shape["kind"] == "union":
-            return all(
-                has(one, path) for one in shape["members"].values() if one["kind"] != "NoneType"
-            )
+        if isinstance(shape, UnionShape):
+            return all(has(one, path) for one in shape.inner() if one.kind != NONE)
+        if not isinstance(shape, RecordShape):
+            return not path or shape.kind in ("JSON", "dict of any")
         if not path:
-            return "fields" not in shape or "order" in shape
-        if "fields" in shape:
-            return path[0] in shape["fields"] and has(shape["fields"][path[0]], path[1:])
-        return shape["kind"] in ("JSON", "dict of any")
+            return shape.kind == "named tuple"
+        return path[0] in shape.fields and has(shape.fields[path[0]], path[1:])
 
     return all(has(shape, path) for path in paths_in(name))
 

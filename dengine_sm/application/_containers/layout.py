@@ -23,7 +23,7 @@ from typing import Any
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._types.base import Contents, NewerDataError, NotInForceError
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.shapes import Shape
+from dengine_sm.application._types.shapes import ScalarShape, Shape
 from dengine_sm.application._types.unknown_fields import kept, kept_items
 from dengine_sm.storage._rows import Rows
 
@@ -126,10 +126,10 @@ class Column:
         self.stamp = stamp
         self.earlier: dict[int, Callable[[Any], Any]] = {}
         """For each earlier stamp that rows may have: what decodes and converts them."""
-        self.stored: Shape = {}
-        """The graph of the shape in force."""
+        self.stored: Shape = ScalarShape("", "")
+        """The shape that the stored schema has for the values."""
         self.marked: Shape | None = None
-        """The graph by which it is written, if records have fields that this code lacks."""
+        """The merged shape, if stored records have fields that their classes do not have."""
         self.is_behind = False
         """Newer code has extended the type; otherwise such fields are about to be dropped."""
         self.contents: Contents | None = None

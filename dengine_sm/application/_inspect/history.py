@@ -28,7 +28,7 @@ from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.commit_metadata import SIGNATURE
 from dengine_sm.application._runtime.effects import Effect
-from dengine_sm.application._types.shapes import Shape, member_in, unfolded
+from dengine_sm.application._types.shapes import CollectionShape, RecordShape, Shape, parse_shape
 from dengine_sm.errors import ConfigError
 from dengine_sm.storage._overlay import Overlay, Patched
 from dengine_sm.storage._rows import Rows
@@ -80,18 +80,16 @@ def _shown(shape: Shape, data: Any, *, is_secret: bool) -> Any:
 
 def _is_key(shape: Shape, data: Any, given: Any) -> bool:
     """Tell whether a stored key is the one that a person means by some text, or JSON's data."""
+    shape, data = shape.resolve(data)
     if data is None:
         return given is None
-    if shape["kind"] == "union":
-        name, data = member_in(shape, data)
-        return _is_key(shape["members"][name], data, given)
     if (found := json_in(shape, data, reveals=True)) == given:
         return True
-    if "fields" in shape and type(given) is list:
+    if isinstance(shape, RecordShape) and type(given) is list:
         fields, data = schema_reader.fields_of(shape), schema_reader.filled(shape, data)
         parts = [(one, data.get(name)) for name, one in fields.items()]
-    elif "parts" in shape and type(given) is list:
-        parts = [*zip(shape["parts"] * len(data), data, strict=False)]
+    elif isinstance(shape, CollectionShape) and type(given) is list:
+        parts = [(part, one) for _, part, one in shape.children(data)]
     elif type(found) is str:
         value = schema_reader.scalar_in(shape, data, reveals=True)
         readers: Json = {"UUID": UUID, "Decimal": Decimal, "datetime": datetime.fromisoformat}
@@ -279,7 +277,7 @@ class History:
                 self._signatures[id] = (
                     version,
                     name,
-                    [*zip(names, map(unfolded, shapes), strict=True)],
+                    [*zip(names, map(parse_shape, shapes), strict=True)],
                 )
         return self._signatures.get(id, (0, "", []))
 

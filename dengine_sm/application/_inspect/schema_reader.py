@@ -13,13 +13,18 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._inspect.browse import _line
-from dengine_sm.application._json.text import dumps
-from dengine_sm.application._json.writing import _order, stored_json_of
+from dengine_sm.application._json.writing import _order, object_or_pairs, stored_json_of
 from dengine_sm.application._model.schema import container_of
 from dengine_sm.application._types.pydantic_support import EXTRA
 from dengine_sm.application._types.scalars import SCALARS
-from dengine_sm.application._types.shapes import Shape, member_in, unfolded
-from dengine_sm.application._types.widening import kind_of, widened
+from dengine_sm.application._types.shapes import (
+    CollectionShape,
+    RecordShape,
+    ScalarShape,
+    Shape,
+    parse_shape,
+)
+from dengine_sm.application._types.widening import widened
 from dengine_sm.errors import ConfigError, CorruptionError
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
@@ -37,32 +42,32 @@ def json_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
     """Return stored data in the form that `stored_json_of` gives its value.
 
     Args:
-        shape: a graph, as `unfolded` returns it.
+        shape: the shape of the value.
         data: decoded CBOR.
         reveals: secrets are not masked.
     """
+    shape, data = shape.resolve(data)
     if data is None:
         return None
-    if (kind := shape["kind"]) == "union":
-        name, data = member_in(shape, data)
-        return json_in(shape["members"][name], data, reveals=reveals)
-    if kind == "JSON":
+    if shape.kind == "JSON":
         return data["j"] if type(data) is dict else data
-    if "fields" in shape:
+    if isinstance(shape, RecordShape):
         return _record(shape, data, reveals)
-    if kind == "dict of any":
-        return _object(shape, data, reveals)
-    if "parts" in shape:
-        parts = shape["parts"] * len(data) if kind.endswith("any") else shape["parts"]
-        items = [json_in(*pair, reveals=reveals) for pair in zip(parts, data, strict=True)]
-        return sorted(items, key=_order) if shape["name"] in ("set", "frozenset") else items
+    if isinstance(shape, CollectionShape):
+        if not shape.is_open and len(data) != len(shape.parts):
+            raise ValueError(f"expected {len(shape.parts)} items, observed {len(data)}")
+        items = [json_in(part, one, reveals=reveals) for _, part, one in shape.children(data)]
+        if shape.kind == "dict of any":
+            keys = (shape.parts[0].resolve(key)[1] for key, _ in data)
+            return object_or_pairs([items[at : at + 2] for at in range(0, len(items), 2)], keys)
+        return sorted(items, key=_order) if shape.name in ("set", "frozenset") else items
     return stored_json_of(scalar_in(shape, data, reveals=reveals))
 
 
 def scalar_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
     """Return a value without parts: a built-in one as it is, and any other as text."""
-    if decode := _SCALARS.get(kind := kind_of(shape)):
-        return decode(data if kind == shape["kind"] else widened(kind, data))
+    if decode := _SCALARS.get(kind := shape.value_kind):
+        return decode(data if kind == shape.kind else widened(kind, data))
     if kind == "enum":
         return data
     if kind == "flag":
@@ -75,49 +80,35 @@ def scalar_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
     return data if reveals or not data or kind.endswith("Url") else MASK
 
 
-def fields_of(shape: Shape) -> dict[str, Shape]:
+def fields_of(shape: RecordShape) -> dict[str, Shape]:
     """Return the fields of a record, without the private attributes of a pydantic model."""
-    fields = shape["fields"]
-    names: Any = shape.get("order", fields)
-    return {name: fields[name] for name in names if name[:1] != "_" or "unset" not in shape}
+    names = shape.order or shape.fields
+    return {name: shape.fields[name] for name in names if name[:1] != "_" or not shape.unset}
 
 
-def filled(shape: Shape, data: dict[str, Any]) -> dict[str, Any]:
+def filled(shape: RecordShape, data: dict[str, Any]) -> dict[str, Any]:
     """Return the data of a record without dropped fields, and with those that were added since."""
-    if dropped := shape.get("dropped"):  # a new field may have the name of one
-        data = {name: one for name, one in data.items() if name not in dropped}
-    return data | shape["fills"] | data if shape["fills"] else data
+    if shape.dropped:  # a new field may have the name of one
+        data = {name: one for name, one in data.items() if name not in shape.dropped}
+    return {**data, **shape.fills, **data} if shape.fills else data
 
 
-def is_root(shape: Shape) -> bool:
+def is_root(shape: RecordShape) -> bool:
     """Tell whether a shape is that of a `RootModel`, which stands for its only field."""
-    return "unset" in shape and fields_of(shape).keys() == {"root"}
+    return shape.unset and fields_of(shape).keys() == {"root"}
 
 
-def _record(shape: Shape, data: dict[str, Any], reveals: bool) -> Any:
+def _record(shape: RecordShape, data: dict[str, Any], reveals: bool) -> Any:
     fields = fields_of(shape)
     found = {
         name: json_in(fields[name], one, reveals=reveals)
         for name, one in filled(shape, data).items()
         if name in fields
     }
-    if "unset" not in shape:
+    if not shape.unset:
         return found
     extra = found.pop(EXTRA, {})
     return found["root"] if is_root(shape) else found | extra | found
-
-
-def _object(shape: Shape, data: list[list[Any]], reveals: bool) -> Any:
-    """Return an object; or pairs, if the keys as text could not be told apart."""
-    keys, values = shape["parts"]
-    pairs = [
-        [json_in(keys, key, reveals=reveals), json_in(values, value, reveals=reveals)]
-        for key, value in data
-    ]
-    found = {key if type(key) is str else dumps(key): value for key, value in pairs}
-    raw = (member_in(keys, key)[1] if keys["kind"] == "union" else key for key, _ in data)
-    is_binary = any(type(key) is bytes and type(stored_json_of(key)) is dict for key in raw)
-    return pairs if is_binary or len(found) < len(pairs) else found
 
 
 # Fields
@@ -147,18 +138,18 @@ class StoredField:
         self.name, self.version = name, version
         self.kind = container_of(entry)
         """`Table`, `dict`, `set` or `list`; None for a single value."""
-        *keys, self.shape = map(unfolded, entry["types"])
+        *keys, self.shape = map(parse_shape, entry["types"])
         self.key_shape: Shape | None = keys[0] if keys else None
         """That of a list is `int`; a set and a single value have none."""
         self._rows, self._key = Overlay(rows), layout.field_key(name)
         self._stamps = {entry["stamp"]: (version, self.shape)} | {
-            stamp: (since, unfolded(shape)) for stamp, (since, shape) in entry["earlier"].items()
+            stamp: (since, parse_shape(shape)) for stamp, (since, shape) in entry["earlier"].items()
         }
         arguments = self._rows, self._key, _PACKED
         self.container: Any = None
         """Reads the rows; its keys and values stay packed. That of a set is a dict."""
         if self.kind == "list":
-            self.container, self.key_shape = StateList(*arguments), {"kind": "int", "name": "int"}
+            self.container, self.key_shape = StateList(*arguments), ScalarShape("int", "int")
         elif self.kind:
             self.container = (Table if self.kind == "Table" else StateDict)(
                 *arguments, keys=_PACKED

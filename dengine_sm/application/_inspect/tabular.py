@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from itertools import chain, islice
 from math import isnan
-from types import NoneType
 from typing import Any, TypeAlias
 
 import attrs
@@ -15,8 +14,15 @@ from dengine_sm.application._inspect import schema_reader
 from dengine_sm.application._json.text import dumps
 from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._types.pydantic_support import EXTRA
-from dengine_sm.application._types.shapes import Shape, member_in
-from dengine_sm.application._types.widening import kind_of, widened
+from dengine_sm.application._types.shapes import (
+    NONE,
+    RecordShape,
+    ScalarShape,
+    Shape,
+    UnionShape,
+    member_in,
+)
+from dengine_sm.application._types.widening import widened
 
 Cell: TypeAlias = Callable[[Any], Any]
 """Turns stored data other than None into the value of a column."""
@@ -43,63 +49,63 @@ def flattened(field: schema_reader.StoredField, notes: list[str], *, reveals: bo
     """Return a field with a column for each field of its records; `notes` gets any exception."""
     shape, key_shape = field.shape, field.key_shape
     head = [("key", _class_of(key_shape))] if key_shape else []
-    fields = (
-        schema_reader.fields_of(shape)
-        if "fields" in shape and not schema_reader.is_root(shape)
-        else {}
-    )
+    fields, extra = {}, {}
+    if isinstance(shape, RecordShape) and not schema_reader.is_root(shape):
+        fields = schema_reader.fields_of(shape)
+        extra = {EXTRA: "model_extra"} if shape.unset else {}
     if len(head) + len(fields) > _MOST_COLUMNS:
         notes.append(f"{field.name}: has too many fields for SQLite; 'value' has them as JSON")
         fields = {}
     # A shape has its fields in alphabetical order, the data in that of the class.
-    first = [schema_reader.filled(one, data) for _, one, data in islice(field.items(), 1) if fields]
+    items: Callable[[], Iterator[tuple[Any, Any, Any]]] = field.items  # records, if it has fields
+    first = [schema_reader.filled(one, data) for _, one, data in islice(items(), 1) if fields]
     names = [name for name in dict.fromkeys(chain(*first, fields)) if name in fields]
 
     def rows() -> Iterator[list[Any]]:
         key_cell, known = key_shape and _cell(key_shape, reveals), None
-        for key, present, data in field.items():
+        for key, present, data in items():
             if present is not known:
                 known = present
-                parts = [present["fields"][name] for name in names] or [present]
+                parts = [present.fields[name] for name in names] or [present]
                 cells = [_cell(one, reveals) for one in parts]
             values = map(schema_reader.filled(present, data).get, names) if names else [data]
             row = [None if key is None else key_cell(key)] if key_cell else []
             row += [None if v is None else cell(v) for cell, v in zip(cells, values, strict=True)]
             yield row
 
-    extra = {EXTRA: "model_extra"} if "unset" in shape else {}
     columns = [(extra.get(name, name), _class_of(fields[name])) for name in names]
     return Flat(field.name, head + (columns or [("value", _class_of(shape))]), rows(), field.size)
 
 
 def _class_of(shape: Shape) -> type:
-    if shape["kind"] == "union":
-        members = [one for one in shape["members"].values() if one["kind"] != NoneType.__name__]
+    if isinstance(shape, UnionShape):
+        members = [one for one in shape.inner() if one.kind != NONE]
         return _class_of(members[0]) if len(members) == 1 else str
-    return _CLASSES.get(kind_of(shape), str)
+    return _CLASSES.get(shape.value_kind, str)
 
 
 def _is_scalar(shape: Shape) -> bool:
-    if shape["kind"] == "union":
-        return all(map(_is_scalar, shape["members"].values()))
-    return not (shape["kind"] == "JSON" or "fields" in shape or "parts" in shape)
+    if isinstance(shape, UnionShape):
+        return all(map(_is_scalar, shape.inner()))
+    return isinstance(shape, ScalarShape) and shape.kind != "JSON"
 
 
 def _cell(shape: Shape, reveals: bool) -> Cell:
-    if schema_reader.is_root(shape) and _is_scalar(shape["fields"]["root"]):
-        cell = _cell(shape["fields"]["root"], reveals)
+    root = isinstance(shape, RecordShape) and schema_reader.is_root(shape) and shape.fields["root"]
+    if root and _is_scalar(root):
+        cell = _cell(root, reveals)
         return lambda data: None if data["root"] is None else cell(data["root"])
     if not _is_scalar(shape):
         return lambda data: dumps(schema_reader.json_in(shape, data, reveals=reveals))
-    if shape["kind"] == "union":
-        cells = {name: _cell(one, reveals) for name, one in shape["members"].items()}
+    if isinstance(shape, UnionShape):
+        cells = {name: _cell(one, reveals) for name, one in shape.members.items()}
 
         def of_member(data: Any) -> Any:
-            name, data = member_in(shape, data)
-            return None if data is None else cells[name](data)
+            name, data = member_in(data, shape.bare)
+            return None if data is None else cells[name or ""](data)
 
         return of_member
-    if (kind := kind_of(shape)) in ("str", "bytes"):
+    if (kind := shape.value_kind) in ("str", "bytes"):
         return lambda data: data
     if kind == "float":  # it may hold an int
         return lambda data: _scalar(widened(kind, data))

@@ -11,7 +11,7 @@ from typing import Any
 
 from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._json.text import dumps
-from dengine_sm.application._json.writing import json_of
+from dengine_sm.application._json.writing import json_of, object_or_pairs
 from dengine_sm.application._types import records
 from dengine_sm.application._types.structures import NamedItems, Record, Structure
 from dengine_sm.application._types.values import Collection, OneOf, Type, call_codec
@@ -62,8 +62,7 @@ def _of_collection(type_: Collection, value: Any) -> Any:
             [json_of(without_excluded(first, key)), without_excluded(last, item)]
             for key, item in value.items()
         ]
-        found = {key if type(key) is str else dumps(key): item for key, item in pairs}
-        return found if len(found) == len(pairs) else pairs
+        return object_or_pairs(pairs)
     if not type_.is_open:
         return [*map(without_excluded, type_.parts, value)]
     items = [without_excluded(first, one) for one in value]

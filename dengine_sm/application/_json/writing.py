@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import date, time, timedelta
 from enum import Enum, Flag
 from math import isfinite
@@ -85,7 +85,7 @@ def _form(value: Any, write: Write) -> Any:
     if records.has_fields(cls):
         return {name: write(item) for name, item in records.values_of(value).items()}
     if isinstance(value, dict):
-        return _object(value, write)
+        return object_or_pairs([[write(key), write(item)] for key, item in value.items()], value)
     if isinstance(value, tuple) and hasattr(cls, "_fields"):
         return dict(zip(cls._fields, map(write, value), strict=True))
     if isinstance(value, list | tuple):
@@ -110,11 +110,15 @@ def _order(form: Any) -> tuple[int, Any]:
     return (1, form) if type(form) is str else (2, dumps(form, ensure_ascii=True))
 
 
-def _object(items: dict[Any, Any], write: Write) -> Any:
-    """Return an object; or pairs, if the keys as text could not be told apart."""
-    pairs = [[write(key), write(item)] for key, item in items.items()]
+def object_or_pairs(pairs: list[list[Any]], keys: Iterable[Any] = ()) -> Any:
+    """Return the items of a dict as an object; or as pairs, if text cannot tell its keys apart.
+
+    Args:
+        pairs: the JSON forms of each key and its value.
+        keys: the keys themselves. Bytes that are not UTF-8 cannot be the key of an object.
+    """
     found = {key if type(key) is str else dumps(key): item for key, item in pairs}
-    is_binary = any(type(key) is bytes and type(write(key)) is dict for key in items)
+    is_binary = any(type(key) is bytes and type(json_of(key)) is dict for key in keys)
     return pairs if is_binary or len(found) < len(pairs) else found
 
 

@@ -18,8 +18,8 @@ from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, version_of
 from dengine_sm.application._types import enums
-from dengine_sm.application._types.shapes import has_mark, unfolded
-from dengine_sm.application._types.values import Merge, Scalar, Shape, Type, call_codec
+from dengine_sm.application._types.shapes import RecordShape, StoredShape, parse_shape
+from dengine_sm.application._types.values import Merge, Scalar, Type, call_codec
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
@@ -101,14 +101,15 @@ class Binding:
         return [*(self._column(*key, 0, limits.max_key_bytes) for key in keys), column]
 
     def _column(
-        self, type_: Type, stored: Shape, own: Shape, stamp: int, max_bytes: int | None
+        self, type_: Type, stored: StoredShape, own: StoredShape, stamp: int, max_bytes: int | None
     ) -> Column:
-        is_marked = has_mark(own, "unknown")
+        shape = parse_shape(own)
+        is_marked = any(isinstance(one, RecordShape) and one.unknown for one in shape.reachable())
         self.lacks_fields |= is_marked
         cache = None if isinstance(type_, Scalar) or type_.is_mutable or is_marked else self._cache
         column = Column(type_.codec(own), stamp, cache, max_bytes)
-        column.stored, column.is_behind = unfolded(stored), bool(self.unknown)
-        column.marked = unfolded(own) if is_marked else None
+        column.stored, column.is_behind = parse_shape(stored), bool(self.unknown)
+        column.marked = shape if is_marked else None
         column.contents = type_.contents
         return column
 
@@ -151,7 +152,7 @@ def _orders_of(
 ) -> tuple[dict[str, Order], dict[str, Order]]:
     """Return the orders that the class may read, and by their stored names the indexes in force."""
     keys, values = (
-        [*map(unfolded, pair)] for pair in zip(stored["types"], own["types"], strict=True)
+        [*map(parse_shape, pair)] for pair in zip(stored["types"], own["types"], strict=True)
     )
     by_value = stored.get("enums", {})
     orders = {

@@ -21,7 +21,7 @@ from dengine_sm.application._model.binding import Binding, converted
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, fields_by_stored_name
 from dengine_sm.application._types import enums
-from dengine_sm.application._types.shapes import has_mark, unfolded
+from dengine_sm.application._types.shapes import RecordShape, StoredShape, parse_shape
 from dengine_sm.application._types.stored_sort_keys import Tuples, shapes_at
 from dengine_sm.application._types.values import Change, Merge
 from dengine_sm.application.failures import ConversionFailed
@@ -146,7 +146,7 @@ class Outline:
                     f"{name}: {_named(index, wanted.pop(index))} of an earlier version is not in "
                     f"force; to build it, declare it in {self.cls.__name__} with = table(...)"
                 )
-            shape = unfolded(field.types[1].shape())
+            shape = field.types[1].graph({})
             for index in had if is_converted else had.keys() & {*old.get("inherited", ())}:
                 if can_index(shape, index):
                     wanted[index] = wanted.get(index, False) or had[index]
@@ -161,13 +161,13 @@ class Outline:
 
 def _tuples(entry: dict[str, Any], index: str) -> Tuples | None:
     return Tuples.at(
-        unfolded(entry["types"][1 if index else 0]), paths_in(index), entry.get("enums", {})
+        parse_shape(entry["types"][1 if index else 0]), paths_in(index), entry.get("enums", {})
     )
 
 
 def _enums(entry: dict[str, Any], index: str) -> enums.SortValues:
     """Return what the members within the sort keys of an index, or of the keys, sort as."""
-    shape, values = unfolded(entry["types"][1 if index else 0]), entry.get("enums", {})
+    shape, values = parse_shape(entry["types"][1 if index else 0]), entry.get("enums", {})
     paths = paths_in(index) or [()]
     names = {
         name for path in paths for one in shapes_at(shape, path) for name in enums.names_in(one)
@@ -228,7 +228,7 @@ def adopt(rows: Overlay, newest: MachineClass, target: Target | int) -> Outline:
     fields = {
         name: binding.stored["fields"][one.stored_as] for name, one in binding.cls.fields.items()
     }
-    if dropping := [name for name in fields if has_mark(fields[name]["types"][-1], "dropped")]:
+    if dropping := [name for name in fields if _has_dropped(fields[name]["types"][-1])]:
         binding = _convert(rows, binding, binding.cls, dropping)
     for cls in outline.versions:
         binding = _convert(rows, binding, cls, cls.converters)
@@ -238,6 +238,12 @@ def adopt(rows: Overlay, newest: MachineClass, target: Target | int) -> Outline:
     if not is_new:
         schema.remember(rows, before, outline.changes)
     return outline
+
+
+def _has_dropped(stored: StoredShape) -> bool:
+    """Tell whether the values of a shape may still hold record fields that were dropped."""
+    shapes = parse_shape(stored).reachable()
+    return any(isinstance(one, RecordShape) and one.dropped for one in shapes)
 
 
 def _store(rows: Overlay, old: Binding, new: Schema) -> Binding:

@@ -11,14 +11,25 @@ import attrs
 from dengine_sm.application._types import widening
 from dengine_sm.application._types.record_origins import traced
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.shapes import BARE, Shape, folded, text_of, unfolded
+from dengine_sm.application._types.shapes import (
+    BARE,
+    WIDENED,
+    RecordShape,
+    ScalarShape,
+    Shape,
+    StoredShape,
+    UnionShape,
+    closure,
+    parse_shape,
+    serialize_shape,
+)
 
 MAX_NESTING = 100
 """Levels of a JSON document, or of the encoded form of a value of a recursive type."""
 TOO_DEEP = f"expected at most {MAX_NESTING} levels of nesting, and no value that contains itself"
 
 Graph: TypeAlias = "dict[Type, Shape]"
-Codecs: TypeAlias = "dict[tuple[Type, int], Codec]"
+Codecs: TypeAlias = "dict[tuple[Type, Shape], Codec]"
 Contents: TypeAlias = Callable[[Any], tuple[Any, ...]]
 """Lists objects in a value; while it lists the very same ones, the value has not changed."""
 
@@ -60,8 +71,8 @@ class Merge:
     changes: list[Change] = attrs.field(factory=list)
     enums: dict[type, str] = attrs.field(factory=dict)
     """The stored name of each enum, which may have been renamed."""
-    done: dict[tuple[Type, int], Shape] = attrs.field(factory=dict)
-    """Results by type and identity of the stored shape, within one call of `Type.merged`."""
+    done: dict[tuple[Type, Shape], Shape] = attrs.field(factory=dict)
+    """The results by type and stored shape, within one call of `Type.merged`."""
 
     def lacks(self, text: str) -> None:
         """Note something that is stored, and that the types lack."""
@@ -86,12 +97,7 @@ class Type:
 
     def reachable(self) -> list[Type]:
         """Return the type and its parts at any depth, each once."""
-        found, known = [self], {self}
-        for one in found:
-            new = [part for part in dict.fromkeys(one.parts) if part not in known]
-            found += new
-            known.update(new)
-        return found
+        return closure(self, lambda type_: type_.parts)
 
     @cached_property
     def is_mutable(self) -> bool:
@@ -121,94 +127,96 @@ class Type:
         is_flat = not any(one._is_mutable or one.kind == "record" for one in inner)
         return self._contents() if is_flat else None
 
-    def shape(self) -> Shape:
-        """Describe the type; the order of fields and members does not show."""
-        return folded(self.graph({}))
+    def shape(self) -> StoredShape:
+        """Return the stored form of the type's shape; the order of fields does not affect it."""
+        return serialize_shape(self.graph({}))
 
-    def codec(self, shape: Shape) -> Codec:
+    def codec(self, stored: StoredShape) -> Codec:
         """Return the codec for the type's own shape, or for one that `merged` returned."""
-        codec = self.graph_codec(unfolded(shape), {})
-        return _limited(codec) if shape["kind"] == "recursive" else codec
+        codec = self.graph_codec(parse_shape(stored), {})
+        return _limited(codec) if stored["kind"] == "recursive" else codec
 
-    def merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
+    def merged(self, stored: StoredShape, place: str, merge: Merge) -> StoredShape:
         """Return a shape for both stored and new values, or add to the merge's problems."""
-        return folded(self.merged_graph(unfolded(stored), place, attrs.evolve(merge, done={})))
+        merge = attrs.evolve(merge, done={})
+        return serialize_shape(self.merged_graph(parse_shape(stored), place, merge))
 
     def graph(self, seen: Graph) -> Shape:
-        """Return `shape` as a graph."""
+        """Return the type's shape as nodes; `seen` has those of the types visited so far."""
         if self not in seen:
-            seen[self] = shape = {"kind": self.kind, "name": self.name}
-            shape.update(self._described(seen))
+            seen[self] = shape = Shape.placeholder()
+            shape.become(self._described(seen))
         return seen[self]
 
     def graph_codec(self, shape: Shape, made: Codecs) -> Codec:
-        """Return `codec` for a graph."""
-        key = self, id(shape)
+        """Return the codec for a node; `made` has those of the nodes visited so far."""
+        key = self, shape
         if key not in made:
             made[key] = Codec(  # for the parts that lead back here
                 lambda value: made[key].encode(value),
                 lambda data: made[key].decode(data),
                 lambda value: made[key].identify(value),
             )
-            if shape["kind"] == BARE:
-                codec = self.graph_codec(shape["parts"][0], made)
-            elif shape["kind"] == widening.WIDENED or "wide" in shape:
-                codec = widening.adapted(self._codec(shape, made), shape, NotInForceError)
+            if isinstance(shape, UnionShape) and shape.kind == BARE:
+                codec = self.graph_codec(shape.members[""], made)
             else:
                 codec = self._codec(shape, made)
-            if "unknown" in shape and "is_key" not in shape:
-                codec = traced(codec, shape["unknown"])
+            if isinstance(shape, ScalarShape) and (shape.kind == WIDENED or shape.wide):
+                codec = widening.adapted(codec, shape, NotInForceError)
+            if isinstance(shape, RecordShape) and shape.unknown and not shape.is_key:
+                codec = traced(codec, shape.unknown)
             made[key] = codec
         return made[key]
 
     def merged_graph(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        """Return `merged` for a graph."""
-        key = self, id(stored)
+        """Do what `merged` does, on nodes."""
+        key = self, stored
         if key not in merge.done:
-            merge.done[key] = shape = {}
-            shape.update(self._merged(stored, place, merge))
+            merge.done[key] = shape = Shape.placeholder()
+            shape.become(self._merged(stored, place, merge))
         return merge.done[key]
 
     def _contents(self) -> Contents | None:
         return None
 
     def _described(self, seen: Graph) -> Shape:
-        return {}
+        return ScalarShape(self.kind, self.name)
 
-    def _codec(self, shape: Shape, made: Codecs) -> Codec:
+    def _codec(self, shape: Any, made: Codecs) -> Codec:
+        """Return the codec, given a node of the class that `_described` returns."""
         raise NotImplementedError
 
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        if widening.kind_of(stored) == self.kind:
+        if stored.value_kind == self.kind:
             return self._extended(stored, place, merge)
         if widening.is_narrower(stored, self.kind):
-            merge.changes.append(Change("widen", place, f"widens {text_of(stored)} to {self}"))
-            narrow = {"narrow": stored} if merge.is_pending else {}
-            return {"kind": widening.WIDENED, "name": self.name, **narrow}
-        mismatch = self._mismatch(stored, place)
-        if stored["kind"] == widening.WIDENED and widening.is_narrower(
-            self.graph({}), stored["name"]
-        ):
+            merge.changes.append(Change("widen", place, f"widens {stored} to {self}"))
+            return ScalarShape(WIDENED, self.name, narrow=stored if merge.is_pending else None)
+        mismatch, own = self._mismatch(stored, place), self.graph({})
+        is_wider = stored.kind == WIDENED and widening.is_narrower(own, stored.name)
+        if is_wider and isinstance(own, ScalarShape):
             merge.lacks(mismatch)
-            return self.graph({}) | {"wide": stored["name"]}
-        if stored["kind"] == "union" and stored["bare"] and merge.is_pending:
+            return attrs.evolve(own, wide=stored.name)
+        if isinstance(stored, UnionShape) and stored.bare and merge.is_pending:
             merge.lacks(mismatch)
-            member = self.merged_graph(stored["members"][stored["bare"]], place, merge)
-            return {"kind": BARE, "name": self.name, "parts": [member]}
+            member = self.merged_graph(stored.members[stored.bare], place, merge)
+            return UnionShape(BARE, self.name, {"": member}, bare="")
         merge.problems.append(mismatch)
         return stored
 
     def _mismatch(self, stored: Shape, place: str) -> str:
-        old, new = text_of(stored), str(self)
+        old, new = str(stored), str(self)
         if old == new:
-            old, new = f"{stored['kind']} {old}", f"{self.kind} {new}"
+            old, new = f"{stored.kind} {old}", f"{self.kind} {new}"
         return f"{place}: is stored as {old}, not {new}"
 
-    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        return stored
+    def _extended(self, stored: Any, place: str, merge: Merge) -> Shape:
+        """Merge with a stored node of the same kind."""
+        shape: Shape = stored
+        return shape
 
     def __str__(self) -> str:
-        return text_of(self.graph({}))
+        return str(self.graph({}))
 
 
 def dict_contents(items: dict[Any, Any]) -> tuple[Any, ...]:
@@ -216,13 +224,13 @@ def dict_contents(items: dict[Any, Any]) -> tuple[Any, ...]:
     return (*items, *items.values())
 
 
-def added(stored: Any, present: Any, what: str, place: str, merge: Merge) -> dict[str, list[str]]:
-    """Note the names that are gone and those that are new; return the mark for the latter."""
+def added(stored: Any, present: Any, what: str, place: str, merge: Merge) -> list[str]:
+    """Note the names that are gone or new; return the new ones if the merge is pending."""
     for name in sorted({*stored} - {*present}):
         merge.lacks(f"{place}: the stored {what} {name} is missing")
     new = sorted({*present} - {*stored})
     merge.changes += [Change("add", place, f"adds the {what} {name}") for name in new]
-    return {"pending": new} if new and merge.is_pending else {}
+    return new if merge.is_pending else []
 
 
 def check_nesting(data: Any, levels: int = MAX_NESTING) -> None:

@@ -16,7 +16,7 @@ from operator import itemgetter, or_
 from typing import Any, TypeAlias
 
 from dengine_sm.application._types.base import Type
-from dengine_sm.application._types.shapes import Shape
+from dengine_sm.application._types.shapes import ChoiceShape, Shape
 from dengine_sm.application._types.sort_keys import Member
 
 SortValues: TypeAlias = dict[str, dict[str, Any]]
@@ -81,16 +81,13 @@ def sortable(member: Member, values: SortValues) -> Any:
     return reduce(or_, map(known.get, names), rest)
 
 
-def names_in(shape: Shape, depth: int = 10) -> Iterator[str]:
-    """Yield the names of the enums within the shape of something sortable."""
-    if shape["kind"] in ("enum", "flag"):
-        yield shape["name"]
-    elif shape["kind"] == "literal":
-        yield from (name.partition(".")[0] for name in shape["members"])
-    elif depth:
-        named = shape.get("members") or shape.get("fields") or {}
-        for part in (*shape.get("parts", ()), *named.values()):
-            yield from names_in(part, depth - 1)
+def names_in(shape: Shape) -> Iterator[str]:
+    """Yield the names of the enums within a shape."""
+    for one in shape.reachable():
+        if isinstance(one, ChoiceShape) and one.kind == "literal":
+            yield from (name.partition(".")[0] for name in one.members)
+        elif isinstance(one, ChoiceShape):
+            yield one.name
 
 
 def ambiguous_in(type_: Type) -> list[Any]:

@@ -36,9 +36,14 @@ from dengine_sm.application._types.scalars import (
     converted,
     identity,
 )
-from dengine_sm.application._types.shapes import Shape, folded, text_of
-
-_NONE = NoneType.__name__
+from dengine_sm.application._types.shapes import (
+    NONE,
+    ChoiceShape,
+    CollectionShape,
+    Shape,
+    UnionShape,
+    serialize_shape,
+)
 
 array = checker(list)
 """Refuses a CBOR set, whose order differs between processes."""
@@ -64,15 +69,16 @@ class Choice(Type):
         self.kind, self.members = kind, members
 
     def _described(self, seen: Graph) -> Shape:
-        return {"members": sorted(self.members)}
+        return ChoiceShape(self.kind, self.name, sorted(self.members))
 
-    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
+    def _extended(self, stored: ChoiceShape, place: str, merge: Merge) -> Shape:
         if self.kind != "literal":
-            merge.enums.update(dict.fromkeys(self.classes, str(stored["name"])))
-        return self.shape() | added(stored["members"], self.members, "member", place, merge)
+            merge.enums.update(dict.fromkeys(self.classes, stored.name))
+        pending = added(stored.members, self.members, "member", place, merge)
+        return ChoiceShape(self.kind, self.name, sorted(self.members), pending)
 
-    def _codec(self, shape: Shape, made: Codecs) -> Codec:
-        pending = {*shape.get("pending", ())}
+    def _codec(self, shape: ChoiceShape, made: Codecs) -> Codec:
+        pending = {*shape.pending}
         cls: Any = next(iter(self.classes))
 
         def in_force(name: str) -> str:
@@ -152,39 +158,39 @@ class Collection(Type):
         return dict_contents if self.cls is dict else tuple
 
     def _described(self, seen: Graph) -> Shape:
-        return {"parts": [part.graph(seen) for part in self.parts]}
+        return CollectionShape(self.kind, self.name, [part.graph(seen) for part in self.parts])
 
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
         """Also accept `tuple[X, X]` that has become `tuple[X, ...]`."""
-        if stored["kind"] == self.kind or not self.name == stored["name"] == "tuple":
+        is_other_tuple = stored.kind != self.kind and self.name == stored.name == "tuple"
+        if not is_other_tuple or not isinstance(stored, CollectionShape):
             return super()._merged(stored, place, merge)
-        parts = stored.get("parts", ())
-        shape: Shape = {"kind": self.kind, "name": self.name}
-        if self.is_open and parts and all(folded(one) == folded(parts[0]) for one in parts):
-            merge.changes.append(Change("widen", place, f"widens {text_of(stored)} to {self}"))
-            shape |= {"length": len(parts)} if merge.is_pending else {}
-        elif stored["kind"] == "tuple of any":
+        parts, length = [*map(serialize_shape, stored.parts)], 0
+        if self.is_open and parts and all(one == parts[0] for one in parts):
+            merge.changes.append(Change("widen", place, f"widens {stored} to {self}"))
+            length = len(parts) if merge.is_pending else 0
+        elif stored.is_open:
             merge.lacks(self._mismatch(stored, place))
         else:
             return super()._merged(stored, place, merge)
-        return self._extended(shape | {"parts": parts[:1] * len(self.parts)}, place, merge)
+        shape = CollectionShape(self.kind, self.name, [stored.parts[0]] * len(self.parts), length)
+        return self._extended(shape, place, merge)
 
-    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        pairs = enumerate(zip(self.parts, stored["parts"], strict=True))
-        return stored | {
-            "parts": [new.merged_graph(old, f"{place}[{n}]", merge) for n, (new, old) in pairs]
-        }
+    def _extended(self, stored: CollectionShape, place: str, merge: Merge) -> Shape:
+        pairs = enumerate(zip(self.parts, stored.parts, strict=True))
+        parts = [new.merged_graph(old, f"{place}[{n}]", merge) for n, (new, old) in pairs]
+        return attrs.evolve(stored, parts=parts)
 
-    def _codec(self, shape: Shape, made: Codecs) -> Codec:
-        pairs = zip(self.parts, shape["parts"], strict=True)
+    def _codec(self, shape: CollectionShape, made: Codecs) -> Codec:
+        pairs = zip(self.parts, shape.parts, strict=True)
         codec = self.codec_of([part.graph_codec(stored, made) for part, stored in pairs])
 
         def encode_pending(value: Any) -> Any:
-            if len(data := codec.encode(value)) != shape["length"]:
+            if len(data := codec.encode(value)) != shape.length:
                 raise NotInForceError(f"a tuple of {len(data)} items")
             return data
 
-        return attrs.evolve(codec, encode=encode_pending) if "length" in shape else codec
+        return attrs.evolve(codec, encode=encode_pending) if shape.length else codec
 
     def codec_of(self, parts: list[Codec]) -> Codec:
         """Return the codec, given those of the parts."""
@@ -284,36 +290,35 @@ class OneOf(Type):
             part.name if counts[part.name] == 1 else repr(annotation): part
             for annotation, part in zip(annotations, parts, strict=True)
         }
-        others = [name for name in self.members if name != _NONE]
+        others = [name for name in self.members if name != NONE]
         self.only = others[0] if len(others) == 1 else None
         """The member of `X | None`."""
 
     def _described(self, seen: Graph) -> Shape:
         members = {name: self.members[name].graph(seen) for name in sorted(self.members)}
-        return {"members": members, "bare": self.only}
+        return UnionShape(self.kind, self.name, members, self.only)
 
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
         """Also accept what was stored before the type became a union."""
-        if stored["kind"] != self.kind:
-            name = stored["name"]
-            stored = {"members": {name: stored}, "bare": None if name == _NONE else name}
-        old, bare = stored["members"], stored["bare"]
-        # Its class may have been renamed, or its type widened.
-        is_same = old.keys() <= {bare, _NONE} or (merge.is_pending and self.only not in old)
+        if isinstance(stored, UnionShape):
+            old, bare = stored.members, stored.bare
+        else:
+            old, bare = {stored.name: stored}, None if stored.name == NONE else stored.name
+        # The class of the bare member may have been renamed, or its type widened.
+        is_same = old.keys() <= {bare, NONE} or (merge.is_pending and self.only not in old)
         if self.only and bare and is_same:
             old, bare = {self.only if name == bare else name: old[name] for name in old}, self.only
-        shape = self.graph({}) | added(old, self.members, "union member", place, merge)
-        shape["members"] = {**shape["members"]}
+        pending = added(old, self.members, "union member", place, merge)
+        members = dict(zip(sorted(self.members), self.graph({}).inner(), strict=True))
         for name in old.keys() & self.members.keys():
-            shape["members"][name] = self.members[name].merged_graph(old[name], place, merge)
-        return shape | {"bare": bare}
+            members[name] = self.members[name].merged_graph(old[name], place, merge)
+        return UnionShape(self.kind, self.name, members, bare, pending)
 
-    def _codec(self, shape: Shape, made: Codecs) -> Codec:
+    def _codec(self, shape: UnionShape, made: Codecs) -> Codec:
         codecs = {
-            name: one.graph_codec(shape["members"][name], made)
-            for name, one in self.members.items()
+            name: one.graph_codec(shape.members[name], made) for name, one in self.members.items()
         }
-        bare, pending = shape["bare"], shape.get("pending", ())
+        bare, pending = shape.bare, shape.pending
         by_class = {
             cls: sorted(
                 (name for name, one in self.members.items() if cls in one.classes),
@@ -335,10 +340,10 @@ class OneOf(Type):
             name, data = member_of(value)
             if name in pending:
                 raise NotInForceError(f"the member {name} of {self}")
-            return data if name in (bare, _NONE) else {f"|{name}": data}
+            return data if name in (bare, NONE) else {f"|{name}": data}
 
         def decode(data: Any) -> Any:
-            if data is None and _NONE in codecs:
+            if data is None and NONE in codecs:
                 return None
             if type(data) is dict and len(data) == 1 and str(tag := [*data][0])[:1] == "|":  # noqa: RUF015 - one key
                 if tag[1:] not in codecs:

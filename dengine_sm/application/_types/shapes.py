@@ -1,112 +1,290 @@
-"""Shapes: types as plain data, in the form that is stored and as graphs.
+"""Shapes: descriptions of types that need no application code, as frozen nodes.
 
-The graph of a recursive type has cycles. Its stored form replaces the shapes that close a cycle by
-references, and lists each of them once:
+A schema stores each shape as plain data. `parse_shape` turns that form into nodes, and
+`serialize_shape` turns nodes back into it. The fields of a node are the keys of its stored form.
+
+The nodes of a recursive type form cycles. The stored form replaces each node that closes a cycle
+by a reference, and lists these nodes once:
 
     {"kind": "recursive", "name": name, "root": shape, "definitions": [shape, ...]}
     {"kind": "reference", "name": name, "number": 0}
 
-The two forms of any other type are equal.
+Fields that are described as *marks* are set only by a merge with `Merge.is_pending`. They tell how
+this program's type differs from the stored one, and never reach the schema.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import cycle, repeat
 from types import NoneType
 from typing import Any, TypeAlias
 
-Shape: TypeAlias = dict[str, Any]
+import attrs
 
+StoredShape: TypeAlias = dict[str, Any]
+Child: TypeAlias = "tuple[str | None, Shape, Any]"
+"""A direct part of a value: its name if it is a field or a union member, its shape and its data."""
+
+NONE = NoneType.__name__
+WIDENED = "widened"
+"""The kind of a scalar whose rows may hold narrower data; see `widening.py`."""
 BARE = "bare member"
-"""Kind of the shape by which older code reads a union that was not one yet; it is never stored."""
+"""The kind by which older code reads a type that has become a union. It is never stored."""
+
+_REQUIRED = frozenset(["kind", "name", "parts", "members", "bare", "fields", "compared", "fills"])
+"""The keys that are stored even if their values are empty."""
 
 
-def _mapped(shape: Shape, change: Callable[[Shape], Shape]) -> Shape:
-    """Return a copy of a shape with each of its direct parts changed."""
-    if "parts" in shape:
-        return shape | {"parts": [*map(change, shape["parts"])]}
-    key = "members" if shape["kind"] == "union" else "fields"
-    if key in shape:
-        return shape | {key: {name: change(part) for name, part in shape[key].items()}}
-    return shape
+# Nodes are compared and hashed by identity, because they can form cycles.
+@attrs.frozen(eq=False, slots=False)
+class Shape:
+    """One node of a type's description."""
+
+    kind: str
+    name: str
+    other: Mapping[str, Any] = attrs.field(default={}, kw_only=True)
+    """Keys that are stored last and unchanged, such as those that a later release has added."""
+
+    @staticmethod
+    def placeholder() -> Shape:
+        """Return an empty node that its own parts can refer to before `become` completes it."""
+        return object.__new__(Shape)
+
+    def become(self, node: Shape) -> None:
+        """Take the class and the fields of a node; only the builder of a cycle may call this."""
+        object.__setattr__(self, "__class__", type(node))
+        vars(self).update(vars(node))
+
+    @property
+    def value_kind(self) -> str:
+        """The kind of the values; for a widened scalar, the kind that it was widened to."""
+        return self.name if self.kind == WIDENED else self.kind
+
+    def inner(self) -> Iterable[Shape]:
+        """Return the shapes of the direct parts."""
+        return ()
+
+    def children(self, data: Any) -> list[Child]:
+        """Return those direct parts of a value's data that the shape describes."""
+        return []
+
+    def resolve(self, data: Any) -> tuple[Shape, Any]:
+        """Return the shape and the data within any unions; raise KeyError for an unknown member."""
+        return self, data
+
+    def reachable(self) -> list[Shape]:
+        """Return this node and its parts at any depth, each once."""
+        return closure(self, lambda shape: shape.inner())
+
+    def __str__(self) -> str:
+        return _annotation(self, ())
 
 
-def has_mark(stored: Shape, mark: str) -> bool:
-    """Tell whether any shape in a stored form has some key."""
-    found = []
+@attrs.frozen(eq=False, slots=False)
+class ScalarShape(Shape):
+    """A value without described parts: a scalar, a JSON document, or one of an unknown kind."""
 
-    def search(shape: Shape) -> Shape:
-        found.append(mark in shape)
-        return _mapped(shape, search)
-
-    for shape in [stored.get("root", stored), *stored.get("definitions", ())]:
-        search(shape)
-    return any(found)
+    narrow: Shape | None = attrs.field(default=None, kw_only=True)
+    """Mark: the stored shape, while it is still narrower than this one."""
+    wide: str = attrs.field(default="", kw_only=True)
+    """Mark: the stored kind, if it is wider than this one."""
 
 
-def member_in(union: Shape, data: Any) -> tuple[str | None, Any]:
-    """Return the name and the data of a union's member; no name for None."""
+@attrs.frozen(eq=False, slots=False)
+class ChoiceShape(ScalarShape):
+    """An enum, a flag or a `Literal`."""
+
+    members: Sequence[str] = ()
+    pending: Sequence[str] = ()
+    """Mark: the members that cannot be written yet."""
+
+
+@attrs.frozen(eq=False, slots=False)
+class CollectionShape(Shape):
+    """A tuple, list, set, frozenset or dict. The data of a dict is a list of pairs."""
+
+    parts: Sequence[Shape] = ()
+    length: int = 0
+    """Mark: the length of the stored tuple, if this type allows any length."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a value can have any number of items."""
+        return self.kind.endswith(" of any")
+
+    def inner(self) -> Iterable[Shape]:
+        """Return the shapes of the items; for a dict, those of the keys and the values."""
+        return self.parts
+
+    def children(self, data: Any) -> list[Child]:
+        """Return the items; for a dict, each key followed by its value."""
+        if self.kind == "dict of any":
+            data = [one for key, value in data or () for one in (key, value)]
+        shapes = cycle(self.parts) if self.is_open else self.parts
+        return [*zip(repeat(None), shapes, () if data is None else data)]
+
+
+@attrs.frozen(eq=False, slots=False)
+class UnionShape(Shape):
+    """A union. Its data is `{"|name": data}`, except that of None and of the bare member."""
+
+    members: Mapping[str, Shape] = {}
+    bare: str | None = None
+    """The member whose data has no tag."""
+    pending: Sequence[str] = ()
+    """Mark: the members that cannot be written yet."""
+
+    def inner(self) -> Iterable[Shape]:
+        """Return the shapes of the members."""
+        return self.members.values()
+
+    def children(self, data: Any) -> list[Child]:
+        """Return the member that the data holds, unless it is None or unknown."""
+        name, data = member_in(data, self.bare)
+        member = None if name is None else self.members.get(name)
+        return [(name, member, data)] if member else []
+
+    def resolve(self, data: Any) -> tuple[Shape, Any]:
+        """Return the member that the data holds; for None, the union itself."""
+        if data is None:
+            return self, None
+        name, data = member_in(data, self.bare)
+        return self.members[name or ""].resolve(data)
+
+
+@attrs.frozen(eq=False, slots=False)
+class RecordShape(Shape):
+    """A record, pydantic model, named tuple or typed dict. Fields have their stored names."""
+
+    fields: Mapping[str, Shape] = {}
+    compared: Mapping[str, bool] = {}
+    """The fields that `==` compares, each with whether it applies a function first."""
+    fills: Mapping[str, Any] = {}
+    """The data for the fields that are missing from values that were stored before them."""
+    optional: Sequence[str] = ()
+    unset: bool = False
+    """Whether the data lists its unset fields, as that of a pydantic model does."""
+    order: Sequence[str] = ()
+    """The fields of a named tuple by position."""
+    dropped: Sequence[str] = ()
+    """The fields that were removed, and that old values may still hold."""
+    pending: Sequence[str] = ()
+    """Mark: the fields that cannot be written yet."""
+    required: Sequence[str] = ()
+    """Mark: the optional fields that the stored type still requires."""
+    unknown: Mapping[str, str] = {}
+    """Mark: the annotation of each stored field that the class does not have."""
+    needed: Sequence[str] = ()
+    """Mark: the unknown fields that have no default."""
+    is_key: bool = False
+    """Mark: the record has unknown fields, and is a part of a key."""
+
+    def inner(self) -> Iterable[Shape]:
+        """Return the shapes of the fields."""
+        return self.fields.values()
+
+    def children(self, data: Any) -> list[Child]:
+        """Return the fields in alphabetical order, with the fills for those that are missing."""
+        known = {} if data is None else {**self.fills, **data}
+        return [(key, one, known[key]) for key, one in self.fields.items() if key in known]
+
+
+def closure(start: Any, parts_of: Callable[[Any], Iterable[Any]]) -> list[Any]:
+    """Return a node and all that can be reached from it, each once, breadth first."""
+    found, known = [start], {start}
+    for one in found:
+        new = [part for part in dict.fromkeys(parts_of(one)) if part not in known]
+        found += new
+        known.update(new)
+    return found
+
+
+def member_in(data: Any, bare: str | None) -> tuple[str | None, Any]:
+    """Return the name and the data of the member in a union's data; None has no name."""
     if type(data) is dict and len(data) == 1 and str(tag := next(iter(data)))[:1] == "|":
         return tag[1:], data[tag]
-    return None if data is None else union["bare"], data
+    return None if data is None else bare, data
 
 
-def folded(graph: Shape) -> Shape:
-    """Return the stored form of a graph."""
-    is_open: dict[int, bool] = {}
-    closing: dict[int, tuple[int, Shape]] = {}
-
-    def search(shape: Shape) -> Shape:
-        if id(shape) not in is_open:
-            is_open[id(shape)] = True
-            _mapped(shape, search)
-            is_open[id(shape)] = False
-        elif is_open[id(shape)]:
-            closing.setdefault(id(shape), (len(closing), shape))
-        return shape
-
-    def fold(shape: Shape) -> Shape:
-        if id(shape) in closing:
-            return {"kind": "reference", "name": shape["name"], "number": closing[id(shape)][0]}
-        return _mapped(shape, fold)
-
-    search(graph)
-    if not closing:
-        return fold(graph)
-    definitions = [_mapped(shape, fold) for _, shape in closing.values()]
-    return {
-        "kind": "recursive",
-        "name": graph["name"],
-        "root": fold(graph),
-        "definitions": definitions,
-    }
-
-
-def unfolded(stored: Shape) -> Shape:
-    """Return the graph of a stored form."""
-    if stored["kind"] != "recursive":
-        return stored
-    definitions: list[Shape] = [{} for _ in stored["definitions"]]
-
-    def unfold(shape: Shape) -> Shape:
-        if shape["kind"] == "reference":
-            return definitions[int(shape["number"])]
-        return _mapped(shape, unfold)
-
-    for graph, shape in zip(definitions, stored["definitions"], strict=True):
-        graph.update(_mapped(shape, unfold))
-    return unfold(stored["root"])
-
-
-def text_of(graph: Shape, within: tuple[int, ...] = ()) -> str:
-    """Return a graph as an annotation."""
-    if id(graph) in within:
+def _annotation(shape: Shape, within: tuple[Shape, ...]) -> str:
+    if shape in within:
         return "..."
-    within = (*within, id(graph))
-    if graph["kind"] == "union":
-        return " | ".join(text_of(member, within) for member in graph["members"].values())
-    if "parts" in graph:
-        parts = [text_of(part, within) for part in graph["parts"]]
-        rest = ["..."] if graph["kind"] == "tuple of any" else []
-        return f"{graph['name']}[{', '.join([*parts, *rest])}]"
-    return "None" if graph["name"] == NoneType.__name__ else str(graph["name"])
+    if not isinstance(shape, UnionShape | CollectionShape):
+        return "None" if shape.name == NONE else shape.name
+    parts = [_annotation(part, (*within, shape)) for part in shape.inner()]
+    if isinstance(shape, UnionShape):
+        return " | ".join(parts)
+    return f"{shape.name}[{', '.join(parts + ['...'] * (shape.kind == 'tuple of any'))}]"
+
+
+def _class_for(stored: StoredShape) -> type[Shape]:
+    """Choose by the keys where possible, so that a kind from a later release can be read, too."""
+    if "parts" in stored:
+        return CollectionShape
+    if stored["kind"] in ("union", BARE):
+        return UnionShape
+    if "fields" in stored:
+        return RecordShape
+    return ChoiceShape if stored["kind"] in ("enum", "flag", "literal") else ScalarShape
+
+
+def _converted(cls: type[Shape], key: str, value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return the value of a node's field, with `convert` applied to the shapes in it."""
+    if key == "parts":
+        return [*map(convert, value)]
+    if key == "fields" or (key == "members" and cls is UnionShape):
+        return dict(zip(value, map(convert, value.values()), strict=True))
+    return convert(value) if key == "narrow" else value
+
+
+def parse_shape(stored: StoredShape) -> Shape:
+    """Return the nodes of a stored shape."""
+    definitions = stored["definitions"] if stored["kind"] == "recursive" else []
+    targets = [Shape.placeholder() for _ in definitions]
+
+    def parse(data: StoredShape) -> Shape:
+        if targets and data["kind"] == "reference":
+            return targets[int(data["number"])]
+        cls, known, other = _class_for(data), {}, {}
+        names = attrs.fields_dict(cls).keys() - {"other"}
+        for key, value in data.items():
+            if key in names:
+                known[key] = _converted(cls, key, value, parse)
+            else:
+                other[key] = value
+        return cls(**known, other=other)
+
+    for target, data in zip(targets, definitions, strict=True):
+        target.become(parse(data))
+    return parse(stored["root"] if targets else stored)
+
+
+def serialize_shape(root: Shape) -> StoredShape:
+    """Return the stored form of a shape. The order of its keys is a part of the format."""
+    is_open: dict[Shape, bool] = {}
+    numbers: dict[Shape, int] = {}
+
+    def find_cycles(shape: Shape) -> None:
+        if shape not in is_open:
+            is_open[shape] = True
+            for part in shape.inner():
+                find_cycles(part)
+            is_open[shape] = False
+        elif is_open[shape]:
+            numbers.setdefault(shape, len(numbers))
+
+    def write(shape: Shape, *, is_definition: bool = False) -> StoredShape:
+        if shape in numbers and not is_definition:
+            return {"kind": "reference", "name": shape.name, "number": numbers[shape]}
+        stored, required = {}, _REQUIRED | {"order"} if shape.kind == "named tuple" else _REQUIRED
+        for key, value in vars(shape).items():
+            if key in required or (value and key != "other"):
+                stored[key] = _converted(type(shape), key, value, write)
+        return {**stored, **shape.other}
+
+    find_cycles(root)
+    if not numbers:
+        return write(root)
+    definitions = [write(shape, is_definition=True) for shape in numbers]
+    return {"kind": "recursive", "name": root.name, "root": write(root), "definitions": definitions}

@@ -14,9 +14,15 @@ import attrs
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.enums import SortValues
 from dengine_sm.application._types.scalars import SCALARS
-from dengine_sm.application._types.shapes import BARE, Shape, member_in
+from dengine_sm.application._types.shapes import (
+    CollectionShape,
+    RecordShape,
+    ScalarShape,
+    Shape,
+    UnionShape,
+)
 from dengine_sm.application._types.sort_keys import Member, Parsed, parse, sort_key
-from dengine_sm.application._types.widening import kind_of, widened
+from dengine_sm.application._types.widening import widened
 
 _SCALARS = {cls.__name__: codec for cls, codec in SCALARS.items()}
 _DEEPEST = 10
@@ -38,44 +44,42 @@ def _by_value(value: Any, values: SortValues) -> Any:
 
 def sortable_at(shape: Shape, data: Any, path: Sequence[str] = ()) -> Any:
     """Return what sorts as a part of a stored value does; None if the value has no such part."""
-    kind = kind_of(shape)
-    if kind == "union" and data is not None:
-        name, data = member_in(shape, data)
-        return sortable_at(shape["members"][name], data, path)
-    if kind == "JSON":
+    shape, data = shape.resolve(data)
+    if shape.kind == "JSON":
         data = data["j"] if type(data) is dict else data
         for name in path:
             data = data.get(name) if type(data) is dict else None
         return data
     if not path:
-        return None if data is None else _sortable(kind, shape, data)
-    if "fields" in shape and path[0] in shape["fields"]:
-        found = data[path[0]] if path[0] in data else shape["fills"].get(path[0])
-        return None if found is None else sortable_at(shape["fields"][path[0]], found, path[1:])
-    for key, found in data if kind == "dict of any" else ():
-        if key == path[0]:
-            return sortable_at(shape["parts"][1], found, path[1:])
+        return None if data is None else _sortable(shape, data)
+    if isinstance(shape, RecordShape) and path[0] in shape.fields:
+        found = data[path[0]] if path[0] in data else shape.fills.get(path[0])
+        return None if found is None else sortable_at(shape.fields[path[0]], found, path[1:])
+    if isinstance(shape, CollectionShape) and shape.kind == "dict of any":
+        for key, found in data:
+            if key == path[0]:
+                return sortable_at(shape.parts[1], found, path[1:])
     return None
 
 
-def _sortable(kind: str, shape: Shape, data: Any) -> Any:
+def _sortable(shape: Shape, data: Any) -> Any:
+    kind = shape.value_kind
     if kind in _SCALARS:
         return _SCALARS[kind].decode(widened(kind, data))
     if kind == "enum":
-        return Member(data, shape["name"])
+        return Member(data, shape.name)
     if kind == "flag":
         names = [one for one in data if type(one) is str]
-        return Member((sum(data[len(names) :]), *names), shape["name"])
+        return Member((sum(data[len(names) :]), *names), shape.name)
     if kind == "literal":
         return Member(*data["e"].split(".", 1)[::-1]) if type(data) is dict else data
-    if kind in SEVERAL:
-        return [sortable_at(shape["parts"][0], item) for item in data]
-    if kind == "named tuple":
-        return tuple(sortable_at(shape, data, [name]) for name in shape["order"])
-    if kind.startswith("tuple of"):
-        parts = shape["parts"] * len(data) if kind == "tuple of any" else shape["parts"]
-        return tuple(map(sortable_at, parts, data))
-    is_text = len(shape) == 2 and type(data) is list  # of a subclass of `str`
+    if kind in SEVERAL or kind.startswith("tuple of"):
+        items = [sortable_at(part, item) for _, part, item in shape.children(data)]
+        return items if kind in SEVERAL else tuple(items)
+    if isinstance(shape, RecordShape) and kind == "named tuple":
+        return tuple(sortable_at(shape, data, [name]) for name in shape.order)
+    # A subclass of `str` stores its text in a list.
+    is_text = isinstance(shape, ScalarShape) and not shape.other and type(data) is list
     return data[0] if is_text else data
 
 
@@ -103,14 +107,13 @@ class Tuples:
     def _among(cls, shapes: Sequence[Shape], values: SortValues, depth: int = 0) -> Tuples | None:
         found = []
         for shape in shapes if depth < _DEEPEST else ():
-            names = shape.get("order", ())
-            if inner := [shape["fields"][name] for name in names] or shape.get("parts", ()):
+            names, fills, inner = tuple[str, ...](), {}, [*shape.inner()]
+            if isinstance(shape, RecordShape):
+                names, inner = tuple(shape.order), [shape.fields[name] for name in shape.order]
+                fills = _fills_of(shape, values) if names else {}
+            if inner:
                 parts = tuple(cls._among([*shapes_at(one, ())], values, depth + 1) for one in inner)
-                fills, is_open = (
-                    _fills_of(shape, values) if names else {},
-                    shape["kind"] == "tuple of any",
-                )
-                found.append(cls(parts, tuple(names), is_open, fills, shape["name"]))
+                found.append(cls(parts, names, shape.kind == "tuple of any", fills, shape.name))
         if not any(one.names or any(one.parts) for one in found):
             return None
         return found[0] if len({*found}) == 1 else cls(tuple(found), is_ambiguous=True)
@@ -154,19 +157,17 @@ class Tuples:
         return any(one.fills for one in self.all())
 
 
-def _fills_of(shape: Shape, values: SortValues) -> dict[str, Parsed]:
-    added = shape["fills"].keys() & shape["fields"].keys()
+def _fills_of(shape: RecordShape, values: SortValues) -> dict[str, Parsed]:
+    added = shape.fills.keys() & shape.fields.keys()
     return {name: parse(key_of(sortable_at(shape, {}, [name]), values))[0] for name in added}
 
 
 def shapes_at(shape: Shape, path: Sequence[str]) -> Iterator[Shape]:
     """Yield the shape of a field in each member of the unions on its path."""
-    if shape["kind"] in ("union", BARE):
-        for member in shape.get("parts") or shape["members"].values():
-            yield from shapes_at(member, path)
-    elif not path and shape["kind"] in SEVERAL:
-        yield from shapes_at(shape["parts"][0], ())
+    if isinstance(shape, UnionShape) or (not path and shape.kind in SEVERAL):
+        for part in shape.inner():
+            yield from shapes_at(part, path)
     elif not path:
         yield shape
-    elif path[0] in shape.get("fields", ()):
-        yield from shapes_at(shape["fields"][path[0]], path[1:])
+    elif isinstance(shape, RecordShape) and path[0] in shape.fields:
+        yield from shapes_at(shape.fields[path[0]], path[1:])

@@ -8,6 +8,8 @@ from copy import deepcopy
 from functools import cached_property
 from typing import Any, get_origin
 
+import attrs
+
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import (
     Change,
@@ -22,14 +24,12 @@ from dengine_sm.application._types.base import (
 )
 from dengine_sm.application._types.hints import hints_of, require_distinct, stored_name, unqualified
 from dengine_sm.application._types.scalars import Codec, checker, identity
-from dengine_sm.application._types.shapes import Shape, text_of
+from dengine_sm.application._types.shapes import RecordShape, Shape
 
 _DERIVES = "+"
 """Key in the data of a record whose post-init method sets attributes that are no fields."""
 UNSET = "-"
 """Key in the data of a model: the fields that are not in its `model_fields_set`."""
-_UNUSUAL = frozenset(["pending", "required", "dropped"])
-"""Marks of a shape that make encoding or decoding look at each key."""
 
 
 class Structure(Type):
@@ -100,47 +100,47 @@ class Structure(Type):
     def _compared(self) -> dict[str, Callable[[Any], Any] | None]:
         return dict.fromkeys(self.attributes)
 
-    def _described(self, seen: Graph) -> Shape:
+    def _described(self, seen: Graph) -> RecordShape:
         keys = self.keys
         fields = {keys[one]: self.attributes[one].graph(seen) for one in sorted(keys, key=keys.get)}  # type: ignore[arg-type]  # it has each
         compared = dict(sorted((keys[name], bool(key)) for name, key in self._compared().items()))
-        optional = {"optional": sorted(keys[one] for one in self.optional)} if self.optional else {}
-        return {"fields": fields, "compared": compared, "fills": {}, **optional}
+        optional = sorted(keys[one] for one in self.optional)
+        return RecordShape(self.kind, self.name, fields, compared, {}, optional)
 
-    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        shape = self.graph({})
-        shape |= added(
-            stored["fields"].keys() & shape["fields"], shape["fields"], "field", place, merge
-        )
-        shape |= {"fields": {**shape["fields"]}, "fills": {**stored["fills"]}}
-        self._mark_missing(shape, stored, place, merge)
-        if stored.get("unset"):
-            shape["unset"] = True
-        elif merge.is_pending:  # it was a dataclass, and still is for other nodes
-            shape.pop("unset", None)
+    def _extended(self, stored: RecordShape, place: str, merge: Merge) -> Shape:
+        own = self.graph({})
+        assert isinstance(own, RecordShape)
+        pending = added(stored.fields.keys() & own.fields, own.fields, "field", place, merge)
+        shape = self._with_missing(own, stored, place, merge)
+        fields, fills = {**own.fields}, {**shape.fills}
+        if stored.unset and not own.unset:  # a dataclass that was a model stores this key last
+            shape = attrs.evolve(shape, other={"unset": True})
+        elif merge.is_pending:  # a model that was a dataclass still is one for other nodes
+            shape = attrs.evolve(shape, unset=stored.unset)
         for name, field in self.attributes.items():
             key, at = self.keys[name], f"{place}.{name}"
-            if key in stored["fields"]:
-                shape["fields"][key] = field.merged_graph(stored["fields"][key], at, merge)
-                if merge.is_key and stored["compared"].get(key) != shape["compared"].get(key):
+            if key in stored.fields:
+                fields[key] = field.merged_graph(stored.fields[key], at, merge)
+                if merge.is_key and stored.compared.get(key) != own.compared.get(key):
                     merge.problems.append(f"{at}: changes which stored keys are equal")
-                if key in stored.get("optional", ()) and name not in self.optional:
+                if key in stored.optional and name not in self.optional:
                     merge.lacks(f"{at}: is required, and stored values may lack it")
             elif name not in self.optional:
                 try:
-                    shape["fills"][key] = self.encoded_default(name)
+                    fills[key] = self.encoded_default(name)
                 except Exception as exc:  # a factory may raise anything
                     merge.problems.append(f"{at}: is new, and stored values lack it: {exc}")
-        loosened = {*shape.get("optional", ())} & stored["fields"].keys()
-        loosened -= {*stored.get("optional", ())}
-        merge.changes += [
-            Change("widen", place, f"makes {key} optional") for key in sorted(loosened)
-        ]
-        return shape | {"required": sorted(loosened)} if loosened and merge.is_pending else shape
+        loosened = sorted(stored.fields.keys() & {*own.optional} - {*stored.optional})
+        merge.changes += [Change("widen", place, f"makes {key} optional") for key in loosened]
+        # A new field can lead back to `own`, and the values in it need the same fills and marks.
+        own.become(attrs.evolve(shape, fields=fields, fills=fills, pending=pending))
+        return attrs.evolve(own, required=loosened if merge.is_pending else ())
 
-    def _mark_missing(self, shape: Shape, stored: Shape, place: str, merge: Merge) -> None:
-        """Mark stored fields that the class lacks: `unknown` ones are kept, `dropped` ones not."""
-        missing = sorted(stored["fields"].keys() - shape["fields"].keys())
+    def _with_missing(
+        self, own: RecordShape, stored: RecordShape, place: str, merge: Merge
+    ) -> RecordShape:
+        """Note the stored fields that the class does not have, as `unknown` or as `dropped`."""
+        missing = sorted(stored.fields.keys() - own.fields.keys())
         for key in missing:
             if key not in self.dropped or not merge.may_drop:
                 merge.lacks(
@@ -152,26 +152,26 @@ class Structure(Type):
                 merge.problems.append(f"{place}.{key}: is a part of stored keys, and has to stay")
             else:
                 merge.changes.append(Change("drop", place, f"deletes the field {key}"))
-        dropped = {*stored.get("dropped", ())}
         if not merge.is_pending:
-            dropped.update(missing)
-            shape["fills"] = {key: one for key, one in shape["fills"].items() if key not in missing}
-        elif missing:
-            may_lack = {*stored["fills"], *stored.get("optional", ())}
-            types = {key: text_of(stored["fields"][key]) for key in missing}
-            shape |= {"unknown": types, "needed": sorted({*missing} - may_lack)}
-            shape |= {"is_key": True} if merge.is_key else {}
-        if dropped:
-            shape["dropped"] = sorted(dropped)
+            fills = {key: one for key, one in stored.fills.items() if key not in missing}
+            return attrs.evolve(own, fills=fills, dropped=sorted({*stored.dropped, *missing}))
+        return attrs.evolve(
+            own,
+            fills=stored.fills,
+            dropped=stored.dropped,
+            unknown={key: str(stored.fields[key]) for key in missing},
+            needed=sorted({*missing} - {*stored.fills, *stored.optional}),
+            is_key=merge.is_key and bool(missing),
+        )
 
-    def _codecs(self, shape: Shape, made: Codecs) -> dict[str, Codec]:
-        fields, keys = shape["fields"], self.keys
+    def _codecs(self, shape: RecordShape, made: Codecs) -> dict[str, Codec]:
+        fields, keys = shape.fields, self.keys
         return {
             name: one.graph_codec(fields[keys[name]], made) for name, one in self.attributes.items()
         }
 
     def _encoded(
-        self, values: Mapping[str, Any], codecs: Mapping[str, Codec], shape: Shape
+        self, values: Mapping[str, Any], codecs: Mapping[str, Codec], shape: RecordShape
     ) -> dict[str, Any]:
         if values.keys() != codecs.keys():
             self._refuse_unknown(values.keys() - codecs.keys())
@@ -181,32 +181,32 @@ class Structure(Type):
         data = {
             keys[name]: one.encode(values[name]) for name, one in codecs.items() if name in values
         }
-        for key in shape.get("pending", ()):
-            if key in data and (key not in shape["fills"] or data.pop(key) != shape["fills"][key]):
+        for key in shape.pending:
+            if key in data and (key not in shape.fills or data.pop(key) != shape.fills[key]):
                 raise NotInForceError(f"the field {self.name}.{key}")
-        for key in shape.get("required", ()):
+        for key in shape.required:
             if key not in data:
                 raise NotInForceError(f"{self.name} without the field {key}")
         return data
 
     def _decoded(
-        self, data: Any, codecs: Mapping[str, Codec], shape: Shape, *marks: str
+        self, data: Any, codecs: Mapping[str, Codec], shape: RecordShape, *marks: str
     ) -> dict[str, Any]:
         """Return the attributes, with fills and defaults for those that the data lacks."""
         if type(data) is not dict:
             raise TypeError(f"expected {self.name}, observed {data!r:.80}")
-        if "dropped" in shape:  # a new field may have the name of one
-            data = {key: one for key, one in data.items() if key not in shape["dropped"]}
-        if extra := data.keys() - shape["fields"].keys():
+        if shape.dropped:  # a new field may have the name of one
+            data = {key: one for key, one in data.items() if key not in shape.dropped}
+        if extra := data.keys() - shape.fields.keys():
             extra -= {*marks, *self.dropped, *([UNSET] if self.kind == "record" else [])}
             if not _is_names(data.get(UNSET, [])):  # a dataclass may have been a model
                 extra.add(UNSET)
-            for key in extra.intersection(shape.get("unknown", ())):
+            for key in extra.intersection(shape.unknown):
                 # Two keys that differ only in such a field would look like one.
-                if "is_key" not in shape or data[key] == shape["fills"].get(key):
+                if not shape.is_key or data[key] == shape.fills.get(key):
                     extra.remove(key)
             self._refuse_unknown(extra)
-        known, keys = shape["fills"] | data, self.keys
+        known, keys = shape.fills | data, self.keys
         return {
             name: codec.decode(known[key]) if key in known else self._fresh_default(name)
             for name, codec in codecs.items()
@@ -221,8 +221,8 @@ class Structure(Type):
         default = self.default_of(name)
         return deepcopy(default) if self.attributes[name].is_mutable else default
 
-    def _identifier(self, codecs: Mapping[str, Codec], shape: Shape) -> Callable[[Any], Any]:
-        check, fills = checker(self.cls, *self.classes), shape["fills"]
+    def _identifier(self, codecs: Mapping[str, Codec], shape: RecordShape) -> Callable[[Any], Any]:
+        check, fills = checker(self.cls, *self.classes), shape.fills
         compared = sorted(self._compared().items(), key=lambda item: self.keys[item[0]])
 
         def identify_field(name: str, key: Any, value: Any) -> Any:
@@ -297,13 +297,13 @@ class Record(Structure):
 
         return contents
 
-    def _codec(self, shape: Shape, made: Codecs) -> Codec:
+    def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
         cls, check, build = self.cls, checker(self.cls), records.builder_of(self.cls)
         codecs = self._codecs(shape, made)
         encoders = [(name, self.keys[name], codec.encode) for name, codec in codecs.items()]
         decoders = [(name, self.keys[name], codec.decode) for name, codec in codecs.items()]
-        usual_keys = None if "dropped" in shape else shape["fields"].keys()
-        fills, pending = shape["fills"], shape.get("pending", ())
+        usual_keys = None if shape.dropped else shape.fields.keys()
+        fills, pending = shape.fills, shape.pending
         may_derive = records.post_init_of(cls) is not None
         may_have_more = may_derive or self._is_mutable
 
@@ -394,18 +394,19 @@ class Model(Structure):
     def _contents(self) -> Contents | None:
         return pydantic_support.contents_of if pydantic_support.has_only_fields(self.cls) else None
 
-    def _described(self, seen: Graph) -> Shape:
-        return super()._described(seen) | {"unset": True}
+    def _described(self, seen: Graph) -> RecordShape:
+        return attrs.evolve(super()._described(seen), unset=True)
 
-    def _codec(self, shape: Shape, made: Codecs) -> Codec:
+    def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
         cls, check, fields = self.cls, checker(self.cls, *self.classes), self.fields.keys()
-        codecs, keeps_unset = self._codecs(shape, made), "unset" in shape
+        codecs, keeps_unset = self._codecs(shape, made), shape.unset
         keys, names, build = self.keys, {*fields}, pydantic_support.builder_of(cls)
         encoders = [(name, keys[name], codec.encode) for name, codec in codecs.items()]
         decoders = [(name, keys[name], codec.decode) for name, codec in codecs.items()]
         # The usual case needs no search for fields that are missing, unknown or not in force.
-        is_usual = pydantic_support.has_only_fields(cls) and not shape.keys() & _UNUSUAL
-        usual_keys, with_unset = shape["fields"].keys(), {*shape["fields"], UNSET}
+        is_marked = shape.pending or shape.required or shape.dropped
+        is_usual = pydantic_support.has_only_fields(cls) and not is_marked
+        usual_keys, with_unset = shape.fields.keys(), {*shape.fields, UNSET}
 
         def encode(value: Any) -> Any:
             if (
@@ -459,17 +460,17 @@ class NamedItems(Structure):
         """Tell whether a field has no default."""
         return name not in self.cls._field_defaults
 
-    def _described(self, seen: Graph) -> Shape:
-        return super()._described(seen) | {"order": [*self.keys.values()]}
+    def _described(self, seen: Graph) -> RecordShape:
+        return attrs.evolve(super()._described(seen), order=[*self.keys.values()])
 
-    def _extended(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        pairs = zip(self.keys.values(), stored["order"], strict=False)
+    def _extended(self, stored: RecordShape, place: str, merge: Merge) -> Shape:
+        pairs = zip(self.keys.values(), stored.order, strict=False)
         if merge.is_key and any(new != old for new, old in pairs):
-            merge.problems.append(f"{place}: stored keys begin with {', '.join(stored['order'])}")
+            merge.problems.append(f"{place}: stored keys begin with {', '.join(stored.order)}")
         return super()._extended(stored, place, merge)
 
-    def _codec(self, shape: Shape, made: Codecs) -> Codec:
-        cls, check, fills = self.cls, checker(self.cls), shape["fills"]
+    def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
+        cls, check, fills = self.cls, checker(self.cls), shape.fills
         codecs = self._codecs(shape, made)
 
         def identify(value: Any) -> Any:
@@ -523,7 +524,7 @@ class TypedKeys(Structure):
     def _contents(self) -> Contents:
         return dict_contents
 
-    def _codec(self, shape: Shape, made: Codecs) -> Codec:
+    def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
         check, codecs = checker(dict), self._codecs(shape, made)
         return Codec(
             lambda value: self._encoded(check(value), codecs, shape),

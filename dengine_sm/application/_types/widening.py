@@ -2,7 +2,7 @@
 
     {"kind": "widened", "name": "Decimal"}    values may have the data of any narrower type
 
-Release 1602308 knows no such kind, so it refuses the schema and never meets that data.
+Release 0.2.0 knows no such kind, so it refuses the schema and never meets that data.
 """
 
 from __future__ import annotations
@@ -16,30 +16,24 @@ from typing import Any
 import attrs
 
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.shapes import Shape
+from dengine_sm.application._types.shapes import ChoiceShape, ScalarShape, Shape
 
-WIDENED = "widened"
 _WIDER = {"bool": ("int", "float", "Decimal"), "int": ("float", "Decimal")}
 _LONGEST_DIGITS = 4000
-"""Of a `Decimal` that may become an `int`; one such as 1E+999999999 would take all memory."""
-
-
-def kind_of(shape: Shape) -> str:
-    """Return the kind of a shape; that of a widened one is its present kind."""
-    return str(shape["name"] if shape["kind"] == WIDENED else shape["kind"])
+"""The most digits of a `Decimal` that may become an `int`; 1E+999999999 would take all memory."""
 
 
 def is_narrower(shape: Shape, kind: str) -> bool:
     """Tell whether a kind of scalar has an equal for each value of a shape."""
-    if shape["kind"] != "literal":
-        return kind in _WIDER.get(kind_of(shape), ())
+    if not isinstance(shape, ChoiceShape) or shape.kind != "literal":
+        return kind in _WIDER.get(shape.value_kind, ())
     names = {type(one).__name__ for one in _choices(shape)}
     return all(kind in (name, *_WIDER.get(name, ())) for name in names)
 
 
-def _choices(literal: Shape) -> list[Any]:
+def _choices(literal: ChoiceShape) -> list[Any]:
     try:
-        return [*map(literal_eval, literal["members"])]
+        return [*map(literal_eval, literal.members)]
     except (ValueError, SyntaxError):  # it has a member of an enum
         return [...]
 
@@ -56,8 +50,8 @@ def widened(kind: str, data: Any) -> Any:
 
 def narrowed(shape: Shape, value: Any) -> Any:
     """Return the data of the value of a narrower shape that equals a value; or raise TypeError."""
-    kind, candidates = kind_of(shape), list[Any]()
-    if kind == "literal":
+    kind, candidates = shape.value_kind, list[Any]()
+    if isinstance(shape, ChoiceShape) and kind == "literal":
         candidates = _choices(shape)
     elif kind == "bool":
         candidates = [False, True]
@@ -67,10 +61,10 @@ def narrowed(shape: Shape, value: Any) -> Any:
         for one in candidates:
             if one == value:
                 return one
-    raise TypeError(f"expected {shape['name']}, observed {value!r:.80}")
+    raise TypeError(f"expected {shape.name}, observed {value!r:.80}")
 
 
-def adapted(codec: Codec, shape: Shape, refuse: Callable[[str], Exception]) -> Codec:
+def adapted(codec: Codec, shape: ScalarShape, refuse: Callable[[str], Exception]) -> Codec:
     """Return the codec of a scalar or `Literal` for rows whose type is another one.
 
     Args:
@@ -80,21 +74,22 @@ def adapted(codec: Codec, shape: Shape, refuse: Callable[[str], Exception]) -> C
     """
 
     def decode_wide(data: Any) -> Any:
-        is_decimal = shape["wide"] == "Decimal" and type(data) is str
+        is_decimal = shape.wide == "Decimal" and type(data) is str
         return codec.decode(narrowed(shape, Decimal(data) if is_decimal else data))
 
     def encode_narrow(value: Any) -> Any:
+        assert shape.narrow is not None
         codec.encode(value)
         with suppress(TypeError):
-            data = narrowed(shape["narrow"], value)
+            data = narrowed(shape.narrow, value)
             if type(value) is not Decimal or str(value) == str(int(data)):  # not 5.00
                 return data
-        raise refuse(f"a {shape['name']} where the stored type is {shape['narrow']['name']}")
+        raise refuse(f"a {shape.name} where the stored type is {shape.narrow.name}")
 
-    if "wide" in shape:
+    if shape.wide:
         return attrs.evolve(codec, decode=decode_wide)
     return Codec(
-        encode_narrow if "narrow" in shape else codec.encode,
-        lambda data: codec.decode(widened(shape["name"], data)),
+        encode_narrow if shape.narrow else codec.encode,
+        lambda data: codec.decode(widened(shape.name, data)),
         codec.identify,
     )

@@ -19,7 +19,7 @@ from dengine_sm.application._types.widening import narrowed
 def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
     """Return data with each direct part changed, as far as it has the form of the type."""
     if isinstance(type_, OneOf):
-        name, inner = member_in({"bare": type_.only}, data)
+        name, inner = member_in(data, type_.only)
         if name not in type_.members:
             return data
         changed = change(type_.members[name], inner)
@@ -37,7 +37,7 @@ def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
 
 def fitted(type_: Type, data: Any) -> Any:
     """Return an answer of newer code as far as a type can hold it."""
-    name, inner = member_in({"bare": None}, data)
+    name, inner = member_in(data, None)
     only = type_.members.get(type_.only or "") if isinstance(type_, OneOf) else type_
     if only is not None and name == only.name:  # the type has become a union, or a larger one
         data = inner
@@ -45,7 +45,7 @@ def fitted(type_: Type, data: Any) -> Any:
         data = {key: one for key, one in data.items() if key in type_.keys.values() or key == "+"}
     if type_.kind in ("int", "bool"):
         with suppress(TypeError, ArithmeticError):
-            return narrowed(type_.shape(), Decimal(data) if type(data) is str else data)
+            return narrowed(type_.graph({}), Decimal(data) if type(data) is str else data)
     return _mapped(type_, data, fitted)
 
 
@@ -84,7 +84,7 @@ def canonical(type_: Type, data: Any, tags: list[str]) -> Any:
         tags: gets the names of the members of unions, which a type may not have been before.
     """
     if isinstance(type_, OneOf):
-        name, inner = member_in({"bare": type_.only}, data)
+        name, inner = member_in(data, type_.only)
         if name in type_.members:
             tags += [name] * (inner is not data)
             return canonical(type_.members[name], inner, tags)
