@@ -28,7 +28,7 @@ from dengine_sm.node import _formats
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import DataDirectory, hand_to_owner, reached_in
 from dengine_sm.node._formats import EarlierDirectory, Finding
-from dengine_sm.node._internal import only_follow
+from dengine_sm.node._internal import core_of
 from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import (
     ByteStream,
@@ -222,7 +222,8 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
         await in_thread(_copy_directory, directory, scratch)
         on_copy = attrs.evolve(config, node=attrs.evolve(config.node, data_dir=scratch))
         try:
-            only_follow(node := NodeBuilder(on_copy).state_machine(machine).build())
+            node = NodeBuilder(on_copy).state_machine(machine).build()
+            core_of(node).is_copy = True
             async with node:
                 async for piece in node.backup():
                     yield piece

@@ -15,7 +15,7 @@ from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, Put, encode_command
 from dengine_sm.node import Node
-from dengine_sm.node._internal import commit_own, least_history, log_of, machine_of
+from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.node._lifecycle import format_of
 
 _ROUNDS = 12
@@ -34,9 +34,9 @@ async def purge(node: Node) -> int:
     """
     await _erase_in_state(node)
     erased = (await node.propose(b"")).index
-    for _ in range(getattr(getattr(log_of(node), "store", None), "trim_records", 0)):
+    for _ in range(getattr(getattr(core_of(node).log, "store", None), "trim_records", 0)):
         await node.propose(b"")
-    with least_history(node):
+    with core_of(node).snapshotter.least_history():
         # Two snapshots are kept, so both have to be newer. In a cluster, others publish them.
         for round_ in range(_ROUNDS):
             await node.take_snapshot()
@@ -57,7 +57,7 @@ async def _erase_in_state(node: Node) -> None:
     if isinstance(machine, Application):
         request: bytes | None = row_purge.FIRST_REQUEST
         while request is not None:
-            result = await commit_own(node, request)
+            result = await core_of(node).commit_own(request)
             if not result.succeeded:
                 raise ConfigError(f"nothing was purged: {(result.value or b'').decode()}")
             request = result.value

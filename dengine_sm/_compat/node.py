@@ -15,7 +15,7 @@ async def run_until_signal(
     """Wait until the node has stopped; a signal stops it."""
     loop, numbers = asyncio.get_running_loop(), tuple(signals)
     for number in numbers:
-        loop.add_signal_handler(number, self._begin_stop)
+        loop.add_signal_handler(number, self._core.begin_stop)
     try:
         await self.wait_stopped()
     finally:

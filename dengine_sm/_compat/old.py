@@ -177,7 +177,7 @@ _LOCK = "use dengine_sm_legacy.files.DirectoryLock"
 _NODE = {
     "backend": (property(lambda node: node.status().backend), "use status().backend"),
     "max_batch_bytes": (
-        property(attrgetter("_proposer._max_bytes")),
+        property(attrgetter("_core.proposer._max_bytes")),
         "propose_many splits batches itself",
     ),
     **_kept("_compat.node", {"run_until_signal": "call stop from a signal handler"}),

@@ -37,7 +37,7 @@ from dengine_sm.files import storage_errors
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import DataDirectory, stored_by
-from dengine_sm.node._internal import machine_of, retain, share
+from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.rpc import _unix
 from dengine_sm.rpc._listener import Listener
 from dengine_sm.server import Access, NodeServer
@@ -316,8 +316,8 @@ class Hosting:
 
     async def _start(self, stack: AsyncExitStack) -> Node:
         node, servers = self._build(), list[NodeServer]()
-        share(node, self)
-        retain(node, self.directory.kept_history)
+        core_of(node).share(self)
+        core_of(node).history = self.directory.kept_history
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free

@@ -16,7 +16,7 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event, Range
 from dengine_sm.kv._commands import is_in_range
 from dengine_sm.node import Node
-from dengine_sm.node._internal import known_revisions
+from dengine_sm.node._internal import core_of
 
 _UNREAD_BYTES = 4 << 20
 """What is kept for a watcher; the rest it reads from the history when it is ready."""
@@ -152,7 +152,7 @@ class Feed:
 
     async def _skip(self) -> None:
         """Go on from the newest revision; watchers read what is before it from the history."""
-        revision, _ = await known_revisions(self._node)
+        revision, _ = await core_of(self._node).known_revisions()
         for watcher in [*self._of_ranges, *chain(*self._of_keys.values())]:
             if not watcher.is_behind:
                 watcher.is_behind = watcher.was_skipped = True

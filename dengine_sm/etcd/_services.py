@@ -59,7 +59,7 @@ from dengine_sm.kv._commands import encode_put
 from dengine_sm.kv._reads import operations_in
 from dengine_sm.kv._results import TOO_LARGE, Answer
 from dengine_sm.node import Node
-from dengine_sm.node._internal import read_barrier
+from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import Later, RpcError, Status
 
 VERSION = "3.7.0"
@@ -139,7 +139,7 @@ class Etcd(Recipes, Auth):
 
     async def _entry_after_barrier(self, request: Any) -> Any:
         """Read one key in a cluster; a thread would take longer than the barrier."""
-        await read_barrier(self._node)
+        await core_of(self._node).reads.barrier()
         found = self._node.entry_at_once(request.key, ReadConsistency.EVENTUAL)
         if found is None:
             return await self._range(request, ReadConsistency.EVENTUAL)

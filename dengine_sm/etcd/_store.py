@@ -22,7 +22,7 @@ from dengine_sm.kv import (
 from dengine_sm.kv._commands import Operation
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.node import Node
-from dengine_sm.node._internal import local_revisions
+from dengine_sm.node._internal import core_of
 
 
 def number_of(text: str) -> int:
@@ -80,7 +80,7 @@ class Store:
 
     async def local_header(self) -> Any:
         """Return the header of an answer that needs no other node."""
-        return self.header((await local_revisions(self.node))[0])
+        return self.header((await core_of(self.node).local_revisions())[0])
 
     async def execute(self, command: Change) -> bytes | None:
         """Execute a command, and return the value of its result.

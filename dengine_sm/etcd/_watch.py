@@ -16,7 +16,7 @@ from dengine_sm.etcd._store import Store
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event
 from dengine_sm.kv._results import COMPACTED
-from dengine_sm.node._internal import known_revisions
+from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import RpcError, Status
 
 _RESPONSE_BYTES = 1 << 20
@@ -120,11 +120,11 @@ class WatchStream:
         if create.start_revision and create.prev_kv and create.progress_notify:
             # `Client` resumes so, and takes a revision below one that it has seen for a restore.
             return await self._node.revisions()
-        return await known_revisions(self._node)
+        return await core_of(self._node).known_revisions()
 
     async def _refuse(self, problem: RpcError) -> None:
         told = refusal(problem) or problem
-        revision, _ = await known_revisions(self._node)
+        revision, _ = await core_of(self._node).known_revisions()
         self._refuse_new(revision, f"rpc error: code = {told.status.go_name} desc = {told.message}")
 
     def _refuse_new(self, revision: int, reason: str) -> None:

@@ -6,9 +6,21 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from dengine_sm.node._status import CutOffError
+from dengine_sm.errors import DEngineError
 
 _POLL_S = 0.2
+
+
+class CutOffError(DEngineError):
+    """The node cannot reach its shared log. Commands that were under way may be committed."""
+
+    def __init__(self, outage: str) -> None:
+        super().__init__(outage)
+        self.outage = outage
+        """As `Node.outage`."""
+
+    def __str__(self) -> str:
+        return f"this node is cut off from the log: {self.outage}"
 
 
 class OutageGuard:

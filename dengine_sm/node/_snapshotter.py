@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any, cast
 
 from dengine_sm._base.loop_guard import cancel_all, settle
@@ -61,8 +61,8 @@ class Snapshotter:
     ) -> None:
         self.newest: PublishedSnapshot | None = None
         self._history = history
-        self.purges = 0
-        """While there are any, the least is retained."""
+        self._purges = 0
+        """How many blocks of `least_history` are running."""
         if (retaining := offered(log, SupportsRetention)) is not None:
             retaining.count_retained = self._count_published
         self._manager = manager
@@ -98,6 +98,15 @@ class Snapshotter:
                 logger.warning("no snapshot was taken, the log is kept: %s", exc)
                 await asyncio.sleep(_RETRY_S)
 
+    @contextmanager
+    def least_history(self) -> Iterator[None]:
+        """Let the snapshots within the block delete all that they can."""
+        self._purges += 1
+        try:
+            yield
+        finally:
+            self._purges -= 1
+
     def _require_in_place(self) -> None:
         """Stop an idle node whose directory was replaced, before it writes into the new one."""
         if self._files is not None:
@@ -131,7 +140,7 @@ class Snapshotter:
         return self._log.bytes_since(index) > due_bytes or self._is_due_by_age(index)
 
     def _limits(self) -> HistorySection:
-        return HistorySection() if self.purges else self._history()
+        return HistorySection() if self._purges else self._history()
 
     def _is_due_by_age(self, index: int) -> bool:
         if self._log.last_log_id.index > index and (max_age_s := self._limits().max_age_s):

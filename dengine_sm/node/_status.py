@@ -1,24 +1,27 @@
-"""What a node reports of itself."""
+"""The status and statistics of a node, and the methods of `Node` that report them."""
 
 from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Any
 
 import attrs
 
 from dengine_sm._base.histogram import Durations
-from dengine_sm.contract import LogId, SnapshotMetadata
-from dengine_sm.errors import DEngineError
-
-
-class CutOffError(DEngineError):
-    """The node cannot reach its shared log. Commands that were under way may be committed."""
-
-    def __init__(self, outage: str) -> None:
-        super().__init__(outage)
-        self.outage = outage
-        """As `Node.outage`."""
-
-    def __str__(self) -> str:
-        return f"this node is cut off from the log: {self.outage}"
+from dengine_sm._base.signatures import offered
+from dengine_sm.contract import (
+    LogId,
+    ReadConsistency,
+    SnapshotMetadata,
+)
+from dengine_sm.errors import (
+    DEngineError,
+)
+from dengine_sm.log._optional import SupportsSyncTimes
+from dengine_sm.node._core import NodeCore
+from dengine_sm.node._outage import CutOffError
 
 
 class _Counted:
@@ -70,3 +73,134 @@ class NodeStatistics:
     """Room on the disk of the data directory."""
     snapshot_time: float
     """When the newest snapshot was taken, in seconds since 1970; 0 if there is none."""
+
+
+class StatusMethods:
+    """A part of `Node`."""
+
+    _core: NodeCore
+
+    @property
+    def cluster_id(self) -> int:
+        """Id of the store, in `[1, 2**63)`; known once the node has started.
+
+        It is equal on all nodes of a cluster, lasts over restarts, and is new after a restore.
+        On a shared log without `SupportsClusterId`, it is 1.
+        """
+        return self._core.cluster_id
+
+    @property
+    def outage(self) -> str:
+        """Why the node has been cut off from its shared log for some seconds; otherwise empty.
+
+        Its state falls behind meanwhile. It reconnects and catches up by itself.
+        """
+        return self._core.outage
+
+    def unless_cut_off(self) -> AbstractAsyncContextManager[None]:
+        """Return a context that cancels its block during an `outage`, like `asyncio.timeout`.
+
+        Without it, `watch` and `events` are silent until the node reaches the log again.
+
+        Raises:
+            CutOffError: the node is cut off on entering, or before the block ends.
+        """
+        return self._core.outages.guard()
+
+    @property
+    def last_applied(self) -> LogId:
+        """Id of the last entry applied."""
+        return self._core.applier.applied
+
+    def state_bytes(self) -> int:
+        """Return the size of the state's files, without log and snapshots; cheap enough to poll.
+
+        In memory it is an estimate. For a state that the node cannot measure, such as one on a
+        server, it is the size of the newest snapshot.
+        """
+        size, newest = self._core.manager.state_bytes(), self._core.snapshotter.newest
+        return size if size is not None else newest.size_bytes if newest else 0
+
+    async def describe_log(self) -> Mapping[str, Any] | None:
+        """Return what a shared log knows of its servers and nodes; None for a log of one node."""
+        if self._core.shared is None or self._core.stopped.is_set():
+            return None
+        try:
+            async with self.unless_cut_off():
+                return await self._core.shared.describe()
+        except CutOffError as exc:
+            return {"error": str(exc), "cut_off": True}
+        except DEngineError as exc:
+            return {"error": str(exc)}
+
+    async def describe_machine(self) -> Mapping[str, Any] | None:
+        """Return which versions of a `Machine` are in use; None for another state machine."""
+        if self._core.manager.can is None or self._core.manager.can.operations is None:
+            return None
+        try:
+            return await self._core.reads.run(
+                ReadConsistency.EVENTUAL, lambda can: self._core.operations(can).describe_machine()
+            )
+        except DEngineError as exc:
+            return {"error": str(exc)}
+
+    async def wait_ready(self) -> None:
+        """Return when a command that is proposed now can be committed and applied.
+
+        A shared log commits a barrier for this, which needs a majority of its servers; callers at
+        the same time share it. After a refused append, an empty entry is appended.
+
+        Raises:
+            DEngineError: why the node is not ready.
+        """
+        await self._core.reads.barrier()
+        await self._core.applier.wait_applied(0)
+        if self._core.proposer.is_log_refusing or not self._core.proposer.is_accepting:
+            await self._core.proposer.propose(b"")
+
+    def _free_bytes(self) -> int:
+        with suppress(OSError):
+            return shutil.disk_usage(self._core.config.node.data_dir).free
+        return 0
+
+    def statistics(self) -> NodeStatistics:
+        """Return what was counted since the node was started."""
+        newest = self._core.snapshotter.newest
+        taken_at = 0.0
+        if newest is not None:
+            with suppress(OSError):
+                taken_at = newest.directory.stat().st_mtime
+        is_open = not self._core.stopped.is_set()
+        index = newest.metadata.last_included.index if newest else 0
+        timed = offered(self._core.log, SupportsSyncTimes)
+        return NodeStatistics(
+            commands=self._core.front.durations,
+            syncs=None if timed is None else timed.syncs,
+            pending=self._core.front.pending,
+            failed=self._core.front.failed,
+            replay_bytes=self._core.log.bytes_since(index) if is_open else 0,
+            snapshot_bytes=newest.size_bytes if newest else 0,
+            free_bytes=self._free_bytes(),
+            snapshot_time=taken_at,
+        )
+
+    def status(self) -> NodeStatus:
+        """Return what the node knows of itself; answers also while it is stopped."""
+        newest = self._core.snapshotter.newest
+        is_open = not self._core.stopped.is_set()
+        status = NodeStatus(
+            name=self._core.config.node.name,
+            backend=self._core.source.name,
+            running=self._core.proposer.is_accepting,
+            last_applied=self._core.applier.applied,
+            commit_index=self._core.log.last_log_id.index,
+            first_index=self._core.log.first_index if is_open else 0,
+            snapshot=newest.metadata if newest else None,
+            failure=None if self._core.failure is None else str(self._core.failure),
+            last_log_id=self._core.log.last_log_id,
+            in_flight=self._core.front.pending,
+            outage=self.outage,
+        )
+        machine = self._core.manager.machine
+        object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())
+        return status

@@ -41,7 +41,7 @@ from dengine_sm.kv._commands import encode_put
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
-from dengine_sm.node._internal import read_machine, wait_applied
+from dengine_sm.node._internal import core_of, read_machine
 from dengine_sm.rpc import Later, RpcError, Status
 from dengine_sm.server import _history, _jobs
 
@@ -383,7 +383,7 @@ class Calls:
                     result = await run_query(self._node, query, read)
                     if result != sent:
                         await call.send(_command_result(sent := result))
-                await wait_applied(self._node, index + 1)
+                await core_of(self._node).applier.wait_applied(index + 1)
         except (NotRunningError, CommitLogError) as exc:
             raise RpcError(Status.UNAVAILABLE, str(exc)) from exc
 

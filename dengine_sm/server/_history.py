@@ -20,7 +20,7 @@ from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.log._embedded import time_at
 from dengine_sm.node import Node
-from dengine_sm.node._internal import log_of, state_directory
+from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import RpcError, Status
 
 
@@ -30,13 +30,15 @@ async def purge(node: Node) -> node_pb.PurgeResponse:
         index = await erasing.purge(node)
     except ConfigError as exc:
         raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
-    others = await in_thread(erasing.others_in, node.config.node.data_dir, state_directory(node))
+    others = await in_thread(
+        erasing.others_in, node.config.node.data_dir, core_of(node).directory.state
+    )
     return node_pb.PurgeResponse(index=index, others=map(printable, others))
 
 
 async def history_start(node: Node) -> node_pb.Moment | None:
     """Return where the retained history begins, if the log tells."""
-    if oldest := getattr(log_of(node), "oldest", None):
+    if oldest := getattr(core_of(node).log, "oldest", None):
         return node_pb.Moment(index=oldest.index, time_ms=oldest.time_ms)
     with suppress(DEngineError, OSError, IndexError):  # another log, or it is being purged
         return await in_thread(_start_in, node.config.node.data_dir, node.cluster_id)

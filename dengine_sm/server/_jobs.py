@@ -8,7 +8,7 @@ from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Application, Rejected
 from dengine_sm.application._internal import admin
 from dengine_sm.node import Node
-from dengine_sm.node._internal import commit_own, read_machine
+from dengine_sm.node._internal import core_of, read_machine
 from dengine_sm.rpc import RpcError, Status
 
 
@@ -33,7 +33,7 @@ async def change_jobs(node: Node, request: node_pb.ChangeJobsRequest) -> node_pb
     node.machine_class  # noqa: B018 - as above
     _require(request.kind, admin.KINDS)
     _require(request.action, admin.ACTIONS)
-    result = await commit_own(node, admin.order(request.kind, request.action, request.ids))
+    result = await core_of(node).commit_own(admin.order(request.kind, request.action, request.ids))
     if not result.succeeded:
         raise RpcError(Status.INVALID_ARGUMENT, (result.value or b"").decode()[:2000])
     return node_pb.ChangeJobsResponse()

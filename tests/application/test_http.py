@@ -540,7 +540,7 @@ async def test_pages_have_each_task_once(tmp_path: Path) -> None:
     async with serving(tmp_path, run_tasks=False) as shop:
         await shop.ask("commands/mail_all", {"count": 70})
         failures = [[number, "refused"] for number in range(46, 71)]
-        await shop.node._committer.enqueue(TASK_REPORT + encode(["", failures]))
+        await shop.node._core.committer.enqueue(TASK_REPORT + encode(["", failures]))
 
         tasks = await all_items(shop, "tasks")
 

@@ -102,7 +102,7 @@ async def test_a_new_state_that_misses_writes_is_not_used(
 async def test_stopping_ends_a_defragmentation(tmp_path: Path) -> None:
     async with node_on(tmp_path, "journal") as node:
         await node.propose(encode_command(Put(b"key", b"1")))
-        await node._manager.applying.acquire()
+        await node._core.manager.applying.acquire()
         defragmenting = asyncio.create_task(node.defragment())
         await asyncio.sleep(0)
 
@@ -136,8 +136,8 @@ async def test_a_backup_that_overlaps_the_switch_of_states_succeeds(
 
     monkeypatch.setattr(MachineManager, "_replace", replace_during_a_backup)
     async with node_on(tmp_path, "journal") as node:
-        old, defragmenting = node._manager.machine, asyncio.create_task(node.defragment())
-        while node._manager.machine is old and not defragmenting.done():
+        old, defragmenting = node._core.manager.machine, asyncio.create_task(node.defragment())
+        while node._core.manager.machine is old and not defragmenting.done():
             await asyncio.wait([defragmenting], timeout=0.01)
         await asyncio.wait([defragmenting], timeout=0.1)  # room to stop the old state too early
         may_write.set()

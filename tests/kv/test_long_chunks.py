@@ -138,7 +138,7 @@ async def test_memory_deletes_in_steps_that_no_reader_sees(
 
     async with node_on(tmp_path, "file", clock=ManualClock()) as node:
         await fill(node)
-        machine = node._manager.machine
+        machine = node._core.manager.machine
         with closing(machine.storage_engine.view()) as earlier, monkeypatch.context() as patch:
             before = [*earlier.scan(b"", None)]
             patch.setattr(MemoryEngine, "write", write_and_read)

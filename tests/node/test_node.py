@@ -284,7 +284,7 @@ async def test_stopping_waits_for_a_rebuild_and_what_waits_for_it(tmp_path: Path
         await node.propose_many([put(b"%d" % number) for number in range(20_000)])
         damage_row(node, b"7")
         reading = asyncio.create_task(node.read_many([b"7"]))
-        while not node._manager.is_rebuilding:
+        while not node._core.manager.is_rebuilding:
             await asyncio.sleep(0)
         waiting = asyncio.create_task(node.propose(put(b"new")))
         await asyncio.sleep(0)

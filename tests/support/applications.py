@@ -125,7 +125,7 @@ def node_of(machine: Any, data_dir: Path, **section: Any) -> Node:
 
 def application_of(node: Node) -> Any:
     """Return the state machine of a running node."""
-    return node._manager.machine
+    return node._core.manager.machine
 
 
 def rows_of(node: Node) -> dict[bytes, bytes]:

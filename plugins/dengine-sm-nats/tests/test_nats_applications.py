@@ -208,7 +208,7 @@ async def test_the_parts_of_a_node_that_died_change_nothing(start_with_small_pay
     store, parts = NatsLog._store, itertools.count()
 
     async def die_after_two(log, *record):
-        if log is dying._log and next(parts) == 2:
+        if log is dying._core.log and next(parts) == 2:
             raise SystemError("killed")
         return await store(log, *record)
 
@@ -355,7 +355,7 @@ async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
 
 
 async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._node._FINISH_S", 0.2)
+    monkeypatch.setattr("dengine_sm.node._core._FINISH_S", 0.2)
     stuck = await start("stuck", backend="sqlite")
 
     async def hangs():

@@ -277,7 +277,7 @@ async def test_a_node_is_ready_while_the_servers_answer(server: Servers, tmp_pat
 async def test_a_node_stops_while_the_servers_are_silent(
     server: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm.node._node._FINISH_S", 0.1)
+    monkeypatch.setattr("dengine_sm.node._core._FINISH_S", 0.1)
     async with server.node(tmp_path) as node:
         server.pause(0)
         try:

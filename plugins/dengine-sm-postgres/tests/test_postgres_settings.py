@@ -100,7 +100,7 @@ async def test_many_callers_share_five_connections(database, tmp_path):
     named = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'counted'"
     dsn = database.options()["dsn"] + "?application_name=counted"
     async with database.node(tmp_path, dsn=dsn) as node:
-        store = node._log.store
+        store = node._core.log.store
         await asyncio.gather(
             *(node.describe_log() for _ in range(40)), *(store.read_manifest() for _ in range(40))
         )

@@ -1,0 +1,413 @@
+"""The life cycle of a node: it builds the parts, starts them in order, and stops them.
+
+A command passes through the parts like this; only a machine that evaluates has a `Committer`:
+
+    Committer ─▶ evaluate ─▶ Proposer ─▶ log ─▶ Applier ─▶ MachineManager.apply ─▶ result
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext, suppress
+from typing import Any, cast
+
+from dengine_sm._base.clock import Clock, LogClock
+from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
+from dengine_sm._base.signatures import offered
+from dengine_sm._base.threads import in_thread
+from dengine_sm.config import HistorySection, NodeConfig
+from dengine_sm.contract import (
+    LogId,
+    ReadConsistency,
+    SupportsOperations,
+    SupportsTasks,
+    TaskRunner,
+)
+from dengine_sm.errors import (
+    CommitLogError,
+    DataLossError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+)
+from dengine_sm.log._optional import SupportsLocalFiles
+from dengine_sm.log.contract import (
+    CommitLog,
+    SharedCommitLog,
+    SupportsClusterId,
+    SupportsComparison,
+    SupportsHurry,
+    SupportsOutage,
+)
+from dengine_sm.node import _timer
+from dengine_sm.node._applier import Applier
+from dengine_sm.node._capabilities import Capabilities, is_reproducible
+from dengine_sm.node._committer import Committer, NodeContext
+from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
+from dengine_sm.node._outage import CutOffError, OutageGuard
+from dengine_sm.node._preflight import check_log
+from dengine_sm.node._proposer import Proposer
+from dengine_sm.node._reads import Reads
+from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.snapshots import SnapshotStore
+
+_FINISH_S = 15.0
+"""Servers that are gone keep a node no longer from stopping; an election takes up to 10."""
+_SETTINGS_S = 60.0
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+class NodeCore:
+    """The parts of a `Node`. The servers of this package get it with `_internal.core_of`."""
+
+    def __init__(
+        self,
+        source: MachineSource,
+        log: CommitLog,
+        config: NodeConfig,
+        clock: Clock,
+        *,
+        shutdown_event: asyncio.Event | None = None,
+    ) -> None:
+        self._shutdown_event = shutdown_event
+        self._processes: object = None
+        self.is_copy = False
+        """A node on a copy of a directory neither deploys nor runs timers; set before the start."""
+        self.history: Callable[[], HistorySection] = lambda: config.history
+        """Returns what is retained; may be replaced before the start."""
+        self.config = config
+        self.source = source
+        self.log = log
+        self.shared = cast("SharedCommitLog", log) if log.is_shared else None
+        self._polling = offered(self.shared, SupportsHurry)
+        self.directory = DataDirectory(config.node.data_dir)
+        self._store = SnapshotStore(self.directory.snapshots)
+        self._clock_source = clock
+        self.cluster_id = 1
+        self.outages = OutageGuard(lambda: self.outage)
+        self._life = asyncio.Lock()
+        """Held while the node starts or stops."""
+        self._renew()
+        self.stopped.set()
+        self.applier.fail(self.refusal())
+
+    def _renew(self) -> None:
+        """Make new parts for a start: the previous ones belong to another event loop."""
+        self._loop, self.pid = running_loop(), os.getpid()
+        self.clock = LogClock(self._clock_source)
+        self.manager = MachineManager(self.source, self.directory, self._store, self.log)
+        self.proposer = Proposer(self.log)
+        self.committer: Committer | None = None
+        self._runner: TaskRunner | None = None
+        self.front: Proposer | Committer = self.proposer
+        """Takes the commands of clients."""
+        self.applier = Applier(
+            self.manager, self.log, self.proposer, self.directory.path, self._spawn
+        )
+        self.reads = Reads(self.manager, self.applier, self.log, self.running, self.clock)
+        self.snapshotter = Snapshotter(
+            self.manager,
+            self.log,
+            self._store,
+            min_log_bytes=self.config.snapshot.min_log_bytes,
+            history=self.history,
+            on_damage=self.applier.on_damage,
+        )
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._applying: asyncio.Task[None] | None = None
+        self.failure: BaseException | None = None
+        self._stopping: asyncio.Task[None] | None = None
+        self.stopped = asyncio.Event()
+
+    async def start(self) -> None:
+        """Open log and state, apply what is committed, and accept proposals; may be repeated."""
+        async with self._life:
+            if not self.stopped.is_set():
+                return
+            self._renew()
+            try:
+                await self._open()
+            except BaseException as exc:
+                self.failure = self.failure or exc
+                await asyncio.shield(self.begin_stop())
+                raise
+
+    async def _open(self) -> None:
+        config = self.config
+        await self.manager.open_directory(config.node.require_data, self._clock_source.wall_ms())
+        await self.log.open(self.clock, is_new=self.directory.is_new)
+        check_log(type(self.log).__name__, self.log, is_open=True)
+        await in_thread(self._store.open)
+        await in_thread(self.snapshotter.open)
+        await self.manager.open()
+        if self.shared is None:
+            self.cluster_id = await in_thread(self.directory.cluster_id)
+        elif (identified := offered(self.shared, SupportsClusterId)) is not None:
+            self.cluster_id = identified.cluster_id
+        comparing = offered(self.shared, SupportsComparison)
+        if comparing is not None and is_reproducible(machine := self.source.sample()):
+            comparing.compare_snapshots(format_of(machine))
+        applied, applier = self.manager.applied, self.applier
+        # Entries before an evaluator's start may be of an older format, whose snapshots differ.
+        if not self.manager.evaluates:
+            applier.at_mark = self.snapshotter.at_mark
+        self._applying = self._spawn(applier.run())
+        await self._unless_failed(self._catch_up(applied))
+        what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"
+        if times := self.running().times:
+            self.clock.observe(*times())  # a snapshot may come from another log
+            applier.times = max(applier.times, times())  # a stored state replays no entry
+        for lane in self.proposer.lanes:
+            self._spawn(self.proposer.run(lane, self.running().upgrade_commands))
+        self.proposer.resume()
+        self.proposer.accept()
+        await self._unless_failed(self._commit_settings())
+        await self._unless_failed(self._start_evaluator())
+        if self.running().settings_command and self.running().repeats_settings:
+            self._spawn(self._repeat_settings())
+        self._spawn(self.snapshotter.run())
+        if not (self.is_copy and self.manager.evaluates):
+            self._spawn(_timer.run_timer(applier, self.front.propose_many, self.clock))
+        if self._shutdown_event is not None:
+            self._spawn(self._stop_at(self._shutdown_event))
+        logger.info("node %s has started: its state is %s", config.node.name, what)
+
+    async def _stop_at(self, event: asyncio.Event) -> None:
+        await event.wait()
+        self.begin_stop()
+
+    async def _commit_settings(self) -> None:
+        command = await self.manager.settings_command(self.shared.node_name if self.shared else "")
+        if command is not None:
+            await self.proposer.propose(command)
+
+    async def _repeat_settings(self) -> None:
+        while True:
+            await asyncio.sleep(_SETTINGS_S)
+            # The next round retries.
+            with suppress(CommitLogError, NotRunningError, ProposalOutcomeUnknown):
+                if not self.manager.is_rebuilding:
+                    await self._commit_settings()
+
+    async def _start_evaluator(self) -> None:
+        if (open_evaluator := self.running().open_evaluator) is None:
+            return
+        if self.is_copy:
+            self.applier.at_mark = self.snapshotter.at_mark
+            return
+        context = NodeContext(
+            node=self.shared.node_name if self.shared else "",
+            directory=self.directory.path,
+            max_entry_bytes=self.log.max_append_bytes,
+            machine=lambda: self.running().machine,
+            stamp=self.clock.stamp,
+            present=self.clock.present,
+            append=self.proposer.submit,
+            is_rebuilding=lambda: self.manager.is_rebuilding,
+            wait_applied=self._wait_for_others,
+            repair=self.applier.repair,
+            processes=self._processes,
+        )
+        self.front = self.committer = Committer(open_evaluator(context))
+        index = await self.committer.evaluator.start()
+        self.applier.at_mark = self.snapshotter.at_mark
+        self._spawn(self.committer.run())
+        covering = self._spawn(self.snapshotter.cover(index))
+        if self.shared is None:  # the snapshot of a cluster waits for the other nodes
+            await covering
+        if self.applier.next_deadline() < math.inf:
+            # The wall clock has moved while no node ran: queries must not see overdue timers.
+            with suppress(DEngineError):  # `run_timer` tries again
+                await self.proposer.propose(b"")
+                if self.applier.next_deadline() <= self.applier.times[1]:
+                    await self.committer.propose_many([b""])
+        if (
+            isinstance(evaluator := self.committer.evaluator, SupportsTasks)
+            and self.config.node.run_tasks
+        ):
+            self._runner = evaluator.open_tasks(self.committer.enqueue)
+            self._spawn(self._runner.run())
+
+    async def _wait_for_others(self, index: int) -> None:
+        if self._polling is not None and index > self.applier.applied.index:
+            self._polling.hurry()
+        await self.applier.wait_applied(index)
+
+    async def _catch_up(self, applied: LogId) -> None:
+        last = self.log.last_log_id.index
+        if self.shared is not None:
+            last = await self.shared.read_barrier()
+            if last < applied.index:
+                raise DataLossError(
+                    f"the state of {self.config.node.name!r} ends at {applied}, but the shared "
+                    f"log at index {last}: its servers have lost committed entries; nothing was "
+                    "changed"
+                )
+        await self.applier.wait_applied(last)
+
+    async def _unless_failed(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Wait for work, or raise the failure that ends the applying."""
+        assert self._applying is not None
+        task = asyncio.create_task(work)
+        await asyncio.wait((task, self._applying), return_when=asyncio.FIRST_COMPLETED)
+        if not task.done() or self.failure is not None:
+            task.cancel()
+            with suppress(asyncio.CancelledError, DEngineError):
+                await task
+            raise self.failure or self.refusal()
+        return task.result()
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        """Run work until the node stops; if it fails, so does the node."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._end_task)
+        return task
+
+    def _end_task(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()):
+            self._fail(error)
+
+    async def stop(self) -> None:
+        """Finish what was accepted, and close everything; may be repeated."""
+        if not self.stopped.is_set():
+            require_loop(self._loop)
+        async with self._life:
+            if not self.stopped.is_set():
+                await asyncio.shield(self.begin_stop())
+
+    def begin_stop(self) -> asyncio.Task[None]:
+        """Return the task that stops the node; the first call creates it."""
+        if self._stopping is None:
+            self.applier.is_stopping = True
+            self._stopping = asyncio.create_task(self._stop())
+        return self._stopping
+
+    async def _stop(self) -> None:
+        if self.failure is None:
+            # An event loop that ends has cancelled the applying.
+            with suppress(DEngineError, TimeoutError):
+                await self._unless_failed(self._finish())
+                await self._unless_failed(self.snapshotter.pay_off())
+        await self._close()
+
+    async def _finish(self) -> None:
+        """Note the time that has passed, and wait for the results of what was accepted."""
+        async with asyncio.timeout(_FINISH_S if self.shared else None):
+            if self._runner is not None:
+                await self._runner.finish()
+            if self.committer is not None:
+                self.committer.refuse(self.refusal())
+                await self.committer.drain()
+            if self.applier.next_deadline() < math.inf and not self.manager.is_rebuilding:
+                with suppress(DEngineError):
+                    await self.proposer.propose(b"")
+            self.proposer.refuse(self.refusal())
+            await self.proposer.drain()
+
+    async def _close(self) -> None:
+        await self.snapshotter.close()
+        applying, self._applying = self._applying, None
+        await cancel_all(self._tasks - {applying})
+        try:
+            # This ends the applier: an entry that is being applied is not interrupted.
+            await self.log.close()
+            if applying is not None:
+                await asyncio.wait([applying])
+            await self.manager.close(self.applier.applied, is_sound=self.failure is None)
+        except Exception as exc:  # what was acknowledged is in the log
+            logger.warning("the state was not closed, the next start checks it: %s", exc)
+        finally:
+            if self.committer is not None:
+                self.committer.evaluator.close()
+            self.reads.close()
+            self.directory.close()
+            self._end_waiting()
+            self.stopped.set()
+            if applying is not None:
+                logger.info("node %s has stopped", self.config.node.name)
+
+    def _fail(self, error: BaseException) -> None:
+        """Stop because log or machine failed. No entry is skipped to go on (NODE-8)."""
+        if self.failure is None:
+            logger.error("node %s stops: %s", self.config.node.name, error)
+            self.failure = error
+            self._end_waiting()
+            self.begin_stop()
+
+    def _end_waiting(self) -> None:
+        reason = f"the node stopped ({self.failure})" if self.failure else "the node stopped"
+        self.proposer.fail(self.refusal(), reason)
+        if self.committer is not None:
+            self.committer.fail(self.refusal(), reason)
+        self.applier.fail(self.refusal())
+
+    def refusal(self) -> NotRunningError:
+        """Return the error for a call that arrives while the node does not run."""
+        name = self.config.node.name
+        if self.failure is not None:
+            return NotRunningError(f"node {name!r} has failed: {self.failure}; nothing changed")
+        return NotRunningError(f"node {name!r} is not running; nothing changed")
+
+    def running(self) -> Capabilities:
+        """Return what the machine in use offers, or raise `NotRunningError`."""
+        can = self.manager.can
+        if can is None or self.failure is not None or self.stopped.is_set():
+            raise self.refusal()
+        return can
+
+    def running_here(self) -> None:
+        """Raise unless the node runs, and on the event loop of the caller."""
+        self.running()
+        require_loop(self._loop)
+
+    def operations(self, can: Capabilities) -> SupportsOperations:
+        """Return the typed commands and queries of a machine; raise unless it is a `Machine`."""
+        if can.operations is None:
+            raise DEngineError(f"{self.source.name!r} is no Machine: use propose and read")
+        return can.operations
+
+    def entrance(self) -> Proposer | Committer:
+        """Return the part that takes the commands of clients."""
+        if self.committer is None and self.manager.evaluates:
+            raise self.refusal()  # it is starting: no client's bytes may reach the log
+        return self.front
+
+    @property
+    def outage(self) -> str:
+        """Why the node has been cut off from its shared log for some seconds; otherwise empty."""
+        log = None if self.stopped.is_set() else offered(self.shared, SupportsOutage)
+        return "" if log is None else log.outage
+
+    # For the servers and tools of this package
+
+    def share(self, processes: object) -> None:
+        """Before the start, tell the evaluator of the processes that call the node."""
+        self._processes = processes
+        if (log := offered(self.log, SupportsLocalFiles)) is not None:
+            # Only a public server has other work for the event loop.
+            log.may_block = not self.config.server.enabled
+
+    async def local_revisions(self) -> tuple[int, int]:
+        """Return `Node.revisions` as far as this node has applied the log."""
+        return await self.reads.run(ReadConsistency.EVENTUAL, lambda can: can.revisions())
+
+    async def known_revisions(self) -> tuple[int, int]:
+        """Return `Node.revisions`; the local ones if the node is cut off."""
+        with suppress(CutOffError):
+            async with self.outages.guard() if self.shared is not None else nullcontext():
+                await self.reads.barrier()
+        return await self.local_revisions()
+
+    def commit_own(self, request: Any) -> Awaitable[Any]:
+        """Hand the evaluator a request without parsing it, even one that no client may send."""
+        if self.committer is None:
+            raise self.refusal()
+        return self.committer.enqueue(request)

@@ -1,0 +1,223 @@
+"""The methods of `Node` that read keys, revisions, events and leases."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Sequence
+
+import attrs
+
+from dengine_sm.contract import (
+    ReadConsistency,
+    ScanResult,
+)
+from dengine_sm.errors import (
+    CorruptionError,
+    DEngineError,
+)
+from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
+from dengine_sm.kv._reads import operations_in
+from dengine_sm.node._capabilities import Capabilities
+from dengine_sm.node._core import NodeCore
+
+_LINEARIZABLE = ReadConsistency.LINEARIZABLE
+_EVENTUAL = ReadConsistency.EVENTUAL
+_FEW_REVISIONS = 100
+"""Reading the events of so many revisions is faster than waiting for a thread under load."""
+
+
+class KeyValueMethods:
+    """A part of `Node`."""
+
+    _core: NodeCore
+
+    def immediate_get(
+        self, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> Callable[[bytes], bytes | None] | None:
+        """Return a function that reads one value without waiting; None if a read must wait.
+
+        For use at once. When it raises `CorruptionError`, `read` repairs the state.
+        """
+        machine = self._core.manager.machine
+        if machine is None or (self._core.shared is not None and consistency is _LINEARIZABLE):
+            return None
+        return machine.get
+
+    async def read(
+        self, key: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> bytes | None:
+        """Read one value; None when the key is absent.
+
+        Raises:
+            NotRunningError: the node is stopped.
+            StorageError: the storage failed.
+        """
+        get = self.immediate_get(consistency)
+        if get is None:
+            await self._core.reads.barrier()
+            get = self.immediate_get(ReadConsistency.EVENTUAL)
+        assert get is not None
+        try:
+            return get(key)
+        except CorruptionError:
+            return await self._core.reads.run(consistency, lambda can: can.machine.get(key))
+
+    async def read_many(
+        self, keys: Sequence[bytes], *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> list[bytes | None]:
+        """Read several values, at one point in time."""
+        return await self._core.reads.get_many(consistency, keys)
+
+    async def scan(
+        self,
+        prefix: bytes = b"",
+        *,
+        limit: int | None = None,
+        start_after: bytes | None = None,
+        max_bytes: int | None = None,
+        consistency: ReadConsistency = _LINEARIZABLE,
+    ) -> ScanResult:
+        """List entries in key order, at one point in time; see `SupportsScan.scan_prefix`."""
+        options = {"limit": limit, "start_after": start_after, "max_bytes": max_bytes}
+        return await self._core.reads.run(
+            consistency, lambda can: can.scan_prefix(prefix, **options)
+        )
+
+    async def count(self) -> int:
+        """Return the number of live entries in the state; may take time in proportion."""
+        return await self._core.reads.run(_EVENTUAL, lambda can: can.machine.len())
+
+    async def range(
+        self,
+        request: Range,
+        *,
+        max_bytes: int | None = None,
+        consistency: ReadConsistency = _LINEARIZABLE,
+    ) -> RangeAnswer:
+        """Read keys of the key-value store with their revisions, also as they were.
+
+        Args:
+            request: which keys, and what of them.
+            max_bytes: if they have more, the answer has no keys, and `more` is set.
+            consistency: what the answer may miss.
+
+        Raises:
+            RevisionError: the revision is compacted, or in the future.
+        """
+        return await self._core.reads.run(consistency, lambda can: can.range(request, max_bytes))
+
+    async def range_page(
+        self, request: Range, max_bytes: int, *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> RangeAnswer:
+        """Read the first keys of a range, about `max_bytes`, without scanning the rest.
+
+        `count` is that of the page, and `more` tells whether keys follow. Sorting, filters and
+        `count_only` are ignored.
+
+        Raises:
+            RevisionError: the revision is compacted, or in the future.
+        """
+        return await self._core.reads.run(
+            consistency, lambda can: can.range_page(request, max_bytes)
+        )
+
+    async def read_transaction(
+        self,
+        transaction: Transaction,
+        max_bytes: int,
+        *,
+        consistency: ReadConsistency = _LINEARIZABLE,
+    ) -> TransactionAnswer | None:
+        """Answer a read-only transaction at one point in time, without a log entry.
+
+        Returns:
+            None if the answer exceeds `max_bytes`, or takes a scan of over a million keys.
+
+        Raises:
+            RevisionError: a revision is compacted, or in the future.
+            ValueError: the transaction has a put or a delete.
+            NotImplementedError: the state machine has no `read_transaction`; use `propose`.
+        """
+        if not all(isinstance(one, Range) for one in operations_in(transaction)):
+            raise ValueError("the transaction has a put or a delete: use propose")
+        return await self._core.reads.run(
+            consistency, lambda can: can.read_transaction(transaction, max_bytes)
+        )
+
+    def entry_at_once(
+        self, key: bytes, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> tuple[int, KeyValue | None] | None:
+        """Return the store's revision and one key without waiting; None if `range` has to."""
+        read = self._core.manager.can.entry_at_once if self._core.manager.can else None
+        if read is None or (self._core.shared is not None and consistency is _LINEARIZABLE):
+            return None
+        try:
+            return read(key)
+        except DEngineError:  # `range` repairs the state, or says more
+            return None
+
+    async def events(
+        self,
+        revision: int = 0,
+        key: bytes = b"",
+        end: bytes = b"\0",
+        *,
+        max_bytes: int | None = None,
+    ) -> AsyncGenerator[tuple[int, Sequence[Event]]]:
+        """Yield the store's revision when it has risen, and what changed since the last time.
+
+        Every change comes once, in order, and whole revisions together. Nothing is queued: a
+        slow reader reads from the history.
+
+        Args:
+            revision: of the first changes; 0 for those after this call.
+            key: begins the range of keys; others are left out.
+            end: as in `Range`; all keys unless given.
+            max_bytes: yield about so much at a time, each part with the last revision it covers.
+
+        Raises:
+            RevisionError: the history does not reach back so far, also when the reader is too slow.
+        """
+
+        def read_few(can: Capabilities) -> tuple[int, list[Event]] | None:
+            return can.events_at_once(revision, key, end)
+
+        def read(can: Capabilities) -> tuple[int, list[Event]]:
+            if max_bytes is None or can.events_page is None:
+                return can.events(revision, key, end)
+            return can.events_page(revision, key, end, max_bytes)
+
+        index = 0
+        while True:
+            read_up_to, index = index, self._core.applier.applied.index
+            latest, _ = await self._core.reads.soon(True, lambda can: can.revisions())
+            revision = revision or latest + 1
+            if revision <= latest:
+                are_few = latest - revision < _FEW_REVISIONS
+                are_few &= self._core.applier.long_index <= read_up_to
+                found = await self._core.reads.soon(True, read_few) if are_few else None
+                if found is None:
+                    found = await self._core.reads.run(_EVENTUAL, read)
+                yield found
+                revision = found[0] + 1
+            if revision > latest:
+                await self._core.applier.wait_applied(index + 1)
+
+    async def revisions(self) -> tuple[int, int]:
+        """Return the revision of the key-value store, and the oldest one that can be read."""
+        return await self._core.reads.run(_LINEARIZABLE, lambda can: can.revisions())
+
+    # Leases
+
+    async def leases(self) -> list[int]:
+        """Return the leases that were granted and have not ended; the next to end is first."""
+        return await self._core.reads.run(_LINEARIZABLE, lambda can: can.leases())
+
+    async def lease(self, lease: int) -> Lease | None:
+        """Return a lease with its keys, and its time to live as of now; None if it has ended."""
+        found, times = await self._core.reads.run(
+            _LINEARIZABLE, lambda can: (can.lease(lease), can.times() if can.times else None)
+        )
+        if found is None:
+            return None
+        passed_ms = max(0, self._core.clock.elapsed_ms() - (times or self._core.applier.times)[1])
+        return attrs.evolve(found, remaining_ms=max(0, found.remaining_ms - passed_ms))

@@ -1,0 +1,132 @@
+"""The methods of `Node` that commit commands, and those that call a `Machine`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Coroutine, Sequence
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+
+from dengine_sm._base.deprecation import warn
+from dengine_sm._base.signatures import offered
+from dengine_sm.contract import (
+    ApplyResult,
+    ReadConsistency,
+)
+from dengine_sm.node import _timer
+from dengine_sm.node._capabilities import Capabilities, SupportsReadSets
+from dengine_sm.node._core import NodeCore
+from dengine_sm.node._session import Once, Session, open_session
+
+if TYPE_CHECKING:
+    from dengine_sm.application import Command, Machine, Part, Query
+
+_LINEARIZABLE = ReadConsistency.LINEARIZABLE
+_NOTHING: Any = object()
+
+P = ParamSpec("P")
+R = TypeVar("R")
+M = TypeVar("M", bound="Part")
+
+
+class ProposalMethods:
+    """A part of `Node`."""
+
+    _core: NodeCore
+
+    def propose(self, command: bytes) -> Coroutine[Any, Any, ApplyResult]:
+        """Commit a command, and return what applying it gave.
+
+        Cancelling does not take the command back. Small commands pass those over 64 KB that wait:
+        await a command before you propose one that has to come later.
+
+        Raises:
+            NotRunningError: the node is stopped; nothing was proposed.
+            CommitLogError: the log refused; nothing was committed.
+            ProposalOutcomeUnknown: the command may or may not be committed.
+            TypeError: the command calls a method of a `Machine` with wrong arguments.
+        """
+        return self._core.entrance().propose(command)
+
+    def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
+        """Do what `propose` does, for callers that need a future."""
+        return self._core.entrance().submit(command)
+
+    async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
+        """Commit commands in order and return their results; other proposals may come between.
+
+        Raises:
+            NotRunningError, CommitLogError: as for `propose`.
+            ProposalOutcomeUnknown: some, all or none of the commands may be committed.
+        """
+        return await self._core.entrance().propose_many(commands)
+
+    async def open_session(self, *, timeout_s: float = 30.0) -> Session:
+        """Open a session, in which no command is executed twice; see `open_session`."""
+        return await open_session(self.propose, timeout_s=timeout_s)
+
+    async def tick(self) -> None:
+        """Apply what has become due by now, such as keys that expire and scheduled commands.
+
+        The node does this by itself when something is due and nobody writes.
+        """
+        await _timer.tick(self._core.applier, self._core.entrance().propose_many)
+
+    @property
+    def machine_class(self) -> type[Machine]:
+        """The `Machine` class that is in effect."""
+        return cast("type[Machine]", self._core.operations(self._core.running()).machine_class())
+
+    async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a command of a `Machine`, such as `execute(Inventory.add, "chair", 1)`.
+
+        Raises:
+            Rejected: the command refused; a subclass arrives as itself, with its fields.
+            CommandFailed: the command has a bug; nothing has changed.
+            DEngineError: as for `propose`.
+        """
+        request = self._core.operations(self._core.running()).request_for(call, args, kwargs)
+        value: R = await self._core.commit_own(request)
+        return value
+
+    def once(self, key: str, *, timeout_s: float = 30.0) -> Once:
+        """Return a `Once`, whose `execute` runs a command under an idempotency key."""
+        self._core.operations(self._core.running())
+        return Once(key, self.propose, timeout_s=timeout_s)
+
+    async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a query of a `Machine`, on one state, while commands go on."""
+        if isinstance(request := cast("object", call), bytes):
+            return cast("R", await cast("Any", self._query_bytes)(request, *args, **kwargs))
+        value: R = await self._core.reads.run(
+            _LINEARIZABLE,
+            lambda can: self._core.operations(can).run_query(call, args, kwargs),
+            is_query=True,
+        )
+        return value
+
+    async def _query_bytes(
+        self, request: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> Any:
+        warn("Node.query(bytes)", "use a @query method of a Machine")
+        return await self._core.reads.run(consistency, lambda can: can.query(request))
+
+    async def watch(
+        self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R]:
+        """Yield what a query returns, and again whenever that has changed."""
+        last, read = _NOTHING, dict[Any, Any]()
+
+        def rerun(can: Capabilities) -> Any:
+            if (machine := offered(can.operations, SupportsReadSets)) is None:
+                return self._core.operations(can).run_query(call, args, kwargs)
+            return (
+                machine.run_query(call, args, kwargs, read) if machine.has_changed(read) else last
+            )
+
+        while True:
+            index = self._core.applier.applied.index
+            value = await self._core.reads.run(_LINEARIZABLE, rerun, is_query=True)
+            if value is not last and value != last:
+                yield value
+                last = value
+            await self._core.applier.wait_applied(index + 1)
