@@ -19,6 +19,26 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += sorted(ROOT.glob("plugins/*/README.md"))
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
+KEEPS_DATA = {
+    ROOT / "README.md": {"data"},
+    ROOT / "docs/howto/export-to-sql.md": {"data"},
+}
+"""The README shows that data outlasts a run, and the guide's shell commands export its data."""
+TOOL_CACHES = {"__pycache__", ".hypothesis", ".pytest_cache"}
+BANNED_WORDS = {
+    r"behind|go(es)? on from": "before or after; in a log, this reads in either direction",
+    r"(in|into|takes?|taken|taking|took) force": "takes effect, active",
+    r"lack(s|ed|ing)?": "does not have, is missing",
+    r"fit(s|ted|ting)?(?! (in|into|on)\b)": "is compatible with",
+    r"anew": "again",
+    r"the way back": "rollback",
+    r"moments?": "point in time",
+    r"(a|its|the) turn": "write lease",
+    r"park(s|ed|ing)?": "quarantined",
+    r"upkeep": "maintenance",
+    r"bare instances?": "in-memory instance",
+    r"d706cf8|6286cdb|1602308|601bf51": "the release's name in docs/howto/upgrade.md",
+}
 PUBLIC_MODULES = [
     "dengine_sm",
     "dengine_sm.application",
@@ -45,13 +65,21 @@ def pages_with(pattern: str) -> list[Path]:
     return [page for page in others if re.search(pattern, code_of(page), re.M)]
 
 
+def left_in(directory: Path, *written: str) -> set[str]:
+    """Return the names that a run has left in its working directory for the next run to find."""
+    return {path.name for path in directory.iterdir()} - {*written} - TOOL_CACHES
+
+
 @pytest.mark.parametrize("page", pages_with("."), ids=lambda page: page.stem)
 def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text(code_of(page))
 
     Shell(tmp_path, Path(sys.executable).parent).run("python -W error page.py")
 
+    assert left_in(tmp_path, "page.py") == KEEPS_DATA.get(page, set())
 
+
+@pytest.mark.slow
 @pytest.mark.parametrize("page", pages_with(TEST), ids=lambda page: page.stem)
 def test_tests_of_a_page_pass(page: Path, tmp_path: Path) -> None:
     (tmp_path / "test_page.py").write_text(code_of(page))
@@ -62,11 +90,16 @@ def test_tests_of_a_page_pass(page: Path, tmp_path: Path) -> None:
 
     passed = re.findall(r"^PASSED test_page.py::(\w+)", output, re.M)
     assert {*passed} == {*re.findall(TEST, code_of(page), re.M)}
+    assert left_in(tmp_path, "test_page.py") == set()
 
 
 @pytest.mark.parametrize("example", ["jobs", "ledger", "rate_limiter"])
-def test_an_example_runs(example: str) -> None:
-    subprocess.run([sys.executable, "-W", "error", ROOT / f"examples/{example}.py"], check=True)
+def test_an_example_runs(example: str, tmp_path: Path) -> None:
+    program = ROOT / f"examples/{example}.py"
+
+    subprocess.run([sys.executable, "-W", "error", program], cwd=tmp_path, check=True)
+
+    assert left_in(tmp_path) == set()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
@@ -78,12 +111,24 @@ def test_links_of_a_page_lead_somewhere(page: Path) -> None:
     assert missing == []
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_a_page_says_before_or_after(page: Path) -> None:
-    """In a log, "behind" and "go on from" can be read in either direction."""
-    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.S | re.M)
+def prose_of(page: Path) -> str:
+    """Leave out code and link targets, where released names and messages keep their spelling."""
+    code_or_target = r"^```.*?^```|`[^`]*`|\]\([^)]*\)"
+    return " ".join(re.sub(code_or_target, " ", page.read_text(), flags=re.S | re.M).split())
 
-    assert re.findall(r"\bbehind\b|\bgo(?:es)?\s+on\s+from\b", prose, re.I) == []
+
+def test_the_manual_uses_the_standard_terms() -> None:
+    pages = {*PAGES, ROOT / "CHANGELOG.md"} - {ROOT / "CONTRIBUTING.md"}
+    texts = {page.relative_to(ROOT): prose_of(page) for page in sorted(pages)}
+
+    found = [
+        f"{page}: {match[0]!r}; write {term}"
+        for page, text in texts.items()
+        for word, term in BANNED_WORDS.items()
+        for match in re.finditer(rf"\b(?:{word})\b", text, re.I)
+    ]
+
+    assert found == []
 
 
 def exports_of(module_name: str) -> dict[str, object]:
@@ -105,7 +150,7 @@ def imports_of_examples() -> Iterator[tuple[str, str]]:
 
 
 def undocumented_in(site: Path) -> list[str]:
-    """Return the exports, and the names that examples import, which the API reference lacks."""
+    """Return the exports, and the names that examples import, that the API reference omits."""
     exports = {module: exports_of(module) for module in PUBLIC_MODULES}
     for module, name in imports_of_examples():
         exports.setdefault(module, {})[name] = getattr(importlib.import_module(module), name)
@@ -133,6 +178,7 @@ def resources_of_other_hosts(site: Path) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_the_site_builds_complete_and_self_contained(tmp_path: Path) -> None:
     """One test, because parallel workers would each repeat a fixture's build."""
     built = subprocess.run(
