@@ -83,6 +83,7 @@ nav:
   - Operate:
       - howto/operate-a-node.md
       - howto/undo-a-mistake.md
+      - howto/one-off-fix.md
       - howto/erase-data.md
       - howto/read-the-history.md
       - howto/serve-other-machines.md
