@@ -106,12 +106,14 @@ def test_the_table_lists_the_twenty_methods() -> None:
     assert sorted(expected) == sorted(observed)
 
 
+@pytest.mark.slow
 def test_the_benchmark_runs(site: Path, tmp_path: Path) -> None:
     output = python("-W", "error", PLUGIN / "benchmark.py", cwd=tmp_path, site=site)
 
     assert output.startswith("10,000 documents, ")
 
 
+@pytest.mark.slow
 def test_the_installed_plugin_passes_the_kit(site: Path, tmp_path: Path) -> None:
     kit = ["-m", "dengine_sm.cli", "conformance", "documents", "--profile", "quick"]
 
@@ -122,6 +124,7 @@ def test_the_installed_plugin_passes_the_kit(site: Path, tmp_path: Path) -> None
     assert {"APPLY-2", "CRASH-1", "CRASH-4", "SNAP-1", "READ-4", "DET-1"} <= passed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["rocksdb", "documents"])
 def test_three_nodes_print_what_the_page_shows(backend: str, site: Path, tmp_path: Path) -> None:
     script = ROOT / f"examples/three_nodes/on_{backend}.py"

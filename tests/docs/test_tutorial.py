@@ -8,11 +8,13 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 from support.shell import Shell
 
 PAGE = (Path(__file__).parents[2] / "docs/tutorial.md").read_text()
 
 
+@pytest.mark.slow
 def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
     variables = {"PYTHONWARNINGS": "error", "PYTEST_ADDOPTS": "-p no:asyncio"}
     shell, typed = Shell(tmp_path, Path(sys.executable).parent, **variables), []

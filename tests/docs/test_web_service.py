@@ -8,7 +8,7 @@ import pytest
 from support import ticket_sale
 
 
-@pytest.mark.storm
+@pytest.mark.slow
 @pytest.mark.parametrize(("server", "kills"), [("uvicorn", 2), ("reload", 1), ("gunicorn", 3)])
 def test_each_seat_is_sold_once_while_workers_are_killed(
     server: str, kills: int, tmp_path: Path
