@@ -92,12 +92,12 @@ class Table(MappingContainer[K, V]):
         keys: Column = PLAIN,
         orders: Mapping[str, Order] = _BY_KEY,
         in_force: Mapping[str, Order] = {},
-        identity_map: IdentityMap | None = None,
+        loans: IdentityMap | None = None,  # a released name
     ) -> None:
         """Bind it to rows; a machine does this for its fields."""
         super().__init__(rows, key, values, pending)
         self._keys, self._orders, self._in_force = keys, orders, in_force
-        self._identity_map = identity_map
+        self._identity_map = loans
 
     def _read_header(self) -> tuple[int, dict[str, bytes], list[str]]:
         row = self._rows.get(self._key)

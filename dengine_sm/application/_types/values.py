@@ -26,6 +26,7 @@ from dengine_sm.application._types.base import (
 from dengine_sm.application._types.hints import JSON, is_alias, unaliased, unqualified
 from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar, array
 from dengine_sm.application._types.scalars import SCALARS, Codec
+from dengine_sm.application._types.shapes import StoredShape as Shape  # a name of 0.2.0
 from dengine_sm.application._types.structures import Model, Record, Structure, structure_for
 
 __all__ = [
@@ -42,6 +43,7 @@ __all__ = [
     "OneOf",
     "Record",
     "Scalar",
+    "Shape",
     "Structure",
     "Type",
     "array",
