@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import hashlib
 import struct
+import sys
 import zlib
 from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, cast
-
-import zstandard
 
 from dengine_sm._base.codec import decode
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import SnapshotCorruptionError, SnapshotError, SnapshotFormatError
 from dengine_sm.files import storage_errors
 from dengine_sm.snapshots import ByteStream, _read_archive, read_exactly
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 _HEADER_BYTES = 4096
 _PREFIX = struct.Struct(">4sHH")
@@ -44,8 +48,8 @@ def unpack(stream: ByteStream, directory: Path | None) -> SnapshotMetadata:
     body = _Hashed(stream)
     try:
         metadata, digest = _read_header(stream)
-        plain = zstandard.ZstdDecompressor().stream_reader(cast("IO[bytes]", body), closefd=False)
-        manifest, files = _extract(plain, directory)
+        with zstd.ZstdFile(cast("IO[bytes]", body)) as plain:
+            manifest, files = _extract(plain, directory)
         while body.read(1 << 20):
             pass
         if body.hash.digest() != digest:
@@ -53,7 +57,7 @@ def unpack(stream: ByteStream, directory: Path | None) -> SnapshotMetadata:
         # A custom state machine could write any files, with a checksum of its own.
         if hashlib.sha256(manifest).digest() == metadata.checksum and manifest:
             _check_manifest(manifest, files)
-    except (zstandard.ZstdError, ValueError) as exc:
+    except (zstd.ZstdError, EOFError, ValueError) as exc:
         raise SnapshotCorruptionError(f"damaged: {exc}") from exc
     return metadata
 

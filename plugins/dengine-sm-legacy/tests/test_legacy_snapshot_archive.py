@@ -9,7 +9,6 @@ import zlib
 from pathlib import Path
 
 import pytest
-import zstandard
 from dengine_sm_legacy._codec import encode, pack_snapshot_metadata
 from dengine_sm_legacy.snapshot import (
     pack_archive,
@@ -17,7 +16,7 @@ from dengine_sm_legacy.snapshot import (
     unpack_archive,
     verify_archive,
 )
-from dengine_sm_legacy.snapshot.archive import HEADER_BYTES
+from dengine_sm_legacy.snapshot.archive import HEADER_BYTES, zstd
 
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import (
@@ -45,7 +44,7 @@ def content(directory: Path) -> dict[str, bytes]:
 
 def forge(path: Path, tar: bytes, file_count: int, content_bytes: int, version: int = 1) -> Path:
     """Write an archive whose header is right about its body, whatever the body is."""
-    body = zstandard.ZstdCompressor().compress(tar)
+    body = zstd.compress(tar)
     item = [
         pack_snapshot_metadata(METADATA),
         len(body),
@@ -120,7 +119,7 @@ def test_equal_directories_pack_to_equal_bytes(tmp_path: Path) -> None:
 def test_any_tar_program_reads_the_body(tmp_path: Path) -> None:
     pack_archive(make_source(tmp_path / "source"), tmp_path / "a", METADATA)
     body = (tmp_path / "a").read_bytes()[HEADER_BYTES:]
-    plain = zstandard.ZstdDecompressor().stream_reader(io.BytesIO(body)).read()
+    plain = zstd.decompress(body)
 
     (tmp_path / "t.tar").write_bytes(plain)
     run = subprocess.run(["tar", "-tf", tmp_path / "t.tar"], capture_output=True, check=True)

@@ -1,4 +1,4 @@
-"""A snapshot directory as one compressed file; the only importer of zstandard.
+"""A snapshot directory as one compressed file.
 
     file   = header (4096 bytes), body
     header = "DSNP", version:u16, length:u16, CBOR array, zeros, crc32:u32 of all before
@@ -21,10 +21,9 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, cast
 
 import attrs
-import zstandard
 
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError, SnapshotFormatError
@@ -51,6 +50,11 @@ from dengine_sm_legacy.snapshot._disk import (
     open_regular,
 )
 
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
 ARCHIVE_VERSION = 1
 HEADER_BYTES = 4096
 
@@ -61,7 +65,7 @@ _ROOM = HEADER_BYTES - _PREFIX.size - _CRC.size
 _LEVEL = 3
 _LONG_NAME_BYTES = 512
 _MEMBER_TYPES = (tarfile.REGTYPE, tarfile.GNUTYPE_LONGNAME)
-_UNREADABLE = (tarfile.TarError, zstandard.ZstdError, EOFError, ValueError, RecursionError)
+_UNREADABLE = (tarfile.TarError, zstd.ZstdError, EOFError, ValueError, RecursionError)
 
 
 @attrs.frozen
@@ -208,7 +212,7 @@ def _write_archive(directory: Path, file: NewFile, metadata: SnapshotMetadata) -
     writer = _HashingWriter(file)
     content_bytes = 0
     with (
-        zstandard.ZstdCompressor(level=_LEVEL).stream_writer(writer, closefd=False) as body,
+        zstd.ZstdFile(cast("IO[bytes]", writer), "w", level=_LEVEL) as body,
         tarfile.open(
             fileobj=body,
             mode="w|",
@@ -324,9 +328,7 @@ def _extract(
     count = content_bytes = 0
     try:
         with (
-            zstandard.ZstdDecompressor().stream_reader(
-                stream, read_size=BLOCK_BYTES, closefd=False
-            ) as plain,
+            zstd.ZstdFile(stream) as plain,
             tarfile.open(
                 fileobj=plain,
                 mode="r|",
