@@ -11,7 +11,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
+from support.polling import until, until_async
 
 from dengine_sm import ClientError
 from dengine_sm.cli import _exit_codes, main
@@ -114,14 +114,17 @@ def test_keys_and_values(node: RunningNode) -> None:
 def test_a_large_value_is_printed_whole_without_buffers(node: RunningNode) -> None:
     node.call("put", "large", "x" * 120_000)
     command = [*DENGINE_SM, "get", "large", "--target", node.ready["listen"]]
+    environ = {**os.environ, "PYTHONUNBUFFERED": "1"}
+    reading, writing = os.pipe()
 
-    with subprocess.Popen(
-        command, stdout=subprocess.PIPE, env={**os.environ, "PYTHONUNBUFFERED": "1"}
-    ) as process:
-        assert process.stdout is not None
-        select.select([process.stdout], [], [])
-        time.sleep(0.2)  # the pipe is full, and the command waits
-        printed = process.stdout.read()
+    with (
+        subprocess.Popen(command, stdout=writing, env=environ) as process,
+        open(reading, "rb") as pipe,
+    ):
+        # A pipe can hold the whole value where memory pages are large.
+        until(lambda: process.poll() is not None or not select.select([], [writing], [], 0)[1])
+        os.close(writing)
+        printed = pipe.read()
 
     assert len(printed) == 120_001
     assert process.returncode == 0
@@ -253,17 +256,20 @@ def test_a_signal_stops_a_node_cleanly(tmp_path: Path, number: int) -> None:
 
 
 async def test_a_stop_under_load_leaves_clients_certain(tmp_path: Path) -> None:
+    writing = set()
+
     async def write(number: int) -> ClientError:
         async with Client(node.ready["listen"]) as client:
             while True:
                 try:
                     await client.put(b"%d" % number, b"")
+                    writing.add(number)
                 except ClientError as exc:
                     return exc
 
     with running(tmp_path) as node:
         clients = [asyncio.create_task(write(number)) for number in range(64)]
-        await asyncio.sleep(0.5)
+        await until_async(lambda: len(writing) == len(clients))
         node.process.terminate()
         errors = await asyncio.gather(*clients)
 

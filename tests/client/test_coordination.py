@@ -14,17 +14,19 @@ from asyncio import StreamReader, StreamWriter
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from unittest.mock import ANY
 
 import pytest
+from support.polling import until_async
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig, RevisionError
 from dengine_sm.cli import _exit_codes
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.etcd import _watch as etcd_watch
-from dengine_sm.kv import Compact, Put, encode_command
+from dengine_sm.kv import Compact, GrantLease, Put, encode_command
 from dengine_sm.server import NodeServer
 
 WATCHERS = 1000 if "DENGINE_SM_EXHAUSTIVE" in os.environ else 100
@@ -129,9 +131,16 @@ async def test_a_holder_without_a_server_knows_first_that_its_lock_is_lost(
     assert told == ["old holder", "new holder"]
 
 
-async def test_a_lock_is_lost_with_its_key(client: Client) -> None:
+def watched(server: NodeServer) -> list[bytes]:
+    """Return the key or prefix of each watch that has caught up with the store."""
+    feed = server._etcd.feed
+    watchers = chain(feed._of_ranges, *feed._of_keys.values())
+    return sorted(one.key for one in watchers if not one.is_behind)
+
+
+async def test_a_lock_is_lost_with_its_key(server: NodeServer, client: Client) -> None:
     async with client.lock("l", ttl=600) as lock:
-        await asyncio.sleep(0.3)  # so that it watches its key, most of the time
+        await until_async(lambda: lock.key in watched(server))
         await client.delete(lock.key)
         async with asyncio.timeout(30):
             await lock.wait_lost()
@@ -262,11 +271,10 @@ async def test_a_watch_begins_at_once_though_its_first_server_hangs(
         address = "{}:{}".format(*hanging.sockets[0].getsockname())
         async with Client(address, server.address) as reader:
             watching = asyncio.create_task(changes(reader, 0, b"k"))
-            await asyncio.sleep(1)
+            await until_async(lambda: watched(server), timeout_s=5)
             await client.put(b"k", b"")
 
-            async with asyncio.timeout(5):
-                assert await watching == [(2, b"k")]
+            assert await watching == [(2, b"k")]
 
 
 async def test_watches_share_connections_and_end_one_by_one(client: Client) -> None:
@@ -371,10 +379,11 @@ async def test_writes_that_overtake_the_server_end_only_watches_that_miss_someth
     ):
         await client.put(b"kept", b"1")
         waiter = client.lock("l")
-        async with client.lock("l"):
+        async with client.lock("l") as held:
             coming = [anext(client.watch(b"kept")), anext(client.watch(prefix=b"k"))]
             kept, changes, waiting = map(asyncio.create_task, [*coming, waiter.__aenter__()])
-            await asyncio.sleep(1)
+            # The holder and the waiter both watch the holder's key.
+            await until_async(lambda: watched(server) == [b"k", b"kept", held.key, held.key])
 
             await client.apply([encode_command(Put(b"k", bytes(1000))) for _ in range(200)])
             with pytest.raises(RevisionError):
@@ -435,8 +444,7 @@ async def test_each_of_many_watchers_gets_each_change_once(tmp_path: Path) -> No
             ]
             for number in range(rounds * keys):
                 if number == keys:  # all have begun
-                    while len(delays_s) < WATCHERS:
-                        await asyncio.sleep(0.1)
+                    await until_async(lambda: len(delays_s) >= WATCHERS)
                     delays_s.clear()
                 await client.put(b"%d" % (number % keys), b"%f" % time.monotonic())
                 await asyncio.sleep(0.1 / keys)
@@ -450,21 +458,24 @@ async def test_each_of_many_watchers_gets_each_change_once(tmp_path: Path) -> No
 
 
 async def test_keep_alive_goes_on_when_the_server_is_back(node: Node) -> None:
-    async with NodeServer(node) as first, Client(first.address) as client:
-        lease = client.lease(ttl=15)
-        async with lease:
-            command = [*DENGINE_SM, "lease", "keep-alive", f"{lease.id:x}"]
-            keeping = await asyncio.create_subprocess_exec(
-                *command, "--target", first.address, stdout=PIPE
-            )
-            assert keeping.stdout is not None
-            assert await keeping.stdout.readline()
-            await first.stop()
-            await asyncio.sleep(6)
-            async with NodeServer(node, listen=first.address):
-                assert await keeping.stdout.readline()
-                keeping.terminate()
-                await keeping.communicate()
+    has_failed = asyncio.Event()
+
+    def hang_up(reader: StreamReader, writer: StreamWriter) -> None:
+        writer.close()
+        has_failed.set()
+
+    async with NodeServer(node) as first:
+        await node.propose(encode_command(GrantLease(15_000, 7)))
+        command = [*DENGINE_SM, "lease", "keep-alive", "7", "--target", first.address]
+        keeping = await asyncio.create_subprocess_exec(*command, stdout=PIPE)
+        assert keeping.stdout is not None
+        assert await keeping.stdout.readline()
+    async with await asyncio.start_server(hang_up, *first.address.split(":")):
+        await has_failed.wait()
+    async with NodeServer(node, listen=first.address):
+        assert await keeping.stdout.readline()
+        keeping.terminate()
+        await keeping.communicate()
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from support.disk import Disk
+from support.polling import until_async
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig
 from dengine_sm.api import node_pb2
@@ -138,6 +139,10 @@ async def test_each_watch_gets_every_change_once_and_in_order(
         ]
 
 
+async def lock_queue_has(client: Client, count: int) -> bool:
+    return (await client("Range", pb.RangeRequest(key=b"lock/", range_end=b"lock0"))).count == count
+
+
 def changes_of(answer: Any) -> list[tuple[int, bytes]]:
     return [(event.kv.mod_revision, event.kv.key) for event in answer.events]
 
@@ -148,9 +153,9 @@ async def test_requests_wait_while_the_client_reads_no_answers(
     refused = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"b", range_end=b"a"))
     for _ in range(4000):
         await watching.call.send(refused.SerializeToString())
-    await asyncio.sleep(1)
     assert server._server is not None
-    assert server._server.memory.held > 100_000, "the server keeps thousands of answers"
+    memory = server._server.memory
+    await until_async(lambda: memory.held > 100_000, "the server to hold the requests back")
     for _ in range(4000):
         assert (await watching.next()).canceled
 
@@ -221,14 +226,11 @@ async def test_a_lock_has_one_holder_and_the_next_one_follows(client: Client) ->
     held = await client("Lock", requests[0])
     impatient = asyncio.create_task(client("Lock", requests[1]))
     patient = asyncio.create_task(client("Lock", requests[2]))
-    queue = pb.RangeRequest(key=b"lock/", range_end=b"lock0")
-    while (await client("Range", queue)).count < 3:
-        await asyncio.sleep(0.01)
+    await until_async(lambda: lock_queue_has(client, 3))
 
     impatient.cancel()
     await asyncio.wait([impatient])
-    while (await client("Range", queue)).count > 2:
-        await asyncio.sleep(0.01)
+    await until_async(lambda: lock_queue_has(client, 2))
     assert not patient.done()
     await client("Unlock", pb.UnlockRequest(key=held.key))
 
@@ -314,19 +316,16 @@ async def test_the_gateway_tells_changes_until_the_client_leaves(
         writer.close()
 
         feed = server._etcd._store.feed
-        while feed._users:
-            await asyncio.sleep(0.05)
+        await until_async(lambda: not feed._users)
     assert caplog.text == ""
 
 
 async def test_a_client_of_the_gateway_that_leaves_no_longer_waits_for_a_lock(
     client: Client, server: NodeServer
 ) -> None:
-    queue = pb.RangeRequest(key=b"lock/", range_end=b"lock0")
     held = await client("Lock", pb.LockRequest(name=b"lock"))
     _, writer = await post(server, "/v3/lock/lock", '{"name": "bG9jaw=="}')
-    while (await client("Range", queue)).count < 2:
-        await asyncio.sleep(0.01)
+    await until_async(lambda: lock_queue_has(client, 2))
 
     writer.close()
     await writer.wait_closed()

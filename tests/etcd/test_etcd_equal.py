@@ -20,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.etcd import ETCD, METHODS, run_etcd
+from support.polling import until_async
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import NodeSection
@@ -263,8 +264,10 @@ def pair(etcd: str, tmp_path: Path) -> Iterator[Pair]:
 
 
 async def _wait_ready(store: Store) -> None:
-    while type(await store.ask(pb.RangeRequest(key=b"a"))) is tuple:
-        await asyncio.sleep(0.1)
+    async def answers() -> bool:
+        return type(await store.ask(pb.RangeRequest(key=b"a"))) is not tuple
+
+    await until_async(answers)
 
 
 @pytest.mark.timeout(0)

@@ -12,10 +12,11 @@ import pytest
 from etcd.test_etcd import EVERYTHING, METHODS, Client, fill
 from google.protobuf.json_format import MessageToDict, ParseDict
 from support.nodes import node_on
+from support.polling import until_async
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd import _gateway, _services
+from dengine_sm.etcd import _gateway, _large_responses, _services
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import _execution
 from dengine_sm.rpc import Channel, Limits, RpcError, Server
@@ -160,16 +161,22 @@ async def test_clients_that_give_up_do_not_multiply_the_work(tmp_path, monkeypat
         go_on.wait(30)
         return encode(*args)
 
+    queues, create = [], _large_responses.LongAnswers.__init__
+
+    def note_queues(self, *args):
+        create(self, *args)
+        queues.extend([self._usual, self._oversized])
+
     monkeypatch.setattr(owner, name, slowly)
+    monkeypatch.setattr(_large_responses.LongAnswers, "__init__", note_queues)
     request = pb.RangeRequest(**EVERYTHING)
     async with serving(tmp_path, 10, 10_000, max_answer_bytes=20_000) as client:
         first = asyncio.create_task(call(client, "Range", request))
-        while not begun:  # set by a thread
-            await asyncio.sleep(0.01)
+        await until_async(lambda: begun)
         if call is not as_json:
             first.cancel()
         second = asyncio.create_task(call(client, "Range", request))
-        await asyncio.sleep(0.3)
+        await until_async(lambda: len(begun) > 1 or any(one._waiters for one in queues))
         at_once = len(begun)
         go_on.set()
 

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from support.damage import SEED
 from support.nodes import BACKENDS
 
 VICTIM = Path(__file__).parents[1] / "support" / "victim.py"
@@ -33,9 +34,8 @@ def live(directory: Path, backend: str, rng: random.Random) -> list[str]:
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_killed_nodes_lose_and_double_nothing(tmp_path: Path, backend: str) -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
-    rng = random.Random(seed)
+    print(f"DENGINE_SM_SEED={SEED}")
+    rng = random.Random(f"{SEED} {backend}")
     acknowledged: dict[int, int] = {}
     answers = purged = settings = 0
     for kill in range(KILLS if backend == "file" else KILLS // 2):

@@ -9,11 +9,11 @@ import re
 import subprocess
 import sys
 import tarfile
-import time
 from pathlib import Path
 
 import pytest
 from dengine_sm_nats.cluster import spawn
+from support.polling import until
 
 from dengine_sm.config import NodeConfig, config_to_toml
 
@@ -95,11 +95,8 @@ class NodeProcess:
         assert self._process.wait(_PATIENCE_S) == 0, self._log.read_text()
 
     def wait_ready(self) -> None:
-        end_s = time.monotonic() + _PATIENCE_S
-        while "ready: " not in (output := self._log.read_text()):
-            assert self._process.poll() is None, self._log.read_text()
-            assert time.monotonic() < end_s, output
-            time.sleep(0.02)
+        until(lambda: self._process.poll() is not None or "ready: " in self._log.read_text())
+        assert "ready: " in (output := self._log.read_text()), output
 
     def failure(self) -> str:
         """Wait until it has ended by itself with an error; return its output."""

@@ -22,6 +22,7 @@ from click.testing import CliRunner
 from google.protobuf.message_factory import GetMessageClass
 from support.applications import Inventory, node_of, rows_of
 from support.etcd import METHODS
+from support.polling import until_async
 
 from dengine_sm import (
     ClientError,
@@ -415,8 +416,11 @@ async def test_a_lock_is_not_given_to_a_user_who_lost_the_right_to_it(
         assert await outcome(channel, path, name, TOKEN) == "OK"
         (held,) = (await node.scan(b"shop/")).entries
         waiting = asyncio.create_task(outcome(channel, path, name, "shop"))
-        while len((await node.scan(b"shop/")).entries) < 2:
-            await asyncio.sleep(0.01)
+
+        async def is_queued() -> bool:
+            return len((await node.scan(b"shop/")).entries) >= 2
+
+        await until_async(is_queued)
 
         await add(node, User("shop", ("read:",), "", (hash_token("shop"),)))
         await node.propose(encode_command(Delete(held[0])))
@@ -649,13 +653,11 @@ async def test_a_renewed_certificate_is_used_without_a_restart(
         before = await asyncio.to_thread(certificate)
 
         (tmp_path / "shop.crt").replace(tmp_path / "node.crt")
-        while "stays in force" not in caplog.text:  # the key is still the old one
-            await asyncio.sleep(0.05)
+        await until_async(lambda: "stays in force" in caplog.text)  # the key is still the old one
         assert await asyncio.to_thread(certificate) == before
 
         (tmp_path / "shop.key").replace(tmp_path / "node.key")
-        while "is read again" not in caplog.text:
-            await asyncio.sleep(0.05)
+        await until_async(lambda: "is read again" in caplog.text)
         assert await asyncio.to_thread(certificate) != before
 
 

@@ -16,6 +16,7 @@ import pytest
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2
+from support.polling import until_async
 from support.stubs import Stub
 
 from dengine_sm import Node, NodeBuilder, NodeConfig, ServerError
@@ -385,8 +386,7 @@ async def test_a_write_that_was_answered_while_the_server_stops_is_there(node: N
     async with grpc.aio.insecure_channel(server.address) as channel:
         kv = Stub(channel, pb.DESCRIPTOR.services_by_name["RaftClientService"])
         writers = [asyncio.create_task(write(kv, number)) for number in range(20)]
-        while len(answered) < 100:
-            await asyncio.sleep(0)
+        await until_async(lambda: len(answered) >= 100)
         await server.stop()
         await asyncio.gather(*writers)
 

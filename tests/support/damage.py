@@ -10,6 +10,9 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
+SEED = int(os.environ.get("DENGINE_SM_SEED", 0))
+"""Fixed, so that every run tests the same cases; set the variable to try others."""
+
 Tree = dict[str, bytes]
 """Files by name, relative to a directory."""
 
@@ -65,6 +68,5 @@ def sampled(cases: Sequence[T], count: int) -> Sequence[T]:
     """Return some of the cases, or all with `DENGINE_SM_EXHAUSTIVE`; print the seed."""
     if "DENGINE_SM_EXHAUSTIVE" in os.environ or count >= len(cases):
         return cases
-    seed = int(os.environ.get("DENGINE_SM_SEED", random.randrange(1 << 32)))
-    print(f"DENGINE_SM_SEED={seed}: {count} of {len(cases)} cases")
-    return random.Random(seed).sample(cases, count)
+    print(f"DENGINE_SM_SEED={SEED}: {count} of {len(cases)} cases")
+    return random.Random(SEED).sample(cases, count)

@@ -1,6 +1,6 @@
 """Sells out a show of examples/tickets on a real web server, and kills its workers meanwhile.
 
-    python tests/support/ticket_sale.py uvicorn|reload|gunicorn --kills 50
+    PYTHONPATH=tests python -m support.ticket_sale uvicorn|reload|gunicorn --kills 50
 
 Two buyers compete for each seat, and each sends the request twice.
 """
@@ -21,16 +21,16 @@ import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import psutil
 
-T = TypeVar("T")
+from support.polling import until
 
 ROOT = Path(__file__).parents[2]
 SERVERS = {
@@ -57,14 +57,6 @@ class Buyer(NamedTuple):
 class Answer(NamedTuple):
     status: int
     body: Any
-
-
-def until(what: str, attempt: Callable[[], T | None]) -> T:
-    deadline = time.monotonic() + PATIENCE_S
-    while not (result := attempt()):
-        assert time.monotonic() < deadline, f"waited {PATIENCE_S} s for {what}"
-        time.sleep(0.01)
-    return result
 
 
 class Server:
@@ -97,13 +89,13 @@ class Server:
         return answer
 
     def book(self, buyer: Buyer) -> Answer:
-        return until(f"an answer to {buyer}", lambda: self.try_to_book(buyer))
+        return until(lambda: self.try_to_book(buyer), f"an answer to {buyer}")
 
     def wait_for_workers(self) -> None:
         """Wait until every killed worker is replaced."""
         line = "Booting worker" if self.kind == "gunicorn" else "Application startup complete"
         log = self.directory / "log"
-        until("the workers", lambda: log.read_text().count(line) >= self._starts)
+        until(lambda: log.read_text().count(line) >= self._starts, "the workers")
 
     def worker(self, *, hosting: bool) -> psutil.Process | None:
         data = str(self.directory / "data/log")
@@ -142,7 +134,7 @@ class Server:
             answer = self.try_to_book(Buyer.of(1))
             return answer is not None and answer.body["detail"].endswith(self._refusal)
 
-        until("the edited command", is_served)
+        until(is_served, "the edited command")
 
     def receipts(self) -> list[str]:
         files = (self.directory / "mail").glob("*.eml")
@@ -189,7 +181,7 @@ def sell(server: Server, seats: int, kills: int) -> list[float]:
             batch = 2 * buyers[len(buyers) * number // kills : len(buyers) * (number + 1) // kills]
             random.shuffle(batch)
             hosting = server.kind == "reload" or number % 3 != 1
-            victim = until("a worker", partial(server.worker, hosting=hosting))
+            victim = until(partial(server.worker, hosting=hosting), "a worker")
             requests = [pool.submit(server.book, buyer) for buyer in batch]
             random.choice(requests[: len(requests) // 2]).result()
             took_s = server.kill(victim)
@@ -213,7 +205,7 @@ def check(server: Server, seats: int) -> None:
     assert sorted(ticket["number"] for ticket in sold.values()) == [*range(1, seats + 1)]
 
     expected = sorted(f"To: {b.email}\nSubject: Ticket {t['number']}" for b, t in sold.items())
-    until("a receipt for each booking", lambda: set(expected) <= set(server.receipts()))
+    until(lambda: set(expected) <= set(server.receipts()), "a receipt for each booking")
     assert server.receipts() == expected
 
     with ThreadPoolExecutor(4) as pool:
