@@ -27,6 +27,7 @@ from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.executor import Answer, Evaluation, logger
+from dengine_sm.application._runtime.sessions import Sessions
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.application.failures import ConversionFailed, place_of
 from dengine_sm.entries import EntryBlock
@@ -35,6 +36,12 @@ from dengine_sm.errors import DEngineError
 _ANNOUNCEMENTS = ([str, str, int], [str, str, int, int])
 _TIMERS_PER_ENTRY = 64
 _MAX_SESSIONS = 65_536
+
+
+class _ExactSessions(Sessions):
+    def must_move(self, used_ms: int, elapsed_ms: int, most: int) -> bool:
+        """Keep the sessions in the exact order of their use."""
+        return True
 
 
 class Replay(Evaluation):
@@ -46,6 +53,7 @@ class Replay(Evaluation):
         state.watchdog.start()
         self.rows.reset(state.rows)
         self.rows.is_replaying = True
+        self.sessions = _ExactSessions(self.rows)
         self._index = 0
 
     def apply(
@@ -86,7 +94,7 @@ class Replay(Evaluation):
     def _apply_entry(self, data: bytes, item: Any, is_stale_switch: bool) -> Answer:
         if self._version():
             self._run_some_timers()
-            self.expire_sessions(1)
+            self.sessions.expire(self.elapsed_ms, 1)
             while collect(self.rows, 10_000):
                 pass
         if is_stale_switch or calls.sessions_to_close(data) is not None:
@@ -105,7 +113,7 @@ class Replay(Evaluation):
         for _ in range(_TIMERS_PER_ENTRY):
             if (number := timers.first_due(self.time_ms, self.elapsed_ms)) is None:
                 return
-            self.run_timer(number, timers.pop(number), (self._index, number))
+            self.timers.run(number, timers.pop(number), (self._index, number))
 
     def _hear(self, node: str, version: int, oldest: int = 0) -> None:
         """Go to the newest version that all live nodes have."""
@@ -133,15 +141,11 @@ class Replay(Evaluation):
                 raise unreadable(self.newest, f"call of {call.name}", exc) from exc
         return super().run_call(call, seed)
 
-    def must_move(self, used_ms: int) -> bool:
-        """Keep the sessions in the exact order of their use."""
-        return True
-
     def open_session(self) -> Answer:
         """Open a session, unless there are too many."""
-        return (
-            self.add_session(self._index) if len(self.sessions) < _MAX_SESSIONS else (False, None)
-        )
+        if len(self.sessions.table) >= _MAX_SESSIONS:
+            return False, None
+        return self.sessions.add(self._index, self.elapsed_ms)
 
     def check_failure(self, error: BaseException, operation: Operation[Any, Any, Any]) -> None:
         """Stop at an error that the first run cannot have had: it would change history."""

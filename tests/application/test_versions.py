@@ -99,7 +99,7 @@ async def described(node: Node, name: str) -> Any:
 async def test_a_new_version_is_in_force_at_once_and_converts_across_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr("dengine_sm.application._runtime.executor._MAINTENANCE_ITEMS", 3)
+    monkeypatch.setattr("dengine_sm.application._runtime.maintenance._MAINTENANCE_ITEMS", 3)
     monkeypatch.setattr("dengine_sm.application._runtime.commit_loop._MAINTENANCE_S", 3600)
     rng, stock = random.Random(seed), dict[str, Any]((str(n), n) for n in range(150))
     async with node_of(Stock, tmp_path) as node:

@@ -20,7 +20,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from types import MappingProxyType, NoneType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, get_type_hints, overload
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Self,
+    TypeAlias,
+    TypeVar,
+    get_type_hints,
+    overload,
+)
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._model import decimals
@@ -43,6 +53,9 @@ from dengine_sm.errors import DEngineError
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 M_contra = TypeVar("M_contra", contravariant=True)
+
+Answer: TypeAlias = tuple[bool, Any]
+"""Whether a command succeeded, and its encoded result or error; for a local call, its result."""
 
 
 class Parsed(list[Any]):

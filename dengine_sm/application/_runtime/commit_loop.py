@@ -97,7 +97,7 @@ class Evaluator:
             schema.note_drops(evaluation.rows, binding.newest, binding.cls)
         timers.review(evaluation.newest, is_older=bool(binding.unknown))
         if number := self._note.hung:
-            evaluation.park(number)
+            evaluation.timers.park(number)
         for number in timers.parked:
             _report_parked(number, name_in(timers[number]))
         for stored in Tasks(evaluation.rows).review(evaluation.elapsed_ms):
@@ -143,7 +143,7 @@ class Evaluator:
             has_lease = not self._node or await self._acquire_lease(wants_lease)
             # Read after the wait: it has applied the others' effects, and a rebuild may have ended.
             state, began_s = self._state(), time.monotonic()
-            self._evaluation.resumed, backlog = backlog, None
+            self._evaluation.timers.resumed, backlog = backlog, None
             try:
                 effect, answers = await self._evaluate(state, requests, chore, has_lease)
             except NotRunningError:
@@ -184,7 +184,7 @@ class Evaluator:
 
     async def _commit_timers(self, effect: Effect) -> Backlog | None:
         """Commit the timers that have filled a batch; return those that are left, if known."""
-        if (backlog := self._evaluation.backlog) is None:
+        if (backlog := self._evaluation.timers.backlog) is None:
             return None
         try:
             return backlog if (await self._append_effect(effect)).succeeded else None
@@ -207,7 +207,7 @@ class Evaluator:
             self._evaluation, self._evaluated = state.new_evaluation(), state
         evaluation = self._evaluation
         # Only one node at a time runs timers, so that one that hangs stops no other.
-        evaluation.may_run_timers, evaluation.note_timer = has_lease, self._note.write
+        evaluation.timers.may_run, evaluation.timers.note = has_lease, self._note.write
         if not self._node:
             return state.evaluate(evaluation, requests, self._present(), chore)
         # The base is read from the same view as the rows, so an effect that is applied meanwhile
@@ -224,7 +224,7 @@ class Evaluator:
             finally:
                 running.cancel()
         # The thread is left behind with its evaluation, which can read no more rows.
-        evaluation.note_timer = lambda number: None
+        evaluation.timers.note = lambda number: None
         self._evaluation = state.new_evaluation()
         self._note.forget()
         return Effect(b"", b"", {}, b""), []  # nothing is answered, so it is evaluated again
@@ -245,8 +245,9 @@ class Evaluator:
             while has_lease and number and not running.done():
                 await self._acquire_lease(True)
                 state = self._state()
-                park = partial(Evaluation.park, number=number)
-                effect, _ = state.evaluate(state.new_evaluation(), (), self._present(), park)
+                effect, _ = state.evaluate(
+                    state.new_evaluation(), (), self._present(), lambda new: new.timers.park(number)
+                )
                 if (await self._append_effect(effect)).succeeded:
                     _report_parked(number, "its command")
                     return True

@@ -1,4 +1,7 @@
-"""Runs calls, timers and maintenance on an overlay: all user code that changes the state."""
+"""Evaluates batches of requests on an overlay, which collects their effect.
+
+Calls run here. `sessions.py`, `users.py`, `due_timers.py` and `maintenance.py` do the rest.
+"""
 
 from __future__ import annotations
 
@@ -9,62 +12,46 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
-from typing import Any, TypeAlias
+from typing import Any
 
-from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
-from dengine_sm.application._containers.containers import Changes, StateDict, collect
+from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import (
-    CONVERTING,
-    GARBAGE,
     NEXT_DUE,
     OLD_CALLS,
     SCHEMA,
-    SESSION_COUNT,
-    SESSIONS,
-    USERS,
 )
-from dengine_sm.application._containers.table import IndexNotReady
-from dengine_sm.application._model import migration, periodic, schema, wall_clock
+from dengine_sm.application._model import periodic, schema, wall_clock
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.decimals import run_in
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
+from dengine_sm.application._model.operations import Answer as Answer
 from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks
-from dengine_sm.application._model.timers import ArgumentReader, Backlog, Scheduled
-from dengine_sm.application._runtime import calls, purge
+from dengine_sm.application._runtime import calls, maintenance, purge, users
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_metadata import Run
+from dengine_sm.application._runtime.due_timers import DueTimers
 from dengine_sm.application._runtime.idempotency import IdempotencyKeys
+from dengine_sm.application._runtime.sessions import Sessions
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin
-from dengine_sm.application._types.values import NewerDataError, NotInForceError
-from dengine_sm.application.failures import ConversionFailed, answer_of, refusal
+from dengine_sm.application._types.values import NotInForceError
+from dengine_sm.application.failures import answer_of, refusal
 from dengine_sm.kv._commands import (
-    NO_USERS,
     OpenSession,
-    SetUsers,
-    decode_command,
     encode_command,
-    follows,
 )
-from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
-Answer: TypeAlias = tuple[bool, Any]
-"""Whether a command succeeded, and its encoded result or error; for a local call, its result."""
-
-SESSION_MS = 3_600_000
 _OPEN_SESSION = encode_command(OpenSession())
 _REPORT_S = 60.0
 _BATCH_S = 0.02
 _BATCH_ROWS = 10_000
-_MAINTENANCE_ITEMS = 250
-"""Converting them takes a few milliseconds."""
-_RETRY_MS, _LONGEST_RETRY_MS = 1000, 60_000
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -75,50 +62,40 @@ class Evaluation:
     Args:
         newest: the newest class of this program.
         bind: returns the binding for the schema in some rows.
-        watchdog: is told what runs.
+        watchdog: reports user code that runs for long.
     """
 
     def __init__(
         self, newest: MachineClass, bind: Callable[[Rows], Binding], watchdog: Watchdog
     ) -> None:
-        self.newest, self._bind, self._watchdog = newest, bind, watchdog
+        self.newest, self._bind, self.watchdog = newest, bind, watchdog
         self.rows = Overlay(OwnRows())
-        self.sessions = StateDict[int, list[Any]](self.rows, SESSIONS)
-        """By last use: its time, the sequence, whether the command succeeded, and its answer."""
+        self.sessions = Sessions(self.rows)
         self.keys = IdempotencyKeys(self.rows, newest)
-        self.note_timer: Callable[[int], None] = lambda number: None
-        """Told the number of a timer before it runs, and 0 after."""
-        self.may_run_timers = True
-        self.backlog: Backlog | None = None
-        """Set if the batch has ended while a request waits for these timers."""
-        self.resumed: Backlog | None = None
-        """For the next batch: the `backlog` of the one before, if that was committed."""
+        self.timers = DueTimers(self)
         self._reported_s = -math.inf
         self.conversion_error = ""
         """Why converting has paused, until the node starts again or the schema changes."""
         self.needs_deploy = False
         """Whether a command or timer of this batch has needed an edit that is not in force."""
-        self._postponed: set[str] = set()
         self.scope: Scope
         self._schema: bytes | None = None
-        self._readers: dict[bytes, ArgumentReader | None] = {}
-        self._swept_ms = 0
+        self.swept_ms = 0
+        """When expired sessions and keys were last deleted."""
 
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
         """Set the times for what follows; raise `SchemaError` if the class cannot read the rows."""
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
-        self.backlog = None
+        self.timers.backlog = self.timers.without_due = None
         self.runs: list[Run] = []
-        self._without_due: bytes | None = None
-        """The row `NEXT_DUE` as it was when no timer was due."""
         self.follow_schema()
 
     def follow_schema(self) -> None:
-        """Use the class and the schema that are in force, if there is one."""
+        """Use the class and the schema that are in effect, if there is one."""
         if (row := self.rows.get(SCHEMA)) is not None:
             if row != self._schema:
                 self.scope, self._schema = Scope(self._bind(self.rows), self.rows), row
-                self._readers, self.conversion_error = {}, ""
+                self.timers.readers, self.conversion_error = {}, ""
             self.scope.set_times(self.time_ms, self.elapsed_ms)
 
     def stay_behind(self, log_ms: int) -> None:
@@ -134,7 +111,7 @@ class Evaluation:
                 )
 
     def adopt_schedules(self) -> None:
-        """Put the periodic commands of this program in force."""
+        """Make the periodic commands of this program take effect."""
         periodic.adopt(self.rows, self.scope.binding.cls, self.time_ms)
 
     def create(self, version: int) -> None:
@@ -144,24 +121,19 @@ class Evaluation:
             self.follow_schema()
 
     def deploy(self, rehearse: Callable[[Rows, Target], Changes], target: Target) -> None:
-        """Put this program's schema in force, before any other change.
+        """Make this program's schema take effect, before any other change.
 
         Raises:
             ConversionFailed, SchemaError: discard the batch.
         """
-        self._watchdog.running = "that converts the state", get_ident()
-        try:
+        with self.watchdog.converting():
             self.rows.update(rehearse(self.rows, target))
-        finally:
-            self._watchdog.running = None
         self.follow_schema()
-
-    # Commands
 
     def run_batch(self, requests: Sequence[Call | bytes], seed: int) -> list[Answer]:
         """Run due timers and the first requests, for about 20 ms; then do some maintenance.
 
-        Fewer are answered, even none, while timers are due: see `may_run_timers` and `backlog`.
+        Fewer are answered, even none, while timers are due: see `DueTimers`.
         """
         answers: list[Answer] = []
         rows, clock = self.rows, time.perf_counter
@@ -171,10 +143,10 @@ class Evaluation:
             return len(rows.changes) > _BATCH_ROWS or clock() > end_s
 
         for request in requests:
-            may_be_due = rows.get(NEXT_DUE) != self._without_due
-            if may_be_due and not self.run_due(seed, len(answers), is_full=is_full):
+            may_be_due = rows.get(NEXT_DUE) != self.timers.without_due
+            if may_be_due and not self.timers.run_due(seed, len(answers), is_full=is_full):
                 break
-            self.resumed = None
+            self.timers.resumed = None
             if not isinstance(request, bytes):
                 run = self.run_once if request.once else self.run_call
                 answers.append(run(request, (seed, len(answers))))
@@ -190,7 +162,7 @@ class Evaluation:
             if is_full():
                 break
         self.needs_deploy |= rows.has_missed_index
-        self._maintain()
+        maintenance.maintain(self)
         return answers
 
     def run_call(self, call: Call, seed: tuple[int, ...]) -> Answer:
@@ -208,10 +180,10 @@ class Evaluation:
             args = self.arguments_of(call) if call.args is None else call.args
             if call.is_local:
                 return True, run_in(
-                    call.context, self._run, operation, args, seed, operation.copy_of
+                    call.context, self.run, operation, args, seed, operation.copy_of
                 )
             finish = partial(operation.answer, codec_of=call.codec_of)
-            answer = True, run_in(call.context, self._run, operation, args, seed, finish)
+            answer = True, run_in(call.context, self.run, operation, args, seed, finish)
         except NotInForceError as exc:
             self.needs_deploy = True
             text = f"{call.name} writes {exc}, which takes force when all nodes have it"
@@ -236,7 +208,7 @@ class Evaluation:
         caller = calls.caller_of(self.newest, call.version, call.name)
         return caller.decode(call.values, call.codec_of)
 
-    def _run(
+    def run(
         self,
         operation: Operation[Any, Any, Any],
         args: Sequence[Any],
@@ -244,7 +216,8 @@ class Evaluation:
         finish: Callable[[Any], Any],
         timer: bytes = b"",
     ) -> Any:
-        scope, watchdog = self.scope, self._watchdog
+        """Run a command or timer under the watchdog, and note the run for the history."""
+        scope, watchdog = self.scope, self.watchdog
         scope.seed, watchdog.running = seed, (operation.name, get_ident())
         try:
             result = scope.run(operation.function, args, {}, False, finish)
@@ -261,155 +234,22 @@ class Evaluation:
         if self.rows.failure is not None:
             raise self.rows.failure
 
-    # Sessions and users
-
     def run_once(self, call: Call, seed: tuple[int, ...]) -> Answer:
-        """Run a call unless its session has; a repetition gets the same answer."""
-        session, sequence = call.once
-        used = self.sessions.get(session)
-        if used is None:
-            return False, SESSION_UNKNOWN
-        if self.must_move(used[0]):
-            del self.sessions[session]
-        if sequence >= used[1]:
-            used[0] = self.elapsed_ms
-        if sequence > used[1]:
-            used[1:] = sequence, *self.run_call(call, seed)
-        self.sessions[session] = used  # the last one used comes last
-        return (False, SEQUENCE_PASSED) if sequence < used[1] else (used[2], used[3])
-
-    def must_move(self, used_ms: int) -> bool:
-        """Tell whether a session goes to the end, which costs several rows more than an update.
-
-        Until sessions are scarce, their order need only be right to the second.
-        """
-        is_scarce = 2 * len(self.sessions) > self.scope.binding.limits.max_sessions
-        return is_scarce or used_ms // 1000 != self.elapsed_ms // 1000
+        """Run a call of a session, unless it has run."""
+        run, most = partial(self.run_call, call, seed), self.scope.binding.limits.max_sessions
+        return self.sessions.run_once(call, run, self.elapsed_ms, most)
 
     def open_session(self) -> Answer:
-        """Open a session; beyond the limit, it replaces the one that was idle longest."""
-        while self.sessions and len(self.sessions) >= self.scope.binding.limits.max_sessions:
-            del self.sessions[next(iter(self.sessions))]
-        # From the time, so that a restored state gives out no id that a client still has.
-        return self.add_session(
-            max(layout.read(self.rows, SESSION_COUNT, 0) + 1, self.time_ms << 10)
-        )
-
-    def add_session(self, session: int) -> Answer:
-        """Store a new session."""
-        self.sessions[session] = [self.elapsed_ms, 0, False, None]
-        self.rows.update({SESSION_COUNT: encode(session)})
-        return True, session.to_bytes(8, "big")
-
-    def expire_sessions(self, most: int) -> None:
-        """Delete some sessions that were idle for an hour."""
-        for _, (session, used) in zip(range(most), self.sessions.items(), strict=False):
-            if used[0] + SESSION_MS > self.elapsed_ms:
-                return
-            del self.sessions[session]
+        """Open a session."""
+        most = self.scope.binding.limits.max_sessions
+        return self.sessions.open(self.time_ms, self.elapsed_ms, most)
 
     def run_other(self, data: bytes) -> Answer:
         """Execute a command that is no call."""
-        if not data:
-            return True, None
         if data == _OPEN_SESSION:
             return self.open_session()
         if (sessions := calls.sessions_to_close(data)) is not None:
             for session in sessions:
-                self.sessions.pop(session, None)
+                self.sessions.table.pop(session, None)
             return True, None
-        try:
-            command = decode_command(data)
-        except ValueError:
-            return False, None
-        if not isinstance(command, SetUsers):
-            return False, f"this node runs {self.newest.__name__}, not a key-value store".encode()
-        if not follows(command, users := self.rows.get(USERS) or NO_USERS):
-            return False, users
-        self.rows.update({USERS: data})
-        return True, None
-
-    # Timers
-
-    def run_due(self, *seed: int, is_full: Callable[[], bool] = lambda: False) -> bool:
-        """Run the timers that are due; return False if this node may not, or the batch is full."""
-        timers, times = self.scope.timers, (self.time_ms, self.elapsed_ms)
-        if timers.first_due(*times) is None:
-            self._without_due = self.rows.get(NEXT_DUE)
-            return True
-        if not self.may_run_timers:
-            return False
-        backlog, has_run = self.resumed or Backlog(timers), False
-        schedules = periodic.in_force(self.rows)
-        while (number := timers.first_due_in(backlog, *times)) is not None:
-            if has_run and is_full():
-                self.backlog = backlog
-                return False
-            timer, schedule, count = timers.pop(number), schedules.get(number), timers.count()
-            if not (schedule and schedule.skips(timer, self.time_ms)):
-                self.note_timer(number)
-                try:
-                    self.run_timer(number, timer, (*seed, number))
-                finally:
-                    self.note_timer(0)
-            if schedule and number not in timers:  # or it is parked, or postponed
-                periodic.set_next(timers, number, timer[2], schedule, self.time_ms)
-            backlog.note_run(number, timer, count, *times)
-            has_run = True
-        return True
-
-    def run_timer(self, number: int, timer: Scheduled, seed: tuple[int, ...]) -> None:
-        """Run a timer that was deleted; it stays deleted if its command fails."""
-        _, name, values, signature = decode_prefix(timer[2])
-        cls, timers = self.scope.binding.cls, self.scope.timers
-        if signature not in self._readers:
-            self._readers[signature] = ArgumentReader.of(cls, timers.signatures[signature], [])
-        reader, operation = self._readers[signature], cls.operations.get(name)
-        try:
-            if reader is None or operation is None:
-                raise NewerDataError("this program lacks it, or has other parameters")
-            self._run(operation, reader.decode(values), seed, operation.copy_of, timer[2])
-        except (NotInForceError, IndexNotReady, NewerDataError) as exc:
-            self.needs_deploy |= not isinstance(exc, NewerDataError)
-            if name not in self._postponed:
-                self._postponed.add(name)
-                logger.warning("the scheduled command %s waits for a deploy: %s", name, exc)
-            pause_ms = min(_RETRY_MS + 5 * len(timers), _LONGEST_RETRY_MS)  # many may be waiting
-            timers[number] = 0, self.elapsed_ms + pause_ms, timer[2]
-        except BaseException as exc:
-            assert operation is not None
-            self.check_failure(exc, operation)
-            if isinstance(exc, KeyboardInterrupt):  # it hung, or Ctrl-C happened to meet it
-                timers[number] = timer
-                self.park(number)
-                return
-            logger.warning("the scheduled command %s failed: %s", name, operation.failure_of(exc))
-
-    def park(self, number: int) -> None:
-        """Keep a timer from running until its command is edited."""
-        self.scope.timers.park(number, self.scope.binding.cls)
-
-    # Maintenance
-
-    def _maintain(self) -> None:
-        """Expire sessions and keys, collect rows, and convert values: a little of each."""
-        rows = self.rows
-        if not 0 <= self.elapsed_ms - self._swept_ms < 1000:
-            self._swept_ms = self.elapsed_ms
-            self.expire_sessions(_MAINTENANCE_ITEMS)
-            self.keys.expire(self.elapsed_ms)
-        if rows.get(GARBAGE):
-            collect(rows, 4 * _MAINTENANCE_ITEMS + len(rows.changes))  # faster than it can arise
-        self.convert(_MAINTENANCE_ITEMS)
-
-    def convert(self, most: int) -> None:
-        """Convert some values."""
-        if self.rows.get(CONVERTING) and not self.conversion_error:
-            self._watchdog.running = "that converts the state", get_ident()
-            try:
-                migration.convert_some(self.rows, self.scope.binding, most)
-            except (ConversionFailed, NotInForceError, NewerDataError, ValueError) as exc:
-                self.conversion_error = str(exc)
-                logger.error("converting pauses until the node starts with a fix: %s", exc)
-            finally:
-                self._watchdog.running = None
+        return users.execute(self.rows, data, self.newest.__name__) if data else (True, None)

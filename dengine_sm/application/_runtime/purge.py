@@ -12,6 +12,7 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model import schema
+from dengine_sm.application._runtime import maintenance
 from dengine_sm.application._runtime.calls import ERASE
 from dengine_sm.kv._results import SEQUENCE_PASSED
 
@@ -40,10 +41,10 @@ def execute(evaluation: Evaluation, request: bytes) -> tuple[bool, bytes | None]
 
 
 def _forget_answers(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
-    items, resume = evaluation.sessions._page(position, _ITEMS, _ITEMS)
+    items, resume = evaluation.sessions.table._page(position, _ITEMS, _ITEMS)
     for session, (used_ms, sequence, _, answer) in items:
         if used_ms <= began_ms and answer is not None:
-            evaluation.sessions[session] = [used_ms, sequence, False, SEQUENCE_PASSED]
+            evaluation.sessions.table[session] = [used_ms, sequence, False, SEQUENCE_PASSED]
     return resume
 
 
@@ -52,7 +53,7 @@ def _forget_keyed_calls(evaluation: Evaluation, position: int, began_ms: int) ->
 
 
 def _finish_conversions(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
-    evaluation.convert(_ITEMS)
+    maintenance.convert(evaluation, _ITEMS)
     return 0 if evaluation.rows.get(layout.CONVERTING) else None
 
 

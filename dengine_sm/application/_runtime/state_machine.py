@@ -31,9 +31,9 @@ from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.application._runtime.effects import Applying, Progress
-from dengine_sm.application._runtime.executor import SESSION_MS
 from dengine_sm.application._runtime.format1 import EarlierLog, EarlierSnapshot
 from dengine_sm.application._runtime.read_set import ReadSet
+from dengine_sm.application._runtime.sessions import SESSION_MS
 from dengine_sm.application._runtime.state import ApplicationState, complete_rows
 from dengine_sm.application.failures import SchemaError
 from dengine_sm.contract import ApplyResult, Entry, EvaluationHost, LogId, SnapshotMetadata

@@ -9,7 +9,8 @@ import sys
 import threading
 import time
 import traceback
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 _POLL_S = 0.25
@@ -45,6 +46,15 @@ class Watchdog:
         if thread is not None:
             self._closed.set()
             thread.join()
+
+    @contextmanager
+    def converting(self) -> Iterator[None]:
+        """Watch a block that calls the conversion methods of a class."""
+        self.running = "that converts the state", threading.get_ident()
+        try:
+            yield
+        finally:
+            self.running = None
 
     def _watch(self) -> None:
         seen, since_s, report_s = None, 0.0, _FIRST_REPORT_S

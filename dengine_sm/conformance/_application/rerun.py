@@ -87,7 +87,7 @@ class Rerun:
         evaluation.rows.reset(rows)
         evaluation.set_times(*batch[2:4])
         if not command:
-            evaluation.run_due(*seed)
+            evaluation.timers.run_due(*seed)
             return evaluation.rows.changes, _TIMERS_RAN
         try:
             call = calls.parse(self._machine, command)

@@ -1,0 +1,103 @@
+"""Runs the timers that are due, before the commands of a batch."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.codec import decode_prefix
+from dengine_sm.application._containers.layout import (
+    NEXT_DUE,
+)
+from dengine_sm.application._containers.table import IndexNotReady
+from dengine_sm.application._model import periodic
+from dengine_sm.application._model.timers import ArgumentReader, Backlog, Scheduled
+from dengine_sm.application._types.values import NewerDataError, NotInForceError
+
+if TYPE_CHECKING:
+    from dengine_sm.application._runtime.executor import Evaluation
+
+_RETRY_MS, _LONGEST_RETRY_MS = 1000, 60_000
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+class DueTimers:
+    """Runs the timers of an evaluation, and postpones those that this code cannot run."""
+
+    def __init__(self, evaluation: Evaluation) -> None:
+        self._evaluation = evaluation
+        self.note: Callable[[int], None] = lambda number: None
+        """Gets the number of a timer before it runs, and 0 after."""
+        self.may_run = True
+        self.backlog: Backlog | None = None
+        """Set if the batch has ended while a request waits for these timers."""
+        self.resumed: Backlog | None = None
+        """For the next batch: the `backlog` of the one before, if that was committed."""
+        self.readers: dict[bytes, ArgumentReader | None] = {}
+        """By signature, for the present schema."""
+        self.without_due: bytes | None = None
+        """The row `NEXT_DUE` as it was when no timer was due, at the present time."""
+        self._postponed: set[str] = set()
+
+    def run_due(self, *seed: int, is_full: Callable[[], bool] = lambda: False) -> bool:
+        """Run the timers that are due; return False if this node may not, or the batch is full."""
+        evaluation = self._evaluation
+        timers, times = evaluation.scope.timers, (evaluation.time_ms, evaluation.elapsed_ms)
+        if timers.first_due(*times) is None:
+            self.without_due = evaluation.rows.get(NEXT_DUE)
+            return True
+        if not self.may_run:
+            return False
+        backlog, has_run = self.resumed or Backlog(timers), False
+        schedules = periodic.in_force(evaluation.rows)
+        while (number := timers.first_due_in(backlog, *times)) is not None:
+            if has_run and is_full():
+                self.backlog = backlog
+                return False
+            timer, schedule, count = timers.pop(number), schedules.get(number), timers.count()
+            if not (schedule and schedule.skips(timer, evaluation.time_ms)):
+                self.note(number)
+                try:
+                    self.run(number, timer, (*seed, number))
+                finally:
+                    self.note(0)
+            if schedule and number not in timers:  # otherwise it is quarantined or postponed
+                periodic.set_next(timers, number, timer[2], schedule, evaluation.time_ms)
+            backlog.note_run(number, timer, count, *times)
+            has_run = True
+        return True
+
+    def run(self, number: int, timer: Scheduled, seed: tuple[int, ...]) -> None:
+        """Run a timer that was deleted; it stays deleted if its command fails."""
+        evaluation = self._evaluation
+        _, name, values, signature = decode_prefix(timer[2])
+        cls, timers = evaluation.scope.binding.cls, evaluation.scope.timers
+        if signature not in self.readers:
+            self.readers[signature] = ArgumentReader.of(cls, timers.signatures[signature], [])
+        reader, operation = self.readers[signature], cls.operations.get(name)
+        try:
+            if reader is None or operation is None:
+                raise NewerDataError("this program lacks it, or has other parameters")
+            evaluation.run(operation, reader.decode(values), seed, operation.copy_of, timer[2])
+        except (NotInForceError, IndexNotReady, NewerDataError) as exc:
+            evaluation.needs_deploy |= not isinstance(exc, NewerDataError)
+            if name not in self._postponed:
+                self._postponed.add(name)
+                logger.warning("the scheduled command %s waits for a deploy: %s", name, exc)
+            pause_ms = min(_RETRY_MS + 5 * len(timers), _LONGEST_RETRY_MS)  # many may be waiting
+            timers[number] = 0, evaluation.elapsed_ms + pause_ms, timer[2]
+        except BaseException as exc:
+            assert operation is not None
+            evaluation.check_failure(exc, operation)
+            if isinstance(exc, KeyboardInterrupt):  # it hung, or Ctrl-C happened to meet it
+                timers[number] = timer
+                self.park(number)
+                return
+            logger.warning("the scheduled command %s failed: %s", name, operation.failure_of(exc))
+
+    def park(self, number: int) -> None:
+        """Keep a timer from running until its command is edited."""
+        scope = self._evaluation.scope
+        scope.timers.park(number, scope.binding.cls)

@@ -1,0 +1,46 @@
+"""The work that each batch does a little of: expiry, garbage collection and conversions."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from dengine_sm.application._containers.containers import collect
+from dengine_sm.application._containers.layout import (
+    CONVERTING,
+    GARBAGE,
+)
+from dengine_sm.application._model import migration
+from dengine_sm.application._types.values import NewerDataError, NotInForceError
+from dengine_sm.application.failures import ConversionFailed
+
+if TYPE_CHECKING:
+    from dengine_sm.application._runtime.executor import Evaluation
+
+_MAINTENANCE_ITEMS = 250
+"""Converting so many values takes a few milliseconds."""
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+def maintain(evaluation: Evaluation) -> None:
+    """Expire sessions and keys, collect rows, and convert values: a little of each."""
+    rows, elapsed_ms = evaluation.rows, evaluation.elapsed_ms
+    if not 0 <= elapsed_ms - evaluation.swept_ms < 1000:
+        evaluation.swept_ms = elapsed_ms
+        evaluation.sessions.expire(elapsed_ms, _MAINTENANCE_ITEMS)
+        evaluation.keys.expire(elapsed_ms)
+    if rows.get(GARBAGE):
+        collect(rows, 4 * _MAINTENANCE_ITEMS + len(rows.changes))  # faster than it can arise
+    convert(evaluation, _MAINTENANCE_ITEMS)
+
+
+def convert(evaluation: Evaluation, most: int) -> None:
+    """Convert some values to the present schema; an error pauses the conversion."""
+    if evaluation.rows.get(CONVERTING) and not evaluation.conversion_error:
+        try:
+            with evaluation.watchdog.converting():
+                migration.convert_some(evaluation.rows, evaluation.scope.binding, most)
+        except (ConversionFailed, NotInForceError, NewerDataError, ValueError) as exc:
+            evaluation.conversion_error = str(exc)
+            logger.error("converting pauses until the node starts with a fix: %s", exc)

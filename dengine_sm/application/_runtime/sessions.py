@@ -1,0 +1,73 @@
+"""The sessions of a `Machine`, in which a call that a client resends runs only once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Any
+
+from dengine_sm._base.codec import encode
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.containers import StateDict
+from dengine_sm.application._containers.layout import (
+    SESSION_COUNT,
+    SESSIONS,
+)
+from dengine_sm.application._model.operations import Answer
+from dengine_sm.application._runtime.calls import Call
+from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
+from dengine_sm.storage._overlay import Overlay
+
+SESSION_MS = 3_600_000
+
+
+class Sessions:
+    """The sessions in the rows of an evaluation; `most` is always the limit of their number."""
+
+    def __init__(self, rows: Overlay) -> None:
+        self._rows = rows
+        self.table = StateDict[int, list[Any]](rows, SESSIONS)
+        """In the order of last use: its time, its sequence, whether it succeeded, its answer."""
+
+    def run_once(self, call: Call, run: Callable[[], Answer], elapsed_ms: int, most: int) -> Answer:
+        """Run a call unless its session has run it; a repetition gets the same answer."""
+        session, sequence = call.once
+        used = self.table.get(session)
+        if used is None:
+            return False, SESSION_UNKNOWN
+        if self.must_move(used[0], elapsed_ms, most):
+            del self.table[session]
+        if sequence >= used[1]:
+            used[0] = elapsed_ms
+        if sequence > used[1]:
+            used[1:] = sequence, *run()
+        self.table[session] = used  # the last one used comes last
+        return (False, SEQUENCE_PASSED) if sequence < used[1] else (used[2], used[3])
+
+    def must_move(self, used_ms: int, elapsed_ms: int, most: int) -> bool:
+        """Tell whether a session goes to the end, which costs several rows more than an update.
+
+        Until sessions are scarce, their order need only be right to the second.
+        """
+        return 2 * len(self.table) > most or used_ms // 1000 != elapsed_ms // 1000
+
+    def open(self, time_ms: int, elapsed_ms: int, most: int) -> Answer:
+        """Open a session; beyond the limit, it replaces the one that was idle longest."""
+        while self.table and len(self.table) >= most:
+            del self.table[next(iter(self.table))]
+        # The id comes from the time, so that a restored state gives out none that a client has.
+        session = max(layout.read(self._rows, SESSION_COUNT, 0) + 1, time_ms << 10)
+        return self.add(session, elapsed_ms)
+
+    def add(self, session: int, elapsed_ms: int) -> Answer:
+        """Store a new session."""
+        self.table[session] = [elapsed_ms, 0, False, None]
+        self._rows.update({SESSION_COUNT: encode(session)})
+        return True, session.to_bytes(8, "big")
+
+    def expire(self, elapsed_ms: int, count: int) -> None:
+        """Delete up to `count` sessions that were idle for an hour."""
+        for session, used in islice(self.table.items(), count):
+            if used[0] + SESSION_MS > elapsed_ms:
+                return
+            del self.table[session]
