@@ -42,7 +42,7 @@ def install(state: ApplicationState, directory: Path) -> None:
     offers = {name: [at_ms, {known: b""}, first] for name, (known, at_ms, first) in nodes.items()}
     rows.update({NODES: encode(offers), USERS: users})
     rows.update({TIMER_COUNT: encode(timer_count), SESSION_COUNT: encode(index)})
-    replay.sessions.update(sessions)
+    replay.sessions.table.update(sessions)
     for name, items in blocks if version else ():
         try:
             _fill(replay.scope, name, items)

@@ -12,7 +12,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.etcd._space import NO_SPACE_TEXT, is_disk_full
 from dengine_sm.kv import _results
-from dengine_sm.node._status import CutOffError
+from dengine_sm.node import CutOffError
 from dengine_sm.rpc import RpcError, Status
 from dengine_sm.users import NOT_LOGGED_IN
 

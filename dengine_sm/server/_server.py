@@ -29,8 +29,7 @@ from dengine_sm.etcd import SERVICES as ETCD_SERVICES
 from dengine_sm.etcd import Etcd, Gateway
 from dengine_sm.etcd import refusal as refusal_of_etcd
 from dengine_sm.etcd._access import check_again
-from dengine_sm.node import Node
-from dengine_sm.node._status import CutOffError
+from dengine_sm.node import CutOffError, Node
 from dengine_sm.rpc import Call, Later, RpcError, Status
 from dengine_sm.server._access import Access, refuse_foreign
 from dengine_sm.server._calls import Calls, InvalidRequestError
