@@ -94,6 +94,7 @@ def user(tmp_path):
 @pytest.mark.parametrize(
     "way", ["a clone", "wheels", pytest.param("a git URL", marks=pytest.mark.exhaustive)]
 )
+@pytest.mark.slow
 def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
     user.link(EXTRAS["conformance"])
     user.in_clone(WAYS[way])
@@ -113,6 +114,7 @@ def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.slow
 def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
     user.in_clone("pip install .")
 
@@ -133,6 +135,7 @@ def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.slow
 def test_a_name_of_the_legacy_distribution_tells_how_to_install_it(user):
     user.in_clone("pip install .")
     program = "python -c 'from dengine_sm.files import FramedLog; print(FramedLog.__name__)'"
@@ -145,6 +148,7 @@ def test_a_name_of_the_legacy_distribution_tells_how_to_install_it(user):
     assert (user.packages / "dengine_sm_legacy/py.typed").is_file()
 
 
+@pytest.mark.slow
 def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_path):
     def files(folder):
         return {path.relative_to(folder) for path in folder.glob("dengine_sm/**/*.*")}

@@ -457,6 +457,7 @@ async def test_each_of_many_watchers_gets_each_change_once(tmp_path: Path) -> No
     print(f"{WATCHERS} watchers: p50 {p50 * 1000:.1f} ms, p99 {p99 * 1000:.1f} ms")
 
 
+@pytest.mark.slow
 async def test_keep_alive_goes_on_when_the_server_is_back(node: Node) -> None:
     has_failed = asyncio.Event()
 

@@ -32,6 +32,7 @@ def live(directory: Path, backend: str, rng: random.Random) -> list[str]:
     return [line for line in lines if line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_killed_nodes_lose_and_double_nothing(tmp_path: Path, backend: str) -> None:
     print(f"DENGINE_SM_SEED={SEED}")

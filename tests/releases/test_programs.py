@@ -10,6 +10,7 @@ import pytest
 PROGRAMS = Path(__file__).with_name("programs")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
 )

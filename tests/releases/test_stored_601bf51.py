@@ -30,9 +30,11 @@ OTHERS = [
     "machine-rocksdb-killed",
     "machine-rocksdb-purged-stopped",
 ]
+FAST = ["kv-sqlite-stopped", "machine-connect-killed"]
+SLOW = [pytest.param(case, marks=pytest.mark.slow) for case in GO_ON + OTHERS if case not in FAST]
 
 
-@pytest.mark.parametrize("case", GO_ON + OTHERS)
+@pytest.mark.parametrize("case", FAST + SLOW)
 def test_data_of_601bf51_opens_whole(case, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     unpack(ARCHIVE, case)

@@ -34,6 +34,7 @@ def put_back(endpoint, stored):
             revision = put("filler")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", ["machine-sqlite-etcd-stopped", "machine-sqlite-etcd-purged-newnode"]
 )
