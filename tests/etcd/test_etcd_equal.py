@@ -271,6 +271,7 @@ async def _wait_ready(store: Store) -> None:
 
 
 @pytest.mark.timeout(0)
+@pytest.mark.slow
 def test_answers_are_those_of_etcd(pair: Pair) -> None:
     @settings(
         max_examples=EXAMPLES,
@@ -286,6 +287,7 @@ def test_answers_are_those_of_etcd(pair: Pair) -> None:
     check()
 
 
+@pytest.mark.slow
 async def test_etcd_goes_on_from_a_snapshot(tmp_path: Path) -> None:
     everything = pb.RangeRequest(key=b"\0", range_end=b"\0")
     config = NodeConfig(node=NodeSection(data_dir=tmp_path / "node"))

@@ -40,6 +40,7 @@ def builder(directory, machine=shop.Second, backend="file"):
 
 
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
+@pytest.mark.slow
 async def test_a_kill_at_any_step_of_the_switch_loses_nothing(written, tmp_path, backend):
     """A copy of the directory around each change to its files is what a kill would leave."""
     directory, expected = shutil.copytree(written[0], tmp_path / "data"), written[1]
