@@ -1,4 +1,4 @@
-"""Makes a data directory of a stretch of history. No state machine runs, so it fits every one."""
+"""Makes a data directory of a log range of history. No state machine runs, so it fits every one."""
 
 from __future__ import annotations
 
@@ -7,39 +7,39 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from dengine_sm._admin.backup import filling
-from dengine_sm._history.source import Stretch
+from dengine_sm._history.source import LogRange
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded import create_log
 
 
-def restore_stretch(
-    stretch: Stretch, data_dir: Path, backend: str, report: Callable[[int], object]
+def restore_range(
+    log_range: LogRange, data_dir: Path, backend: str, report: Callable[[int], object]
 ) -> None:
     """Copy the snapshot, and write a log of the entries; a node that starts replays them.
 
     Args:
-        stretch: its blocks are read.
+        log_range: its blocks are read.
         data_dir: new or empty.
         backend: that has stored the state, if that is known.
         report: is told of the bytes that were written.
     """
 
     def blocks() -> Iterator[EntryBlock]:
-        for block in stretch.blocks:
+        for block in log_range.blocks:
             yield block
             report(sum(map(len, block.payloads)))
 
     with filling(data_dir) as (directory, store):
         store.open()
         start = LogId.ZERO
-        if snapshot := stretch.snapshot:
+        if snapshot := log_range.snapshot:
             copy, start = store.new_directory("restored"), snapshot.metadata.last_included
             with storage_errors(copy, "copy the snapshot"):
                 for path in snapshot.files():
                     shutil.copyfile(path, copy / path.name)
             store.publish(copy, snapshot.metadata)
             report(snapshot.size_bytes)
-        directory.expect(backend, stretch.format)
+        directory.expect(backend, log_range.format)
         create_log(directory.log, start, (0, 0), blocks())

@@ -150,10 +150,10 @@ class PastReplica(Replica):
             tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch,
             configured_source(self._config, Path(scratch)) as source,
         ):
-            stretch = past.stretch_of(source, None, self._at)
-            logger.info("%s: %s is %s", self._path, self._at, stretch.last.shown(self._at.zone))
-            application = self._installed(stretch.snapshot)
-            for block in stretch.blocks:
+            log_range = past.range_of(source, None, self._at)
+            logger.info("%s: %s is %s", self._path, self._at, log_range.last.shown(self._at.zone))
+            application = self._installed(log_range.snapshot)
+            for block in log_range.blocks:
                 _finish(application.apply_chunk(block))
             return application, None
 

@@ -1,4 +1,4 @@
-"""The state along a `Stretch`, without application code; the rows are in a file, not in memory."""
+"""The state along a `LogRange`, without application code; the rows are in a file, not in memory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import attrs
 
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.threads import in_thread
-from dengine_sm._history.source import Stretch
+from dengine_sm._history.source import LogRange
 from dengine_sm.application._internal import calls, effects
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.node._builder import backend_source
@@ -40,14 +40,14 @@ class PastRows:
     """The `Rows` of an application; those of the snapshot until `commits` is read."""
 
     def __init__(
-        self, database: sqlite3.Connection, stretch: Stretch, report: Callable[[int], object]
+        self, database: sqlite3.Connection, log_range: LogRange, report: Callable[[int], object]
     ) -> None:
-        self._database, self._stretch, self._report = database, stretch, report
+        self._database, self._stretch, self._report = database, log_range, report
         database.executescript(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
             "CREATE TABLE rows (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
         )
-        snapshot = stretch.snapshot
+        snapshot = log_range.snapshot
         if snapshot and not (snapshot.directory / SNAPSHOT_FILE).exists():
             raise ConfigError(_OLD_CALLS)
         for keys, values in read_rows(snapshot.directory / SNAPSHOT_FILE) if snapshot else ():
@@ -96,14 +96,16 @@ class PastRows:
 
 @contextmanager
 def rows_along(
-    stretch: Stretch, scratch: Path, report: Callable[[int], object] = lambda _: None
+    log_range: LogRange, scratch: Path, report: Callable[[int], object] = lambda _: None
 ) -> Iterator[PastRows]:
     """Yield the rows of an application at the snapshot; `report` is told of the bytes read."""
-    if not stretch.format.startswith("machine "):
-        raise ConfigError(f"expected the data of a Machine, observed the format {stretch.format!r}")
+    if not log_range.format.startswith("machine "):
+        raise ConfigError(
+            f"expected the data of a Machine, observed the format {log_range.format!r}"
+        )
     try:
         with closing(sqlite3.connect(scratch / "rows")) as database:
-            yield PastRows(database, stretch, report)
+            yield PastRows(database, log_range, report)
     except sqlite3.Error as exc:
         raise StorageError(
             f"{scratch}: cannot keep a copy of the rows: {exc}", path=scratch
@@ -112,26 +114,29 @@ def rows_along(
 
 @contextmanager
 def rows_at(
-    stretch: Stretch, scratch: Path, report: Callable[[int], object] = lambda _: None
+    log_range: LogRange, scratch: Path, report: Callable[[int], object] = lambda _: None
 ) -> Iterator[PastRows]:
-    """Yield the rows of an application at the end of a stretch."""
-    with rows_along(stretch, scratch, report) as rows:
+    """Yield the rows of an application at the end of a log range."""
+    with rows_along(log_range, scratch, report) as rows:
         for _ in rows.commits():
             pass
         yield rows
 
 
-def keys_at(stretch: Stretch, scratch: Path) -> PublishedSnapshot:
-    """Return a snapshot of a key-value store at the end of a stretch; it is replayed in memory."""
-    if stretch.snapshot and stretch.snapshot.metadata.last_included.index == stretch.last.index:
-        return stretch.snapshot
+def keys_at(log_range: LogRange, scratch: Path) -> PublishedSnapshot:
+    """Return a snapshot of a key-value store at the end of a log range; it is replayed in memory."""
+    if (
+        log_range.snapshot
+        and log_range.snapshot.metadata.last_included.index == log_range.last.index
+    ):
+        return log_range.snapshot
     store, machine = SnapshotStore(scratch / "replayed"), backend_source("memory").create(scratch)
     store.open()
 
     async def replay() -> PublishedSnapshot:
-        if snapshot := stretch.snapshot:
+        if snapshot := log_range.snapshot:
             await machine.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
-        while block := await in_thread(next, stretch.blocks, None):
+        while block := await in_thread(next, log_range.blocks, None):
             await machine.apply_chunk(block)
         directory = store.new_directory("restored")
         return store.publish(directory, await snapshot_into(directory, machine))

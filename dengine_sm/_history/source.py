@@ -38,7 +38,7 @@ class OutsideHistoryError(ConfigError):
 
 
 @attrs.frozen
-class Point:
+class LogPosition:
     """A position, and the time of its entry; 0 if that is not known."""
 
     index: int
@@ -70,21 +70,21 @@ class Source(Protocol):
 
 
 @attrs.frozen
-class Stretch:
+class LogRange:
     """A snapshot, or the empty state, and the entries that lead from it to a position."""
 
     snapshot: PublishedSnapshot | None
     blocks: Iterator[EntryBlock]
     """Read once."""
     format: str
-    first: Point
+    first: LogPosition
     """The position that was asked for; the snapshot may be older."""
-    last: Point
-    oldest: Point
+    last: LogPosition
+    oldest: LogPosition
     """Where the retained history begins."""
 
 
-def stretch_of(source: Source, since: Moment | None, until: Moment | None) -> Stretch:
+def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogRange:
     """Return what leads to the state at a moment, by way of an earlier one.
 
     Args:
@@ -93,25 +93,25 @@ def stretch_of(source: Source, since: Moment | None, until: Moment | None) -> St
         until: None for the present.
 
     Raises:
-        OutsideHistoryError, StorageError, SnapshotError: there is no such stretch.
+        OutsideHistoryError, StorageError, SnapshotError: there is no such log range.
     """
     with _read_errors():
         if not (starts := source.starts()):
             raise StorageError(_NO_START)
-        oldest = Point(starts[0].index, source.time_at(starts[0]))
-        last = _point(source, starts, until)
+        oldest = LogPosition(starts[0].index, source.time_at(starts[0]))
+        last = _position(source, starts, until)
         if last is None or (until and _is_after(until, last)):
             assert until is not None
-            newest = _point(source, starts, None) or oldest
+            newest = _position(source, starts, None) or oldest
             raise OutsideHistoryError(
                 f"{until} is outside the retained history, which reaches from "
                 f"{oldest.shown(until.zone)} to {newest.shown(until.zone)}"
             )
-        first = last if since is None else _point(source, starts, since) or oldest
+        first = last if since is None else _position(source, starts, since) or oldest
         first = min(first, last, key=lambda point: point.index)
         start, snapshot = sound_start(source, [one for one in starts if one.index <= first.index])
         format = snapshot.metadata.format if snapshot else source.format
-        return Stretch(snapshot, _blocks(source, start, last.index), format, first, last, oldest)
+        return LogRange(snapshot, _blocks(source, start, last.index), format, first, last, oldest)
 
 
 def sound_start(source: Source, starts: list[LogId]) -> tuple[LogId, PublishedSnapshot | None]:
@@ -126,13 +126,13 @@ def sound_start(source: Source, starts: list[LogId]) -> tuple[LogId, PublishedSn
     raise StorageError(_NO_START)
 
 
-def _is_after(moment: Moment, last: Point) -> bool:
+def _is_after(moment: Moment, last: LogPosition) -> bool:
     if moment.time_ms is None:
         return moment.index != last.index
     return moment.time_ms > max(last.time_ms, time.time_ns() // 10**6)
 
 
-def _point(source: Source, starts: list[LogId], moment: Moment | None) -> Point | None:
+def _position(source: Source, starts: list[LogId], moment: Moment | None) -> LogPosition | None:
     """Return the last position up to a moment; None if the history begins after that."""
 
     def has_passed(index: int, time_ms: int) -> bool:
@@ -151,9 +151,9 @@ def _point(source: Source, starts: list[LogId], moment: Moment | None) -> Point 
                 continue
             for index, (time_ms, _) in enumerate(block.times, block.first_index):
                 if has_passed(index, time_ms):
-                    return Point(*found)
+                    return LogPosition(*found)
                 found = index, time_ms
-        return Point(*found)
+        return LogPosition(*found)
     return None
 
 

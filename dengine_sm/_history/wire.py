@@ -1,4 +1,4 @@
-"""Sends a `Stretch` from a node to a command, as CBOR items, each after its size.
+"""Sends a `LogRange` from a node to a command, as CBOR items, each after its size.
 
 [format, first, last, oldest]             the points as [index, time]
 bytes                                     a piece of the snapshot's tar archive
@@ -17,7 +17,7 @@ import attrs
 
 from dengine_sm._admin.backup import unpack_backup
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._history.source import Point, Stretch
+from dengine_sm._history.source import LogPosition, LogRange
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
 from dengine_sm.snapshots import send_files
@@ -25,19 +25,19 @@ from dengine_sm.snapshots import send_files
 _PIECE_BYTES = 1 << 20
 
 
-def pieces_of(stretch: Stretch) -> Iterator[bytes]:
-    """Yield what `stretch_in` reads."""
-    points = map(attrs.astuple, (stretch.first, stretch.last, stretch.oldest))
-    archive = send_files(stretch.snapshot.directory) if stretch.snapshot else ()
-    blocks = ([one.first_index, one.term, one.times, one.payloads] for one in stretch.blocks)
-    items: Iterator[Any] = chain([[stretch.format, *points]], archive, blocks, [None])
+def pieces_of(log_range: LogRange) -> Iterator[bytes]:
+    """Yield what `range_in` reads."""
+    points = map(attrs.astuple, (log_range.first, log_range.last, log_range.oldest))
+    archive = send_files(log_range.snapshot.directory) if log_range.snapshot else ()
+    blocks = ([one.first_index, one.term, one.times, one.payloads] for one in log_range.blocks)
+    items: Iterator[Any] = chain([[log_range.format, *points]], archive, blocks, [None])
     for item in map(encode, items):
         data = len(item).to_bytes(8, "big") + item
         yield from (data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES))
 
 
-def stretch_in(file: BinaryIO, scratch: Path) -> Stretch:
-    """Return the stretch in a file, which must stay open; the snapshot goes into `scratch`."""
+def range_in(file: BinaryIO, scratch: Path) -> LogRange:
+    """Return the log range in a file, which must stay open; the snapshot goes into `scratch`."""
     items, snapshot = _items(file), None
     format, *points = next(items)
     with open(scratch / "sent.tar", "w+b") as archive:
@@ -51,7 +51,7 @@ def stretch_in(file: BinaryIO, scratch: Path) -> Stretch:
         EntryBlock(index, term, [*map(tuple, times)], commands)
         for index, term, times, commands in chain([item] if item else [], items)
     )
-    return Stretch(snapshot, blocks, format, *(Point(*one) for one in points))
+    return LogRange(snapshot, blocks, format, *(LogPosition(*one) for one in points))
 
 
 def _items(file: BinaryIO) -> Iterator[Any]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from dengine_sm._history.replay import rows_at
-from dengine_sm._history.source import Stretch
+from dengine_sm._history.source import LogRange
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import browse, schema_reader
 from dengine_sm.cli._output import _progress
@@ -87,46 +87,46 @@ def _complete_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
                 yield bytes(line) + b"\n"
 
 
-def is_key_value(stretch: Stretch) -> bool:
+def is_key_value(log_range: LogRange) -> bool:
     """Tell a key-value store from an application; raise `SnapshotError` for any other machine."""
-    if not stretch.format.startswith(("kv/", "machine ")):
+    if not log_range.format.startswith(("kv/", "machine ")):
         raise SnapshotError(
-            f"the data has the format {stretch.format!r}, expected keys and values, or a Machine"
+            f"the data has the format {log_range.format!r}, expected keys and values, or a Machine"
         )
-    return stretch.format.startswith("kv/")
+    return log_range.format.startswith("kv/")
 
 
-def machine_of(stretch: Stretch) -> str:
+def machine_of(log_range: LogRange) -> str:
     """Return the name of an application's data."""
-    return stretch.format.removeprefix("machine ").rpartition("/")[0]
+    return log_range.format.removeprefix("machine ").rpartition("/")[0]
 
 
 def lines_of(
-    stretch: Stretch, machine: Any, scratch: Path, prefix: str
+    log_range: LogRange, machine: Any, scratch: Path, prefix: str
 ) -> Generator[bytes, None, None]:
-    """Yield the dump of an application at the end of a stretch; its class may be None."""
-    with rows_of(stretch, scratch, machine) as rows:
+    """Yield the dump of an application at the end of a log range; its class may be None."""
+    with rows_of(log_range, scratch, machine) as rows:
         if machine is None or schema_reader.version_in(rows) is None:
-            yield from schema_reader.dump(rows, machine_of(stretch), stretch.last.index, prefix)
+            yield from schema_reader.dump(rows, machine_of(log_range), log_range.last.index, prefix)
         else:
             state = Application(machine, scratch / "state").state
             yield from browse.dump(state.scope_on(Overlay(rows)), prefix)
 
 
 @contextmanager
-def rows_of(stretch: Stretch, scratch: Path, machine: Any = None) -> Iterator[Rows]:
-    """Open the rows at the end of a stretch. No node starts, so no task or timer runs.
+def rows_of(log_range: LogRange, scratch: Path, machine: Any = None) -> Iterator[Rows]:
+    """Open the rows at the end of a log range. No node starts, so no task or timer runs.
 
     A class, if one is given, must fit the data. It also reads a backup of release 6286cdb.
     """
     if machine is not None:
         if not issubclass(machine, Machine):
             raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
-        application, snapshot = Application(machine, scratch / "state"), stretch.snapshot
-        observed, expected = stretch.format, application.snapshot_format
+        application, snapshot = Application(machine, scratch / "state"), log_range.snapshot
+        observed, expected = log_range.format, application.snapshot_format
         if observed not in (expected, *application.readable_formats):
             raise SnapshotError(f"the data has the format {observed!r}, expected {expected!r}")
-        is_snapshot = snapshot and snapshot.metadata.last_included.index == stretch.last.index
+        is_snapshot = snapshot and snapshot.metadata.last_included.index == log_range.last.index
         if snapshot and is_snapshot and observed != expected:
             with _rows_in_memory(application, snapshot) as rows:
                 yield rows
@@ -134,7 +134,7 @@ def rows_of(stretch: Stretch, scratch: Path, machine: Any = None) -> Iterator[Ro
     with ExitStack() as stack:
         with _progress() as progress:
             task = progress.add_task("reading", total=None)
-            rows = stack.enter_context(rows_at(stretch, scratch, partial(progress.advance, task)))
+            rows = stack.enter_context(rows_at(log_range, scratch, partial(progress.advance, task)))
         yield rows
 
 

@@ -47,9 +47,9 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_j
     with storage_errors(file, "write"):
         _check_replaceable(target)
         directory = TemporaryDirectory(".new", f"{file.name:.50}.", target.parent)
-    with directory, past.stretch(None, at) as (stretch, scratch):
+    with directory, past.log_range(None, at) as (log_range, scratch):
         aside = Path(directory.name, "export")
-        written = write_database(stretch, scratch, aside, file, reveals=reveal_secrets)
+        written = write_database(log_range, scratch, aside, file, reveals=reveal_secrets)
         with storage_errors(file, "write"):
             aside.chmod(0o600)  # others may not read the data directory either
             sync_path(aside)
@@ -58,7 +58,7 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_j
             sync_path(target.parent)
     for note in written.notes:
         click.echo(f"note: {inputs.printable(note)}", err=True)
-    name, index, tables = as_typed(file), stretch.last.index, written.tables
+    name, index, tables = as_typed(file), log_range.last.index, written.tables
     print_result(
         as_json,
         {"file": name, "last_applied": index, "tables": tables},

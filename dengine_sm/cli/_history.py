@@ -24,7 +24,7 @@ from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
 
 if TYPE_CHECKING:
-    from dengine_sm._history.source import Stretch
+    from dengine_sm._history.source import LogRange
 
 Json: TypeAlias = dict[str, Any]
 Found: TypeAlias = tuple[int, int, Json]
@@ -94,11 +94,11 @@ def history(
     It needs no application code, and masks secrets. To undo a commit, use the position before it.
     """
     filters, zone = _Filters(**chosen), (since or until or Moment()).zone
-    with past.stretch(_before(since), until) as (stretch, scratch):
-        _explain(stretch, since, until)
+    with past.log_range(_before(since), until) as (log_range, scratch):
+        _explain(log_range, since, until)
         with _progress() as progress:
             task = progress.add_task("reading", total=None)
-            found = _commits(stretch, scratch, filters, lambda size: progress.advance(task, size))
+            found = _commits(log_range, scratch, filters, lambda size: progress.advance(task, size))
             if not limit:
                 if sys.stdout.isatty():
                     progress.live.stop()  # the lines show the progress
@@ -125,14 +125,14 @@ def _before(since: Moment | None) -> Moment:
     return Moment(min(since.index or 0, 1 << 62) - 1)
 
 
-def _explain(stretch: Stretch, since: Moment | None, until: Moment | None) -> None:
+def _explain(log_range: LogRange, since: Moment | None, until: Moment | None) -> None:
     if since and until and any(map(_is_after, attrs.astuple(since)[:2], attrs.astuple(until)[:2])):
         raise click.UsageError(f"--since {since} is after --until {until}")
     if since and since.time_ms is not None:
         _note(f"since {since}")
-    if stretch.first == stretch.oldest and stretch.oldest.index:
+    if log_range.first == log_range.oldest and log_range.oldest.index:
         zone = since.zone if since else None
-        _note(f"the retained history begins after {stretch.oldest.shown(zone)}")
+        _note(f"the retained history begins after {log_range.oldest.shown(zone)}")
 
 
 def _is_after(first: int | None, second: int | None) -> bool:
@@ -143,35 +143,35 @@ def _is_after(first: int | None, second: int | None) -> bool:
 
 
 def _commits(
-    stretch: Stretch, scratch: Path, filters: _Filters, report: Callable[[int], object]
+    log_range: LogRange, scratch: Path, filters: _Filters, report: Callable[[int], object]
 ) -> Iterator[Found]:
-    if stretch.format.startswith("machine "):
-        yield from _of_application(stretch, scratch, filters, report)
+    if log_range.format.startswith("machine "):
+        yield from _of_application(log_range, scratch, filters, report)
         return
-    is_kv = stretch.format.startswith("kv/")
+    is_kv = log_range.format.startswith("kv/")
     if filters.field is not None or (not is_kv and (filters.commands or filters.key is not None)):
         flags = "--field needs a Machine" if is_kv else "only --since and --until can filter it"
-        raise ConfigError(f"the data has the format {stretch.format!r}: {flags}")
-    for entry in chain.from_iterable(stretch.blocks):
+        raise ConfigError(f"the data has the format {log_range.format!r}: {flags}")
+    for entry in chain.from_iterable(log_range.blocks):
         report(len(entry.data))
-        if entry.index > stretch.first.index and (entry.data or filters.has_upkeep):
+        if entry.index > log_range.first.index and (entry.data or filters.has_upkeep):
             calls = _kv_calls(entry.data, filters) if is_kv else []
             if calls is not None:
                 yield entry.index, entry.time_ms, {"bytes": len(entry.data), "calls": calls}
 
 
 def _of_application(
-    stretch: Stretch, scratch: Path, filters: _Filters, report: Callable[[int], object]
+    log_range: LogRange, scratch: Path, filters: _Filters, report: Callable[[int], object]
 ) -> Iterator[Found]:
     from dengine_sm._history.replay import rows_along
     from dengine_sm.application._internal import History
 
     if filters.key is not None and filters.field is None:
         raise click.UsageError("--key: expected --field as well")
-    with rows_along(stretch, scratch, report) as rows:
+    with rows_along(log_range, scratch, report) as rows:
         reader = History(rows, **attrs.asdict(filters))
         for commit in rows.commits():
-            if commit.index > stretch.first.index and (facts := reader.describe(commit.effect)):
+            if commit.index > log_range.first.index and (facts := reader.describe(commit.effect)):
                 yield commit.index, commit.time_ms, facts
         reader.check_field()
 

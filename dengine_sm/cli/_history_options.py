@@ -21,7 +21,7 @@ from dengine_sm.cli._types import InputFile
 from dengine_sm.files import storage_errors
 
 if TYPE_CHECKING:
-    from dengine_sm._history.source import Stretch
+    from dengine_sm._history.source import LogRange
     from dengine_sm.client import Client
 
 
@@ -39,10 +39,10 @@ class Past:
     ask: Ask | None = None
 
     @contextmanager
-    def stretch(
+    def log_range(
         self, since: Moment | None, until: Moment | None, *, echoes: bool = True
-    ) -> Iterator[tuple[Stretch, Path]]:
-        """Yield `past.stretch_of`, and a temporary directory; say on stderr what `until` means."""
+    ) -> Iterator[tuple[LogRange, Path]]:
+        """Yield `past.range_of`, and a temporary directory; say on stderr what `until` means."""
         from dengine_sm._history import shared_log, wire
         from dengine_sm._history import source as past
 
@@ -54,17 +54,17 @@ class Past:
                 with storage_errors(scratch, "write"):
                     self.ask(lambda client: _receive(client, since, until, file.write))
                     file.seek(0)
-                    stretch = wire.stretch_in(file, scratch)
+                    log_range = wire.range_in(file, scratch)
             elif self.path.suffix.lower() == ".toml":
                 config = load_node_config(self.path, None, None)
                 source = stack.enter_context(shared_log.configured_source(config, scratch))
-                stretch = past.stretch_of(source, since, until)
+                log_range = past.range_of(source, since, until)
             else:
-                stretch = past.stretch_of(past.source_at(self.path, scratch), since, until)
+                log_range = past.range_of(past.source_at(self.path, scratch), since, until)
             if until is not None and echoes:
                 asked = f"{until} is " if until.index is None else "at "
-                click.echo(asked + stretch.last.shown(until.zone), err=True)
-            yield stretch, scratch
+                click.echo(asked + log_range.last.shown(until.zone), err=True)
+            yield log_range, scratch
 
 
 async def _receive(

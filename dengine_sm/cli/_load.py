@@ -43,7 +43,7 @@ from dengine_sm.errors import ClientError, ConfigError, DEngineError, StorageErr
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
 
 if TYPE_CHECKING:
-    from dengine_sm._history.source import Stretch
+    from dengine_sm._history.source import LogRange
     from dengine_sm.client import Client
 
 _BOOKMARK = b"dengine-sm/load/"
@@ -298,12 +298,12 @@ def dump(prefix: bytes, at: Moment | None, machine: str | None, past: Past) -> N
             file = Path(stack.enter_context(TemporaryDirectory()), "backup.tar")
             past.ask(lambda client: write_backup(client.backup(), file))
             past = attrs.evolve(past, path=file)
-        stretch, scratch = stack.enter_context(past.stretch(None, at))
-        if cls is not None or not _dump.is_key_value(stretch):
-            lines = _dump.lines_of(stretch, cls, scratch, os.fsdecode(prefix))
+        log_range, scratch = stack.enter_context(past.log_range(None, at))
+        if cls is not None or not _dump.is_key_value(log_range):
+            lines = _dump.lines_of(log_range, cls, scratch, os.fsdecode(prefix))
             _dump.print_lines(stack.enter_context(closing(lines)))
             return
-        for key, value, ttl_ms in keys_of(stretch, scratch):
+        for key, value, ttl_ms in keys_of(log_range, scratch):
             if key.startswith(prefix):
                 ttl = {} if ttl_ms is None else {"ttl_ms": ttl_ms}
                 print_json({"op": "put", **json_fields(key=key, value=value), **ttl})
@@ -320,9 +320,9 @@ async def _of_application(client: Client) -> Client | None:
     return client if (await client.status())["machine"] else None
 
 
-def keys_of(stretch: Stretch, scratch: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
-    """Return the keys at the end of a stretch, with their values and times to live."""
+def keys_of(log_range: LogRange, scratch: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
+    """Return the keys at the end of a log_range, with their values and times to live."""
     from dengine_sm._history.replay import keys_at
 
-    items = read_snapshot(keys_at(stretch, scratch).directory)
+    items = read_snapshot(keys_at(log_range, scratch).directory)
     return (item for item in items if not item[0].startswith(_BOOKMARK))

@@ -84,15 +84,15 @@ def plan(
 
 
 def _plan_of(file: Path, machine: Any, scratch: Path, options: dict[str, Any]) -> Plan:
-    from dengine_sm._history.source import InBackup, stretch_of
+    from dengine_sm._history.source import InBackup, range_of
     from dengine_sm.application._internal import Limits, plan_of
     from dengine_sm.cli._dump import rows_of
 
-    stretch = stretch_of(InBackup(file, scratch), None, None)
+    log_range = range_of(InBackup(file, scratch), None, None)
     settings = load_node_config(**options).state_machine.options if options["config_file"] else {}
     limits = Limits(settings.get("max_key_bytes"), settings.get("max_value_bytes"))
     with (
-        rows_of(stretch, scratch, machine) as rows,
+        rows_of(log_range, scratch, machine) as rows,
         _progress(counts_bytes=False) as shown,
     ):
         task = shown.add_task("checking", total=None)

@@ -10,7 +10,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._admin.point_in_time import restore_stretch
+from dengine_sm._admin.point_in_time import restore_range
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._history import replay
@@ -34,48 +34,54 @@ def rewind(
     if data_dir.resolve().is_relative_to(source.path.resolve()):
         raise ConfigError(f"--data-dir: expected a directory outside {source.path}")
     backend = stored_by(source.path) if source.path.is_dir() else ""
-    with source.stretch(None, until) as (stretch, scratch), _progress() as progress:
+    with source.log_range(None, until) as (log_range, scratch), _progress() as progress:
         task = progress.add_task("restoring", total=None)
         if timers:
-            stretch = _without_timers(source, stretch, timers)
+            log_range = _without_timers(source, log_range, timers)
         if bump_revision:
-            stretch = _bumped(stretch, bump_revision, scratch)
-        restore_stretch(stretch, data_dir, backend, lambda size: progress.advance(task, size))
-        last = stretch.last
+            log_range = _bumped(log_range, bump_revision, scratch)
+        restore_range(log_range, data_dir, backend, lambda size: progress.advance(task, size))
+        last = log_range.last
         when = shown(last.time_ms, until.zone if until else None) if last.time_ms else None
         facts = {"data_dir": str(data_dir), "last_applied": last.index, "time": when}
-        if not stretch.format.startswith("machine "):
-            return facts, [], stretch.format
+        if not log_range.format.startswith("machine "):
+            return facts, [], log_range.format
         try:
-            restored = past.stretch_of(past.InDirectory(data_dir), None, None)
+            restored = past.range_of(past.InDirectory(data_dir), None, None)
             with replay.rows_at(restored, scratch, lambda n: progress.advance(task, n)) as rows:
                 pending = admin.pending_in(rows)
         except ConfigError:
-            return facts, ["its timers are not known: an earlier release wrote it"], stretch.format
-    return facts | pending, _described(pending), stretch.format
+            return (
+                facts,
+                ["its timers are not known: an earlier release wrote it"],
+                log_range.format,
+            )
+    return facts | pending, _described(pending), log_range.format
 
 
-def _without_timers(source: Past, stretch: past.Stretch, ids: Sequence[str]) -> past.Stretch:
+def _without_timers(source: Past, log_range: past.LogRange, ids: Sequence[str]) -> past.LogRange:
     with (
-        source.stretch(None, Moment(stretch.last.index), echoes=False) as (same, scratch),
+        source.log_range(None, Moment(log_range.last.index), echoes=False) as (same, scratch),
         replay.rows_at(same, scratch) as rows,
     ):
         try:
             return attrs.evolve(
-                stretch, blocks=chain(stretch.blocks, [admin.cancelling(rows, ids)])
+                log_range, blocks=chain(log_range.blocks, [admin.cancelling(rows, ids)])
             )
         except ValueError as exc:
             raise ConfigError(f"--cancel-timer: {exc}") from None
 
 
-def _bumped(stretch: past.Stretch, amount: int, scratch: Path) -> past.Stretch:
+def _bumped(log_range: past.LogRange, amount: int, scratch: Path) -> past.LogRange:
     from dengine_sm._admin.backup import with_bumped_revision
 
-    if not stretch.format.startswith("kv/"):
-        raise ConfigError(f"--bump-revision: expected keys and values, observed {stretch.format!r}")
-    replayed = replay.keys_at(stretch, scratch)
+    if not log_range.format.startswith("kv/"):
+        raise ConfigError(
+            f"--bump-revision: expected keys and values, observed {log_range.format!r}"
+        )
+    replayed = replay.keys_at(log_range, scratch)
     snapshot = with_bumped_revision(replayed, amount, scratch / "bumped", is_entry=False)
-    return attrs.evolve(stretch, snapshot=snapshot, blocks=iter(()))
+    return attrs.evolve(log_range, snapshot=snapshot, blocks=iter(()))
 
 
 def _described(pending: dict[str, list[dict[str, Any]]]) -> list[str]:

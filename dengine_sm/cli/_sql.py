@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.points_in_time import shown
-from dengine_sm._history.source import Stretch
+from dengine_sm._history.source import LogRange
 from dengine_sm.application._internal import schema_reader, tabular
 from dengine_sm.cli._dump import is_key_value, machine_of, rows_of
 from dengine_sm.cli._load import keys_of
@@ -38,23 +38,23 @@ class Written:
 
 
 def write_database(
-    stretch: Stretch, scratch: Path, file: Path, shown_as: Path, *, reveals: bool
+    log_range: LogRange, scratch: Path, file: Path, shown_as: Path, *, reveals: bool
 ) -> Written:
-    """Write the state at the end of a stretch into a file in an empty directory."""
+    """Write the state at the end of a log range into a file in an empty directory."""
     written, version, machine = Written(), None, None
     with ExitStack() as stack:
-        if is_key_value(stretch):
+        if is_key_value(log_range):
             columns = [("key", str), ("value", str), ("ttl_ms", int)]
-            keys = keys_of(stretch, scratch)
+            keys = keys_of(log_range, scratch)
             items = ((_text(key), _text(value), ttl_ms) for key, value, ttl_ms in keys)
             tables = [tabular.Flat("keys", columns, items, None)]
         else:
-            rows = stack.enter_context(rows_of(stretch, scratch))
-            machine, version = machine_of(stretch), schema_reader.version_in(rows)
+            rows = stack.enter_context(rows_of(log_range, scratch))
+            machine, version = machine_of(log_range), schema_reader.version_in(rows)
             fields = schema_reader.fields_in(rows).values()
             tables = [tabular.flattened(one, written.notes, reveals=reveals) for one in fields]
-        time_ms = stretch.last.time_ms
-        facts = machine, version, stretch.last.index, shown(time_ms, UTC) if time_ms else None
+        time_ms = log_range.last.time_ms
+        facts = machine, version, log_range.last.index, shown(time_ms, UTC) if time_ms else None
         columns = [("machine", str), ("version", int), ("position", int), ("time", str)]
         try:
             with closing(sqlite3.connect(file, isolation_level=None)) as database:

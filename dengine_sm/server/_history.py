@@ -14,7 +14,7 @@ from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.threads import Worker, in_thread
 from dengine_sm._history.shared_log import configured_source
-from dengine_sm._history.source import InDirectory, stretch_of
+from dengine_sm._history.source import InDirectory, range_of
 from dengine_sm._history.wire import pieces_of
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.errors import ConfigError, DEngineError
@@ -85,4 +85,4 @@ def _pieces(node: Node, since: Moment | None, until: Moment | None) -> Generator
         TemporaryDirectory(prefix="dengine-sm-") as scratch,
         configured_source(node.config, Path(scratch)) as source,
     ):
-        yield from pieces_of(stretch_of(source, since, until))
+        yield from pieces_of(range_of(source, since, until))
