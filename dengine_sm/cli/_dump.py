@@ -16,7 +16,7 @@ from urllib.parse import quote
 from dengine_sm._history.replay import rows_at
 from dengine_sm._history.source import LogRange
 from dengine_sm.application import Application, Machine
-from dengine_sm.application._internal import browse, schema_reader
+from dengine_sm.application._internal import dump, schema_reader
 from dengine_sm.cli._output import _progress
 from dengine_sm.errors import ClientError, ConfigError, SnapshotError
 from dengine_sm.rpc import _unix
@@ -110,7 +110,7 @@ def lines_of(
             yield from schema_reader.dump(rows, machine_of(log_range), log_range.last.index, prefix)
         else:
             state = Application(machine, scratch / "state").state
-            yield from browse.dump(state.scope_on(Overlay(rows)), prefix)
+            yield from dump.dump(state.scope_on(Overlay(rows)), prefix)
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from contextlib import suppress
 from tempfile import TemporaryFile
 
 from dengine_sm.application import Application
-from dengine_sm.application._internal import browse
+from dengine_sm.application._internal import dump as dumping
 from dengine_sm.errors import NotRunningError
 from dengine_sm.files import storage_errors
 from dengine_sm.node import Node
@@ -37,7 +37,7 @@ async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
         with storage_errors(directory, "write a dump"), application.state.reading() as scope:
             if spool.tell():  # the node repeats a read after a rebuild
                 raise NotRunningError("the state was rebuilt during the dump; try again")
-            for line in browse.dump(scope, prefix):
+            for line in dumping.dump(scope, prefix):
                 if has_ended.is_set() or not application.state.is_open:
                     raise NotRunningError("the node stopped during the dump")
                 spool.write(line)

@@ -26,7 +26,7 @@ from dengine_sm.application import (
     Operation,
     Rejected,
 )
-from dengine_sm.application._internal import Parsed, browse
+from dengine_sm.application._internal import Parsed, browse, pending_tasks
 from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.etcd._space import Space, is_disk_full
@@ -251,7 +251,7 @@ def _view(kind: str, name: str, after: str) -> Callable[[Application], bytes]:
         with application.state.reading() as scope:
             try:
                 if kind == "tasks":
-                    return response_of(browse.tasks(scope, after))
+                    return response_of(pending_tasks.tasks(scope, after))
                 if name:
                     return response_of(browse.page(scope, name, after))
             except Rejected as exc:

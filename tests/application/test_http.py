@@ -23,6 +23,7 @@ from support.shell import Shell
 from dengine_sm import NodeBuilder
 from dengine_sm._base.codec import encode
 from dengine_sm.application._inspect import browse
+from dengine_sm.application._inspect import dump as dumping
 from dengine_sm.application._model.tasks import TASK_REPORT
 from dengine_sm.cli import main
 from dengine_sm.config import ServerSection
@@ -650,7 +651,7 @@ async def test_a_dump_is_of_one_point_in_time(shop: Served) -> None:
     await shop.ask("commands/fill", {"count": 2})
 
     with application_of(shop.node).state.reading() as scope:
-        lines = browse.dump(scope)
+        lines = dumping.dump(scope)
         next(lines)
         await shop.ask("commands/fill", {"count": 5})
 
@@ -659,13 +660,13 @@ async def test_a_dump_is_of_one_point_in_time(shop: Served) -> None:
 
 async def test_a_dump_that_fails_says_so(shop: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.ask("commands/fill", {"count": 9000})
-    dump = browse.dump
+    dump = dumping.dump
 
     def fail(*arguments: Any) -> Any:
         yield from dump(*arguments)
         raise OSError("broken")
 
-    monkeypatch.setattr(browse, "dump", fail)
+    monkeypatch.setattr(dumping, "dump", fail)
 
     failed = await shop.cli("dump")
 

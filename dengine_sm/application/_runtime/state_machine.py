@@ -13,7 +13,7 @@ from dengine_sm._base.deprecation import adapter
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import length_in
 from dengine_sm.application._containers.layout import CLOCK, NEXT_DUE, OLD_CALLS, SCHEMA, USERS
-from dengine_sm.application._inspect.browse import RecentCalls
+from dengine_sm.application._inspect.recent_calls import RecentCalls
 from dengine_sm.application._model import (
     decimals,
     migration,

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._inspect import browse
+from dengine_sm.application._inspect import browse, pending_tasks
 from dengine_sm.application._inspect.browse import Json
 from dengine_sm.application._model import periodic
 from dengine_sm.application._model.scope import Scope
@@ -45,7 +45,9 @@ def page(scope: Scope, kind: str, after: str) -> tuple[list[Json], str | None]:
         return shown, None if resume is None else str(resume)
     tasks = Tasks(scope.rows)
     (rows, cursor), signatures = tasks.page(_PAGE_ITEMS, after), tasks.signatures()
-    return [browse._task(row, signatures) | _next_attempt(scope, key) for key, row in rows], cursor
+    return [
+        pending_tasks._task(row, signatures) | _next_attempt(scope, key) for key, row in rows
+    ], cursor
 
 
 def _next_attempt(scope: Scope, key: Any) -> Json:

@@ -1,0 +1,37 @@
+"""Describes the pending tasks of an application as JSON."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dengine_sm.application._inspect.browse import (
+    PAGE_ITEMS,
+    Json,
+    _cut,
+    _shown,
+)
+from dengine_sm.application._model.scope import Scope
+from dengine_sm.application._model.tasks import Tasks, stored_call
+
+
+def tasks(scope: Scope, after: str) -> Json:
+    """Return the number of tasks and a page of them, the failing ones first.
+
+    Raises:
+        Rejected: `after` is no cursor.
+    """
+    stored = Tasks(scope.rows)
+    rows, cursor = stored.page(PAGE_ITEMS, after)
+    signatures = stored.signatures()
+    counts = {"pending": len(stored.new) + len(stored.failing), "failing": len(stored.failing)}
+    return counts | {"items": [_task(row, signatures) for _, row in rows], "cursor": cursor}
+
+
+def _task(stored: list[Any], signatures: list[list[Any]]) -> Json:
+    id, _, name, values, failures, error = stored
+    try:
+        arguments = {k: _shown(v) for k, v in stored_call(stored, signatures)[1].items()}
+    except Exception:  # the function has changed or is gone, which its error will say
+        arguments = dict.fromkeys(values, "(unknown type)")
+    failed = {"failures": failures, "error": _cut(error)}
+    return {"id": id, "name": name, "arguments": arguments, **failed}
