@@ -9,27 +9,27 @@ from io import FileIO
 from pathlib import Path
 from weakref import finalize
 
-from dengine_sm._base.codec import decode_prefix
 from dengine_sm._base.platform import boot_time_ns
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DataLossError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded.segments import (
-    _FRAME,
-    _SYNCED,
-    _frames,
+    FRAME,
+    SYNCED,
+    Frame,
+    Segment,
     _lost,
-    _read_header,
-    _Segment,
-    _unpack_synced,
+    decode_frames,
+    frames_in,
+    read_header,
     segment_paths,
+    unpack_synced,
 )
-from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
+from dengine_sm.log.contract import PurgedError
 
 _LOOK_S = 0.002
 """Least time between two looks at the path; no node starts on another log so fast."""
-_BLOCK_BYTES = 1 << 20
 
 
 class SyncedEnd:
@@ -52,7 +52,7 @@ class SyncedEnd:
             except (FileNotFoundError, NotADirectoryError):
                 return b""
             self._next_look_s = now_s + _LOOK_S
-        return os.pread(self._fd, _SYNCED.size, 0)
+        return os.pread(self._fd, SYNCED.size, 0)
 
 
 class Tail:
@@ -66,11 +66,11 @@ class Tail:
     def __init__(self, directory: Path, last: LogId = LogId.ZERO) -> None:
         self._directory, self._synced, self._first = directory, SyncedEnd(directory), last
         self.index = last.index
-        """Of the last entry that was read or skipped."""
+        """The index of the last entry that was read or skipped."""
         self._seen: bytes | None = None
         self._frame: tuple[int, bytes] = 0, b""
-        """Offset and head of the last frame read. A restored copy lacks it."""
-        self._segment: _Segment | None = None
+        """Offset and head of the last frame read. It is missing from a restored copy."""
+        self._segment: Segment | None = None
 
     def has_news(self) -> bool:
         """Tell whether `read` has anything to do."""
@@ -113,7 +113,7 @@ class Tail:
         torn = None
         while synced := self._synced.read():
             try:
-                return synced, *_unpack_synced(synced, self._directory)
+                return synced, *unpack_synced(synced, self._directory)
             except DataLossError:
                 if torn == (torn := synced):  # otherwise it was being written
                     raise _lost(Path(self._synced.path), "damaged") from None
@@ -129,13 +129,13 @@ class Tail:
             raise PurgedError(f"the log no longer has the entry after {self._first}")
         return paths[-1]
 
-    def _open(self, path: Path) -> _Segment:
-        segment, self._frame = _read_header(path), (0, b"")
+    def _open(self, path: Path) -> Segment:
+        segment, self._frame = read_header(path), (0, b"")
         if segment.before.index == self._first.index and segment.before != self._first:
             raise PurgedError(f"the log does not follow {self._first}")
         return segment
 
-    def _read_to(self, segment: _Segment, end: int | None, after: int) -> Iterator[EntryBlock]:
+    def _read_to(self, segment: Segment, end: int | None, after: int) -> Iterator[EntryBlock]:
         """Yield the entries of a file that were not read yet, up to an offset."""
         try:
             with FileIO(segment.path) as file:
@@ -143,43 +143,18 @@ class Tail:
                 end = os.fstat(fd).st_size if end is None else end
                 if end < base or os.pread(fd, len(head), at) != head:
                     raise PurgedError("the log was replaced")
-                yield from self._blocks(fd, segment, os.pread(fd, end - base, base), after)
+                frames = self._passing(segment, os.pread(fd, end - base, base))
+                first_index = max(after, self.index) + 1
+                yield from decode_frames(fd, segment, frames, segment.next_index, first_index)
         except OSError:
             with storage_errors(segment.path, "read"):
                 raise
 
-    def _blocks(self, fd: int, segment: _Segment, data: bytes, after: int) -> Iterator[EntryBlock]:
-        base = begun = segment.end
-        after, block = max(after, self.index), None
-        for offset, count, payload in _frames(data, segment, base, base):
-            index, skipped = segment.next_index, max(0, after + 1 - segment.next_index)
-            segment.next_index, segment.end = index + count, offset + _FRAME.size + len(payload)
-            self._frame = offset, data[offset - base : offset - base + _FRAME.size]
-            if skipped >= count:
-                continue
-            time_ms, elapsed_ms, parts = decode_prefix(payload)
-            commands = [
-                one if type(one) is bytes else _joined(fd, segment, one) for one in parts[skipped:]
-            ]
-            times = [(time_ms, elapsed_ms)] * len(commands)
-            new = EntryBlock(index + skipped, segment.term, times, commands)
-            if block and len(block) + count <= MAX_BATCH_COMMANDS and offset - begun < _BLOCK_BYTES:
-                block.extend(new)
-                continue
-            if block:
-                yield block
-            block, begun = new, offset
-        if block:
-            yield block
-
-
-def _joined(fd: int, segment: _Segment, offsets: list[int]) -> bytes:
-    """Return a large command, whose pieces may have been passed in an earlier read."""
-    pieces = []
-    for offset in offsets:
-        size = int.from_bytes(os.pread(fd, 4, offset), "big")
-        data = os.pread(fd, _FRAME.size + min(size, _BLOCK_BYTES), offset)
-        if (frame := next(_frames(data, segment, offset, offset), None)) is None:
-            raise _lost(segment.path, f"damaged at offset {offset}")
-        pieces.append(frame[2])
-    return b"".join(pieces)
+    def _passing(self, segment: Segment, data: bytes) -> Iterator[Frame]:
+        """Yield the frames in data that follows `segment.end`, and move that end past each."""
+        base = segment.end
+        for offset, count, payload in frames_in(data, segment, base, base):
+            segment.next_index += count
+            segment.end = offset + FRAME.size + len(payload)
+            self._frame = offset, data[offset - base : offset - base + FRAME.size]
+            yield offset, count, payload

@@ -19,14 +19,14 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded.segments import (
-    _FRAME,
-    _HEADER,
-    _frames,
+    FRAME,
+    HEADER,
+    Segment,
     _lost,
-    _read_header,
-    _read_synced,
-    _Segment,
+    frames_in,
+    read_header,
     read_segment,
+    read_synced,
     segment_paths,
 )
 
@@ -38,7 +38,7 @@ _CHECKED_BYTES = 256 << 20
 logger = logging.getLogger("dengine_sm.log")
 
 
-def recover(directory: Path) -> list[_Segment]:
+def recover(directory: Path) -> list[Segment]:
     """Check a log, and cut off what a crash left of an unfinished append.
 
     Raises:
@@ -54,7 +54,7 @@ def recover(directory: Path) -> list[_Segment]:
     return segments
 
 
-def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[_Segment], int]:
+def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segment], int]:
     """Check every byte of a log, or its last files with at least so many; change nothing.
 
     Returns:
@@ -66,7 +66,7 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[_Seg
     paths = segment_paths(directory)
     if not paths:
         raise _lost(directory, "the commit log is missing")
-    segments = [_read_header(path) for path in paths]
+    segments = [read_header(path) for path in paths]
     checked = len(segments)
     while checked and least_bytes > 0:
         checked -= 1
@@ -79,7 +79,7 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[_Seg
         else:
             _check_end(segment, following.before)
     newest = segments[-1]
-    synced_segment, synced_end = _read_synced(directory / "SYNCED")
+    synced_segment, synced_end = read_synced(directory / "SYNCED")
     if (synced_segment, synced_end) > (newest.first_index, newest.end):
         raise _lost(
             newest.path,
@@ -89,9 +89,9 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[_Seg
     return segments, _unfinished_bytes(newest)
 
 
-def _read_frames(segment: _Segment) -> None:
-    for offset, count, payload in _frames(segment.path.read_bytes(), segment, _HEADER.size):
-        segment.note_frame(offset, offset + _FRAME.size + len(payload), count)
+def _read_frames(segment: Segment) -> None:
+    for offset, count, payload in frames_in(segment.path.read_bytes(), segment, HEADER.size):
+        segment.note_frame(offset, offset + FRAME.size + len(payload), count)
         if count:
             last = payload
     if segment.next_index > segment.first_index:
@@ -99,7 +99,7 @@ def _read_frames(segment: _Segment) -> None:
         segment.times = (time_ms, elapsed_ms)
 
 
-def _check_end(segment: _Segment, last: LogId) -> None:
+def _check_end(segment: Segment, last: LogId) -> None:
     if segment.last_id != last:
         raise _lost(
             segment.path,
@@ -108,20 +108,20 @@ def _check_end(segment: _Segment, last: LogId) -> None:
         )
 
 
-def _check_skipped(segment: _Segment) -> None:
+def check_skipped(segment: Segment) -> None:
     """Check a file that the start has not read; raise `DataLossError` for damage."""
-    found = _read_header(segment.path)
+    found = read_header(segment.path)
     with storage_errors(segment.path, "read"):
         _read_frames(found)
     _check_end(found, segment.last_id)
 
 
-def _unfinished_bytes(segment: _Segment) -> int:
+def _unfinished_bytes(segment: Segment) -> int:
     data = segment.path.read_bytes()
     rest = len(data[segment.end :].rstrip(b"\0"))
     # SYNCED may be old after a power failure: a later sound frame shows that this one was synced.
     for place in _MAYBE_FRAME.finditer(data, segment.end + 1, segment.end + rest):
-        if next(_frames(data, segment, place.start()), None):
+        if next(frames_in(data, segment, place.start()), None):
             raise _lost(segment.path, f"damaged at offset {segment.end}, with entries after it")
     return rest
 
@@ -137,7 +137,7 @@ def read_sound(directory: Path, needed: int = 1) -> Iterator[EntryBlock]:
     paths = segment_paths(directory)
     for path in paths[max(0, bisect_right(paths, directory / f"{needed:020}.log") - 1) :]:
         try:
-            segment = _read_header(path)
+            segment = read_header(path)
             if expected not in (None, segment.before):
                 return
             expected = segment.before

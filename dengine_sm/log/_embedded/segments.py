@@ -45,27 +45,30 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
 
 SEGMENT_BYTES = 32 << 20
 _VERSION = 3
-_HEADER = struct.Struct(">4sIIQQQQQI")
-_FRAME = struct.Struct(">III")
-_SYNCED = struct.Struct(">QQI")
+HEADER = struct.Struct(">4sIIQQQQQI")
+FRAME = struct.Struct(">III")
+SYNCED = struct.Struct(">QQI")
 _PLACE_EVERY_BYTES = 1 << 16
 _BLOCK_BYTES = 1 << 20
 
+Frame = tuple[int, int, memoryview]
+"""The offset, the number of entries and the payload."""
+
 
 @attrs.define(eq=False)
-class _Segment:
-    """A file of the log, and what is known of its content."""
+class Segment:
+    """A file of the log, and its extent as far as it has been read."""
 
     path: Path
     salt: int
     term: int
-    """Of all its entries."""
+    """All entries of a file have the same term."""
     first_index: int
     before: LogId
     """Id of the entry before the first."""
     times: tuple[int, int]
     """Times of its last entry, at first those of the entry before it."""
-    end: int = _HEADER.size
+    end: int = HEADER.size
     """Offset after the last frame."""
     next_index: int = 0
     places: list[tuple[int, int]] = attrs.field(factory=list)
@@ -82,7 +85,7 @@ class _Segment:
     def place_before(self, index: int) -> tuple[int, int]:
         """Return first index and offset of a frame at or before the one that holds an index."""
         at = bisect_right(self.places, (index, self.end)) - 1
-        return self.places[at] if at >= 0 else (self.first_index, _HEADER.size)
+        return self.places[at] if at >= 0 else (self.first_index, HEADER.size)
 
     @property
     def last_id(self) -> LogId:
@@ -111,8 +114,8 @@ def create_log(
             for path in segment_paths(filled):
                 path.unlink()
             raise
-        _create_file(filled / "SYNCED", _pack_synced(last.index + 1, _HEADER.size))
-        _create_segment(filled, last.term + 1, last, times)
+        _create_file(filled / "SYNCED", pack_synced(last.index + 1, HEADER.size))
+        create_segment(filled, last.term + 1, last, times)
         if not is_there:
             os.replace(aside, directory)
             sync_path(directory.parent)
@@ -124,16 +127,15 @@ def _write_segments(
     """Write entries into new files; return the id and the times of the last one."""
     block, most_bytes = next(blocks, None), SEGMENT_BYTES
     while block:
-        segment = _create_segment(directory, block.term, last, times)
+        segment = create_segment(directory, block.term, last, times)
         with open(segment.path, "ab") as file:
             while block and block.term == segment.term and file.tell() < most_bytes:
                 for times, run in groupby(
                     zip(block.times, block.payloads, strict=True), itemgetter(0)
                 ):
                     commands = [command for _, command in run]
-                    payload, count = encode((*times, commands)), len(commands)
-                    crc = _checksum(payload, segment.salt, file.tell(), count)
-                    file.write(_FRAME.pack(len(payload), count, crc) + payload)
+                    payload = encode((*times, commands))
+                    file.write(pack_frame(segment, file.tell(), len(commands), payload))
                 last, block = block.last_id, next(blocks, None)
             file.flush()
             sync(file.fileno())
@@ -147,7 +149,7 @@ def segment_paths(directory: Path) -> list[Path]:
 
 def first_id(directory: Path) -> LogId:
     """Return the id of the entry before a log's first."""
-    return _read_header(segment_paths(directory)[0]).before
+    return read_header(segment_paths(directory)[0]).before
 
 
 def time_at(directory: Path, index: int) -> int:
@@ -156,7 +158,7 @@ def time_at(directory: Path, index: int) -> int:
     at = bisect_right(paths, directory / f"{index + 1:020}.log")
     if not at:
         raise PurgedError(f"the log begins after index {index}")
-    segment = _read_header(paths[at - 1])
+    segment = read_header(paths[at - 1])
     if segment.before.index == index and segment.times[0]:
         return segment.times[0]
     blocks = read_segment(segment, max(index, segment.first_index))
@@ -166,17 +168,17 @@ def time_at(directory: Path, index: int) -> int:
 def is_unfinished(path: Path) -> bool:
     """Tell whether a file is what a crash left of a new log that had no segment yet."""
     if path.name == "SYNCED":
-        return path.read_bytes() == _pack_synced(1, _HEADER.size)
+        return path.read_bytes() == pack_synced(1, HEADER.size)
     return path.name in ("SYNCED.tmp", f"{1:020}.tmp")
 
 
-def _create_segment(directory: Path, term: int, before: LogId, times: tuple[int, int]) -> _Segment:
+def create_segment(directory: Path, term: int, before: LogId, times: tuple[int, int]) -> Segment:
     first_index = before.index + 1
     path = directory / f"{first_index:020}.log"
     salt = secrets.randbits(32)
-    header = _HEADER.pack(b"DSLG", _VERSION, salt, term, first_index, before.term, *times, 0)[:-4]
+    header = HEADER.pack(b"DSLG", _VERSION, salt, term, first_index, before.term, *times, 0)[:-4]
     _create_file(path, header + crc32(header).to_bytes(4, "big"))
-    return _Segment(path, salt, term, first_index, before, times, next_index=first_index)
+    return Segment(path, salt, term, first_index, before, times, next_index=first_index)
 
 
 def _create_file(path: Path, content: bytes) -> None:
@@ -191,60 +193,82 @@ def _create_file(path: Path, content: bytes) -> None:
     sync_path(path.parent)
 
 
-def read_segment(segment: _Segment, first_index: int) -> Iterator[EntryBlock]:
-    """Yield the entries of a file from an index on, in blocks of convenient size."""
-    with storage_errors(segment.path, "read"):
-        data = segment.path.read_bytes()
-    yield from _blocks(data, segment, first_index)
-
-
-def _blocks(data: bytes, segment: _Segment, first_index: int) -> Iterator[EntryBlock]:
+def read_segment(segment: Segment, first_index: int) -> Iterator[EntryBlock]:
+    """Yield the entries of a file from an index on, up to the first damaged frame."""
     index, offset = segment.place_before(first_index)
-    times: list[tuple[int, int]] = []
-    commands: list[bytes] = []
-    for at, count, payload in _frames(data, segment, offset):
+    with storage_errors(segment.path, "read"), open(segment.path, "rb") as file:
+        file.seek(offset)
+        frames = frames_in(file.read(), segment, offset, offset)
+        yield from decode_frames(file.fileno(), segment, frames, index, first_index)
+
+
+def decode_frames(
+    fd: int, segment: Segment, frames: Iterable[Frame], index: int, first_index: int
+) -> Iterator[EntryBlock]:
+    """Yield the entries of consecutive frames, in blocks of a convenient size.
+
+    Args:
+        fd: the open file. The pieces of a large command may precede the frames.
+        segment: describes that file.
+        frames: have valid checksums.
+        index: the index of the first entry in the frames.
+        first_index: earlier entries are skipped.
+    """
+    block, begun = None, 0
+    for offset, count, payload in frames:
         skipped = max(0, first_index - index)
         index += count
         if skipped >= count:
             continue
-        time_ms, elapsed_ms, frame = decode_prefix(payload)
-        if commands and (len(commands) + count > MAX_BATCH_COMMANDS or at - offset > _BLOCK_BYTES):
-            yield EntryBlock(first_index, segment.term, times, commands)
-            first_index += len(commands)
-            times, commands, offset = [], [], at
-        commands += [
-            one if type(one) is bytes else _join(data, segment, one) for one in frame[skipped:]
+        time_ms, elapsed_ms, parts = decode_prefix(payload)
+        commands = [
+            one if type(one) is bytes else _join(fd, segment, one) for one in parts[skipped:]
         ]
-        times += [(time_ms, elapsed_ms)] * (count - skipped)
-    if commands:
-        yield EntryBlock(first_index, segment.term, times, commands)
+        times = [(time_ms, elapsed_ms)] * len(commands)
+        new = EntryBlock(index - len(commands), segment.term, times, commands)
+        if block and len(block) + count <= MAX_BATCH_COMMANDS and offset - begun < _BLOCK_BYTES:
+            block.extend(new)
+            continue
+        if block:
+            yield block
+        block, begun = new, offset
+    if block:
+        yield block
 
 
-def _join(data: bytes, segment: _Segment, offsets: list[int]) -> bytes:
+def _join(fd: int, segment: Segment, offsets: list[int]) -> bytes:
     """Return a large command, whose pieces are at these offsets."""
-    pieces = [next(_frames(data, segment, offset), None) for offset in offsets]
-    if None in pieces:
-        raise CorruptionError(f"{segment.path}: a large command is damaged", path=segment.path)
-    return b"".join(piece[2] for piece in pieces if piece)
+    pieces = []
+    for offset in offsets:
+        size = int.from_bytes(os.pread(fd, 4, offset), "big")
+        data = os.pread(fd, FRAME.size + min(size, _BLOCK_BYTES), offset)
+        if (frame := next(frames_in(data, segment, offset, offset), None)) is None:
+            raise CorruptionError(f"{segment.path}: a large command is damaged", path=segment.path)
+        pieces.append(frame[2])
+    return b"".join(pieces)
 
 
-def _frames(
-    data: bytes, segment: _Segment, offset: int, base: int = 0
-) -> Iterator[tuple[int, int, memoryview]]:
-    """Yield offset, entries and payload of each frame, up to the first that is not valid.
+def pack_frame(segment: Segment, offset: int, count: int, payload: bytes | memoryview) -> bytes:
+    """Return the frame to write at an offset of a file."""
+    crc = _checksum(payload, segment.salt, offset, count)
+    return FRAME.pack(len(payload), count, crc) + payload
+
+
+def frames_in(data: bytes, segment: Segment, offset: int, base: int = 0) -> Iterator[Frame]:
+    """Yield each frame from an offset on, up to the first that is not valid.
 
     `base` is the offset in the file at which the data begins.
     """
     view = memoryview(data)
-    while (start := offset - base + _FRAME.size) < len(data):
-        size, count, crc = _FRAME.unpack_from(data, offset - base)
+    while (start := offset - base + FRAME.size) < len(data):
+        size, count, crc = FRAME.unpack_from(data, offset - base)
         payload = view[start : start + size]
         if not size or len(payload) < size:
             return
         if crc != _checksum(payload, segment.salt, offset, count):
             return
         yield offset, count, payload
-        offset += _FRAME.size + size
+        offset += FRAME.size + size
 
 
 def _checksum(payload: bytes | memoryview, salt: int, offset: int, count: int) -> int:
@@ -255,7 +279,7 @@ def _checksum(payload: bytes | memoryview, salt: int, offset: int, count: int) -
 def check_version(path: Path) -> None:
     """Refuse a file of another version, whose header may have another size."""
     with open(path, "rb") as file:
-        header = file.read(_HEADER.size)
+        header = file.read(HEADER.size)
     version, crc = int.from_bytes(header[4:8], "big"), int.from_bytes(header[-4:], "big")
     if header[:4] != b"DSLG" or version == _VERSION:
         return
@@ -268,34 +292,34 @@ def check_version(path: Path) -> None:
         )
 
 
-def _read_header(path: Path) -> _Segment:
+def read_header(path: Path) -> Segment:
     with storage_errors(path, "read"), open(path, "rb") as file:
-        header = file.read(_HEADER.size)
-    if len(header) < _HEADER.size or crc32(header[:-4]) != int.from_bytes(header[-4:], "big"):
+        header = file.read(HEADER.size)
+    if len(header) < HEADER.size or crc32(header[:-4]) != int.from_bytes(header[-4:], "big"):
         raise _lost(path, "the header is damaged")
-    magic, version, salt, term, first, before, *times, _ = _HEADER.unpack(header)
+    magic, version, salt, term, first, before, *times, _ = HEADER.unpack(header)
     if magic != b"DSLG" or version != _VERSION or path.stem != f"{first:020}":
         raise _lost(path, f"expected a log file of version {_VERSION} from index {path.stem}")
     last = LogId(before, first - 1)
-    return _Segment(path, salt, term, first, last, (times[0], times[1]), next_index=first)
+    return Segment(path, salt, term, first, last, (times[0], times[1]), next_index=first)
 
 
-def _pack_synced(first_index: int, end: int) -> bytes:
-    return _SYNCED.pack(first_index, end, crc32(b"%d %d" % (first_index, end)))
+def pack_synced(first_index: int, end: int) -> bytes:
+    return SYNCED.pack(first_index, end, crc32(b"%d %d" % (first_index, end)))
 
 
-def _read_synced(path: Path) -> tuple[int, int]:
+def read_synced(path: Path) -> tuple[int, int]:
     try:
         data = path.read_bytes()
     except FileNotFoundError:
         raise _lost(path, "the file is missing") from None
-    return _unpack_synced(data, path)
+    return unpack_synced(data, path)
 
 
-def _unpack_synced(data: bytes, path: Path) -> tuple[int, int]:
-    if len(data) == _SYNCED.size:
-        first_index, end, _ = _SYNCED.unpack(data)
-        if data == _pack_synced(first_index, end):
+def unpack_synced(data: bytes, path: Path) -> tuple[int, int]:
+    if len(data) == SYNCED.size:
+        first_index, end, _ = SYNCED.unpack(data)
+        if data == pack_synced(first_index, end):
             return first_index, end
     raise _lost(path, "damaged")
 

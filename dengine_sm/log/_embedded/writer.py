@@ -31,19 +31,18 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import require_room, storage_errors, sync_path, write_at
-from dengine_sm.log._embedded.recovery import _check_skipped, recover
+from dengine_sm.log._embedded.recovery import check_skipped, recover
 from dengine_sm.log._embedded.segments import (
-    _FRAME,
-    _HEADER,
-    _SYNCED,
+    HEADER,
     SEGMENT_BYTES,
-    _checksum,
-    _create_segment,
-    _pack_synced,
-    _read_synced,
-    _Segment,
+    SYNCED,
+    Segment,
     create_log,
+    create_segment,
+    pack_frame,
+    pack_synced,
     read_segment,
+    read_synced,
 )
 from dengine_sm.log.contract import Batch, Coming, Committed, PurgedError
 
@@ -78,7 +77,7 @@ class FileLog:
     def __init__(self, directory: Path, options: FileLogOptions | None = None) -> None:
         self.directory = self.segment_directory = directory
         self._options = options or FileLogOptions()
-        self._segments: list[_Segment] = []
+        self._segments: list[Segment] = []
         self._fd = self._synced_fd = -1
         self._reserved = 0
         self._next_look_s = 0.0
@@ -118,7 +117,7 @@ class FileLog:
         """Check the files that the start has skipped; a replay checks those that it reads."""
         for segment in [one for one in self._segments if not one.is_checked]:
             try:
-                await in_thread(_check_skipped, segment)
+                await in_thread(check_skipped, segment)
             except StorageError as exc:
                 if segment.path.exists():  # else it was purged
                     logger.error(
@@ -141,13 +140,13 @@ class FileLog:
             self._reserved = os.fstat(self._fd).st_size
             self._place = str(newest.path), os.fstat(self._fd)
             self._secure(newest)
-            self._synced = _pack_synced(newest.first_index, newest.end)
+            self._synced = pack_synced(newest.first_index, newest.end)
             os.pwrite(self._synced_fd, self._synced, 0)
 
-    def _secure(self, newest: _Segment) -> None:
+    def _secure(self, newest: Segment) -> None:
         """Sync what a killed process may have left unsynced: its last append, and new files."""
-        synced_segment, synced_end = _read_synced(self.directory / "SYNCED")
-        start = synced_end if synced_segment == newest.first_index else _HEADER.size
+        synced_segment, synced_end = read_synced(self.directory / "SYNCED")
+        start = synced_end if synced_segment == newest.first_index else HEADER.size
         # Written again: after a sync that failed, another one does nothing and reports no error.
         write_at(self._fd, os.pread(self._fd, newest.end - start, start), start)
         sync_data(self._fd)
@@ -272,7 +271,7 @@ class FileLog:
         if self._broken is not None:
             raise StorageError(f"the log refuses writes until a restart: {self._broken}")
         with suppress(OSError):  # then the write fails, and says why
-            if os.pread(self._synced_fd, _SYNCED.size, 0) != self._synced:  # `cp` keeps the inodes
+            if os.pread(self._synced_fd, SYNCED.size, 0) != self._synced:  # `cp` keeps the inodes
                 self._broken = _replaced(self.directory)
                 raise self._broken
         segment = self._segments[-1]
@@ -283,15 +282,15 @@ class FileLog:
         count = len(batch.commands) if batch else 0
         self._has_pieces |= not count
         offset = segment.end
-        crc = _checksum(payload, segment.salt, offset, count)
-        end = offset + _FRAME.size + len(payload)
+        frame = pack_frame(segment, offset, count, payload)
+        end = offset + len(frame)
         try:
             if (now_s := time.perf_counter()) >= self._next_look_s:
                 require_room(segment.path)  # also notices that it was deleted
                 self._next_look_s = now_s + _LOOK_S
             if end > self._reserved and not self._has_pieces:
                 self._reserve(end)
-            write_at(self._fd, _FRAME.pack(len(payload), count, crc) + payload, offset)
+            write_at(self._fd, frame, offset)
         except OSError:
             with storage_errors(segment.path, "append"):
                 raise
@@ -303,9 +302,9 @@ class FileLog:
             tell(self._commit)
         return offset
 
-    def _sync_frame(self, segment: _Segment, offset: int, end: int, count: int) -> None:
+    def _sync_frame(self, segment: Segment, offset: int, end: int, count: int) -> None:
         """Sync the frame just written and note its end; a failure ends all writing."""
-        synced = _pack_synced(segment.first_index, end)
+        synced = pack_synced(segment.first_index, end)
         try:
             began_s = time.perf_counter()
             sync_data(self._fd)
@@ -356,10 +355,10 @@ class FileLog:
             self.require_in_place()
             self._begin_segment(old)
 
-    def _begin_segment(self, old: _Segment) -> _Segment:
+    def _begin_segment(self, old: Segment) -> Segment:
         self._is_beginning = True
         with storage_errors(self.directory, "begin a file of the log"):
-            segment = _create_segment(self.directory, old.term, old.last_id, old.times)
+            segment = create_segment(self.directory, old.term, old.last_id, old.times)
             fd, self._fd = self._fd, os.open(segment.path, os.O_RDWR)
             os.close(fd)
             self._reserved, self._place = segment.end, (str(segment.path), os.fstat(self._fd))
@@ -403,7 +402,7 @@ class FileLog:
                 break
         if not blocks or blocks[0].first_index != first_index:
             if not segment.is_checked:
-                _check_skipped(segment)
+                check_skipped(segment)
             raise CorruptionError(
                 f"{segment.path}: the entry with index {first_index} is damaged", path=segment.path
             )
