@@ -6,8 +6,9 @@ import logging
 import shutil
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from io import FileIO
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -67,6 +68,18 @@ class _Backup:
     def read(self, size: int) -> bytes:
         head, self._head = self._head[:size], self._head[size:]
         return head + self._stream.read(size - len(head))
+
+
+@contextmanager
+def open_backup(
+    file: Path, opener: Callable[[Path], AbstractContextManager[ByteStream]] = FileIO
+) -> Iterator[ByteStream]:
+    """Open a backup; errors in the block name the file."""
+    with storage_errors(file, "read"), opener(file) as stream:
+        try:
+            yield stream
+        except SnapshotError as exc:
+            raise SnapshotError(f"{file}: {exc}", path=file) from exc
 
 
 def check_backup(backup: ByteStream) -> SnapshotMetadata:
@@ -157,7 +170,7 @@ def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
 def with_bumped_revision(
     snapshot: PublishedSnapshot, amount: int, directory: Path, *, is_entry: bool = True
 ) -> PublishedSnapshot:
-    """Publish a copy with a higher revision; see `converting.bump`."""
+    """Publish a copy with a higher revision; see `etcd_import.bump`."""
     store = SnapshotStore(directory)
     store.open()
     written, format = store.new_directory("converted"), snapshot.metadata.format

@@ -1,4 +1,4 @@
-"""Makes a data directory of a log range of history. No state machine runs, so it fits every one."""
+"""Makes a data directory of a log range of history. It works for every state machine."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def restore_range(
     """Copy the snapshot, and write a log of the entries; a node that starts replays them.
 
     Args:
-        log_range: its blocks are read.
+        log_range: ends at the state to restore.
         data_dir: new or empty.
-        backend: that has stored the state, if that is known.
-        report: is told of the bytes that were written.
+        backend: the one that stored the state; empty if that is not known.
+        report: is called with the size of each part that was written.
     """
 
     def blocks() -> Iterator[EntryBlock]:
-        for block in log_range.blocks:
+        for block in log_range.blocks():
             yield block
             report(sum(map(len, block.payloads)))
 

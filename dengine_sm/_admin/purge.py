@@ -9,11 +9,14 @@ import asyncio
 import re
 from pathlib import Path
 
+from dengine_sm._base.signatures import offered
 from dengine_sm.application import Application
 from dengine_sm.application._internal import purge as row_purge
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, Put, encode_command
+from dengine_sm.log._optional import SupportsLogStore
+from dengine_sm.log.store import SupportsGroupTrim
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.node._lifecycle import format_of
@@ -27,14 +30,16 @@ _OWN_FILES = re.compile(
 
 
 async def purge(node: Node) -> int:
-    """Return the position after which the history begins now.
+    """Erase the history, and return the position after which it now begins.
 
     Raises:
-        DEngineError: it is not complete.
+        DEngineError: the purge is not complete.
     """
     await _erase_in_state(node)
     erased = (await node.propose(b"")).index
-    for _ in range(getattr(getattr(core_of(node).log, "store", None), "trim_records", 0)):
+    log = offered(core_of(node).log, SupportsLogStore)
+    grouped = offered(log.store, SupportsGroupTrim) if log else None
+    for _ in range(grouped.trim_records if grouped else 0):
         await node.propose(b"")
     with core_of(node).snapshotter.least_history():
         # Two snapshots are kept, so both have to be newer. In a cluster, others publish them.

@@ -46,7 +46,7 @@ class TailedState(ReadableState):
         self._tail: Tail | None = None
         self._ahead: list[EntryBlock] = []
         self._patch: tuple[int, int, Changes] = (0, 0, {})
-        """What leads from one index to another."""
+        """Two log indexes, and the row changes between them."""
 
     def errors(self, action: str) -> AbstractContextManager[None]:
         """Return what translates the engine's exceptions."""

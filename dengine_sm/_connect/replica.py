@@ -9,20 +9,21 @@ import logging
 import math
 import tempfile
 import threading
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 from dengine_sm._base.greenlets import separate_loops
-from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._history import source as past
+from dengine_sm._history.replay import replay
 from dengine_sm._history.shared_log import configured_source
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.config import NodeConfig
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
@@ -53,12 +54,12 @@ class _LimitedEngine(MemoryEngine):
 
 
 class Replica:
-    """For any thread.
+    """Loads the state at its first use, and then follows the log. Any thread may use it.
 
     Args:
         machine: the class.
-        path: of a data directory, in use or not, or of a backup.
-        max_bytes: of memory.
+        path: a data directory, in use or not, or a backup.
+        max_bytes: the most memory that the state may take.
     """
 
     def __init__(self, machine: type[Machine], path: Path, max_bytes: float = math.inf) -> None:
@@ -80,7 +81,8 @@ class Replica:
                     application, tail = loaded = self._loaded or self._wait_for_load()
                     if tail is not None and tail.has_news():
                         self._loaded = None  # an interrupt may leave it half written
-                        _catch_up(application, tail)
+                        for block in tail.read():
+                            _finish(application.apply_chunk(block))
                     self._loaded = loaded
                     return application.state
                 except _RACES as exc:
@@ -105,10 +107,7 @@ class Replica:
 
     def _load_into(self, loading: Future[tuple[Application, Tail | None]]) -> None:
         try:
-            application, tail = self._load()
-            if tail is not None:
-                _catch_up(application, tail)
-            loading.set_result((application, tail))
+            loading.set_result(self._load())
         except Exception as exc:
             loading.set_exception(exc)
 
@@ -117,29 +116,29 @@ class Replica:
         with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
             source = past.source_at(path, Path(scratch))
             start, snapshot = past.sound_start(source, source.starts())
-            return self._installed(snapshot), Tail(path / "log", start) if path.is_dir() else None
+            tail = Tail(path / "log", start) if path.is_dir() else None
+            return self._replayed(snapshot, tail.read() if tail else ()), tail
 
-    def _installed(self, snapshot: PublishedSnapshot | None) -> Application:
+    def _replayed(
+        self, snapshot: PublishedSnapshot | None, blocks: Iterable[EntryBlock]
+    ) -> Application:
         path = self._path
         application = Application(self._machine, path, _LimitedEngine(path, self._max_bytes))
         names = [*stored_formats(path).values()] if path.is_dir() else []
         for name in (*names, snapshot.metadata.format if snapshot else ""):
-            if name and name not in (application.snapshot_format, *application.readable_formats):
+            if name and not application.reads(name):
                 expected = application.snapshot_format
                 raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
+        if snapshot and snapshot.size_bytes > self._max_bytes:
+            raise TooLargeError(f"the snapshot has {snapshot.size_bytes} bytes")
         application.state.is_private = True
         application.start()
-        if snapshot is not None:
-            if snapshot.size_bytes > self._max_bytes:
-                raise TooLargeError(f"the snapshot has {snapshot.size_bytes} bytes")
-            run_in_new_loop(
-                application.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
-            )
+        replay(application, snapshot, blocks)
         return application
 
 
 class PastReplica(Replica):
-    """Stays at a moment in the history of a directory, a backup or a shared log."""
+    """A replica that stays at a point in time in a directory, a backup or a shared log."""
 
     def __init__(self, machine: type[Machine], config: NodeConfig, at: Moment) -> None:
         super().__init__(machine, config.node.data_dir)
@@ -152,19 +151,11 @@ class PastReplica(Replica):
         ):
             log_range = past.range_of(source, None, self._at)
             logger.info("%s: %s is %s", self._path, self._at, log_range.last.shown(self._at.zone))
-            application = self._installed(log_range.snapshot)
-            for block in log_range.blocks:
-                _finish(application.apply_chunk(block))
-            return application, None
-
-
-def _catch_up(application: Application, tail: Tail) -> None:
-    for block in tail.read():
-        _finish(application.apply_chunk(block))
+            return self._replayed(log_range.snapshot, log_range.blocks()), None
 
 
 def _finish(work: Coroutine[Any, Any, Any]) -> None:
-    """Run a coroutine that never waits."""
+    """Run a coroutine that never waits. The calling thread may have a running event loop."""
     try:
         work.send(None)
     except StopIteration:

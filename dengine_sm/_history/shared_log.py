@@ -10,12 +10,14 @@ from pathlib import Path
 
 from dengine_sm._admin.backup import unopened_log
 from dengine_sm._base.clock import LogClock, SystemClock
-from dengine_sm._history.source import Source, source_at
+from dengine_sm._base.signatures import offered
+from dengine_sm._history.source import NoHistoryError, Source, source_at
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._optional import SupportsLogStore
 from dengine_sm.log._records import Position, RecordDecoder
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
@@ -35,14 +37,14 @@ def configured_source(config: NodeConfig, scratch: Path) -> Iterator[Source]:
     if not log.is_shared:
         yield source_at(directory, scratch)
         return
-    if not getattr(log, "has_log_store", False):
-        raise ConfigError(f"the log {config.log.engine!r} is no SharedLog, so it has no history")
+    shared = offered(log, SupportsLogStore)
+    if shared is None or not shared.has_log_store:
+        raise NoHistoryError(f"the log {config.log.engine!r} is no SharedLog, so it has no history")
     with closing(asyncio.new_event_loop()) as loop:
-        store: LogStore = log.store  # type: ignore[attr-defined]  # see above
         try:
-            yield _OnServers(store, directory, scratch, loop)
+            yield _OnServers(shared.store, directory, scratch, loop)
         finally:
-            loop.run_until_complete(store.close())
+            loop.run_until_complete(shared.store.close())
             loop.run_until_complete(loop.shutdown_asyncgens())
             loop.run_until_complete(loop.shutdown_default_executor())
 
@@ -51,26 +53,23 @@ class _OnServers:
     def __init__(
         self, store: LogStore, directory: Path, scratch: Path, loop: asyncio.AbstractEventLoop
     ) -> None:
-        self._store, self._run, self._patience = (
-            store,
-            loop.run_until_complete,
-            RetryPolicy(_TIMEOUT_S),
-        )
-        self._board, self._fetched = SnapshotManifest(store, self._patience), scratch / "fetched"
+        self._store, self._run = store, loop.run_until_complete
+        self._retry = RetryPolicy(_TIMEOUT_S)
+        self._manifest, self._fetched = SnapshotManifest(store, self._retry), scratch / "fetched"
         # Without an identity, a store would make a log that is missing.
         if not (identity := LocalMetadata(directory / "log").identity):
             raise ConfigError(f"{directory}: expected the data directory of a node of the cluster")
         self.format = stored_formats(directory).get(directory / "STATE", "")
         self._term = self._run(store.open(identity)).created_s
         self._published = {
-            one.metadata.last_included: one for one in self._run(self._board.published())
+            one.metadata.last_included: one for one in self._run(self._manifest.published())
         }
         self._positions = {LogId.ZERO: Position()}
         for start, one in sorted(self._published.items()):
             self._positions[start] = one.position
         if any(one.origin.term != self._term for one in self._published.values()):  # seeded
             del self._positions[LogId.ZERO]
-        tail = self._patience.call("find the end of the log", partial(store.tail, Place()))
+        tail = self._retry.call("find the end of the log", partial(store.tail, Place()))
         self._tail: int = self._run(tail)
 
     def starts(self) -> list[LogId]:
@@ -95,7 +94,7 @@ class _OnServers:
         store.open()
         directory = store.new_directory("fetched")
         try:
-            self._run(self._board.fetch(published, directory))
+            self._run(self._manifest.fetch(published, directory))
         except PurgedError as exc:
             raise SnapshotError(f"the snapshot at {start} was deleted meanwhile") from exc
         return store.publish(directory, published.metadata)
@@ -105,7 +104,7 @@ class _OnServers:
         counting = RecordDecoder(position, position.index + 1, self._term, "", clock, {})
         place = Place(position.sequence)
         while place.position < self._tail:
-            read = self._patience.call("read the log", partial(self._store.read, place))
+            read = self._retry.call("read the log", partial(self._store.read, place))
             if records := self._run(read):
                 place = Place(*records[-1][:2])
                 yield from (one.entries for one in counting.read(records) if type(one) is Committed)

@@ -7,20 +7,20 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import tzinfo
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 import attrs
 
-from dengine_sm._admin.backup import unpack_backup
+from dengine_sm._admin.backup import open_backup, unpack_backup
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
-from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
@@ -33,8 +33,8 @@ _NO_START = "no snapshot reaches the log; 'dengine-sm recover' shows what is lef
 logger = logging.getLogger("dengine_sm.snapshots")
 
 
-class OutsideHistoryError(ConfigError):
-    """A moment is not in the retained history."""
+class NoHistoryError(ConfigError):
+    """The log is neither in the data directory nor in a `LogStore`, so only a node can read it."""
 
 
 @attrs.frozen
@@ -45,16 +45,16 @@ class LogPosition:
     time_ms: int
 
     def shown(self, zone: tzinfo | None = None) -> str:
-        """Return both, as people read them."""
+        """Return the position and its time as text."""
         return f"position {self.index}" + (f" ({shown(self.time_ms, zone)})" * bool(self.time_ms))
 
 
 class Source(Protocol):
-    """Snapshots and a log."""
+    """A place that keeps snapshots and a log, such as a directory or a backup."""
 
     @property
     def format(self) -> str:
-        """That of the machine's snapshots; empty if it is not known."""
+        """The format of the machine's snapshots; empty if it is not known."""
 
     def starts(self) -> list[LogId]:
         """Return the states from which the log goes on, oldest first; `ZERO` is the empty one."""
@@ -74,26 +74,40 @@ class LogRange:
     """A snapshot, or the empty state, and the entries that lead from it to a position."""
 
     snapshot: PublishedSnapshot | None
-    blocks: Iterator[EntryBlock]
-    """Read once."""
+    blocks: Callable[[], Iterator[EntryBlock]]
+    """Reads the entries, from the first one at each call."""
     format: str
     first: LogPosition
     """The position that was asked for; the snapshot may be older."""
     last: LogPosition
     oldest: LogPosition
-    """Where the retained history begins."""
+    """The beginning of the retained history."""
+
+    @property
+    def is_key_value(self) -> bool:
+        """Whether this is the history of a key-value store."""
+        return self.format.startswith("kv/")
+
+    @property
+    def data_name(self) -> str | None:
+        """The `data_name` of the application; None for any other state machine."""
+        kind, _, name = self.format.rpartition("/")[0].partition(" ")
+        return name if kind == "machine" else None
 
 
 def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogRange:
-    """Return what leads to the state at a moment, by way of an earlier one.
+    """Return the range that ends at `until`, and whose snapshot is not after `since`.
+
+    This scans the log after one snapshot for each end. Callers need both positions before the first
+    entry: a node sends them first, and a position outside the history must not produce output.
 
     Args:
-        source: has the history.
-        since: None for the same as `until`. If it is before the history, that begins it.
+        source: the snapshots and the log.
+        since: None for the same as `until`. An earlier point than the history has means its start.
         until: None for the present.
 
     Raises:
-        OutsideHistoryError, StorageError, SnapshotError: there is no such log range.
+        ConfigError, StorageError, SnapshotError: there is no such log range.
     """
     with _read_errors():
         if not (starts := source.starts()):
@@ -103,7 +117,7 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
         if last is None or (until and _is_after(until, last)):
             assert until is not None
             newest = _position(source, starts, None) or oldest
-            raise OutsideHistoryError(
+            raise ConfigError(
                 f"{until} is outside the retained history, which reaches from "
                 f"{oldest.shown(until.zone)} to {newest.shown(until.zone)}"
             )
@@ -111,7 +125,9 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
         first = min(first, last, key=lambda point: point.index)
         start, snapshot = sound_start(source, [one for one in starts if one.index <= first.index])
         format = snapshot.metadata.format if snapshot else source.format
-        return LogRange(snapshot, _blocks(source, start, last.index), format, first, last, oldest)
+        return LogRange(
+            snapshot, partial(_blocks, source, start, last.index), format, first, last, oldest
+        )
 
 
 def sound_start(source: Source, starts: list[LogId]) -> tuple[LogId, PublishedSnapshot | None]:
@@ -182,7 +198,7 @@ class InDirectory:
     def __init__(self, path: Path) -> None:
         self._log = path / "log"
         if not segment_paths(self._log):
-            raise ConfigError(
+            raise NoHistoryError(
                 f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
                 "cluster, name a running node or its configuration"
             )
@@ -196,11 +212,11 @@ class InDirectory:
         return sorted(one for one in (LogId.ZERO, *self._snapshots) if one.index >= first)
 
     def time_at(self, start: LogId) -> int:
-        """Read it in the log."""
+        """Read the time of a start in the log."""
         return time_at(self._log, start.index)
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
-        """Verify it."""
+        """Verify and return the snapshot of a start."""
         if found := self._snapshots.get(start):
             found.verify()
         return found
@@ -214,23 +230,20 @@ class InBackup:
     """A backup is a history of one position."""
 
     def __init__(self, path: Path, scratch: Path) -> None:
-        with storage_errors(path, "read"), open(path, "rb") as stream:
-            try:
-                self._snapshot = unpack_backup(stream, scratch / "backup")
-            except SnapshotError as exc:
-                raise SnapshotError(f"{path}: {exc}", path=path) from exc
+        with open_backup(path) as stream:
+            self._snapshot = unpack_backup(stream, scratch / "backup")
         self.format = self._snapshot.metadata.format
 
     def starts(self) -> list[LogId]:
-        """Return its position."""
+        """Return the backup's position."""
         return [self._snapshot.metadata.last_included]
 
     def time_at(self, start: LogId) -> int:
-        """Return 0: it is not known."""
+        """Return 0, because a backup does not record its time."""
         return 0
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
-        """Return it."""
+        """Return the backup's snapshot."""
         return self._snapshot
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:

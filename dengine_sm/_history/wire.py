@@ -1,6 +1,6 @@
 """Sends a `LogRange` from a node to a command, as CBOR items, each after its size.
 
-[format, first, last, oldest]             the points as [index, time]
+[format, first, last, oldest]             the positions as [index, time]
 bytes                                     a piece of the snapshot's tar archive
 [first index, term, times, commands]      a block
 null                                      the end
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, BinaryIO
 
 import attrs
@@ -26,11 +27,11 @@ _PIECE_BYTES = 1 << 20
 
 
 def pieces_of(log_range: LogRange) -> Iterator[bytes]:
-    """Yield what `range_in` reads."""
-    points = map(attrs.astuple, (log_range.first, log_range.last, log_range.oldest))
+    """Yield a log range in the form that `range_in` reads."""
+    positions = map(attrs.astuple, (log_range.first, log_range.last, log_range.oldest))
     archive = send_files(log_range.snapshot.directory) if log_range.snapshot else ()
-    blocks = ([one.first_index, one.term, one.times, one.payloads] for one in log_range.blocks)
-    items: Iterator[Any] = chain([[log_range.format, *points]], archive, blocks, [None])
+    blocks = ([one.first_index, one.term, one.times, one.payloads] for one in log_range.blocks())
+    items: Iterator[Any] = chain([[log_range.format, *positions]], archive, blocks, [None])
     for item in map(encode, items):
         data = len(item).to_bytes(8, "big") + item
         yield from (data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES))
@@ -39,19 +40,22 @@ def pieces_of(log_range: LogRange) -> Iterator[bytes]:
 def range_in(file: BinaryIO, scratch: Path) -> LogRange:
     """Return the log range in a file, which must stay open; the snapshot goes into `scratch`."""
     items, snapshot = _items(file), None
-    format, *points = next(items)
-    with open(scratch / "sent.tar", "w+b") as archive:
+    format, *positions = next(items)
+    with TemporaryFile(dir=scratch) as archive:
+        blocks_at = file.tell()
         while type(item := next(items, None)) is bytes:
             archive.write(item)
+            blocks_at = file.tell()
         if archive.tell():
             archive.seek(0)
             snapshot = unpack_backup(archive, scratch / "snapshots")
-    (scratch / "sent.tar").unlink()
-    blocks = (
-        EntryBlock(index, term, [*map(tuple, times)], commands)
-        for index, term, times, commands in chain([item] if item else [], items)
-    )
-    return LogRange(snapshot, blocks, format, *(LogPosition(*one) for one in points))
+
+    def blocks() -> Iterator[EntryBlock]:
+        file.seek(blocks_at)
+        for index, term, times, commands in _items(file):
+            yield EntryBlock(index, term, [*map(tuple, times)], commands)
+
+    return LogRange(snapshot, blocks, format, *(LogPosition(*one) for one in positions))
 
 
 def _items(file: BinaryIO) -> Iterator[Any]:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import shlex
-import tempfile
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncIterator, Iterable
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,18 +16,17 @@ from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import example, run_async
 from dengine_sm.cli._history_options import Past, moment_option
-from dengine_sm.cli._output import _progress, open_with_progress, print_json, print_result
+from dengine_sm.cli._output import open_with_progress, print_json, print_result, progress_bar
 from dengine_sm.cli._run import load_node_config, machine_of_stopped
 from dengine_sm.cli._target import Ask, config_options, json_option, machine_option, node_options
-from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed
+from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed, replacing
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageLockedError
-from dengine_sm.files import storage_errors, sync_path
+from dengine_sm.files import storage_errors
 
 if TYPE_CHECKING:
     from dengine_sm._base.points_in_time import Moment
     from dengine_sm.config import NodeConfig
     from dengine_sm.contract import SnapshotMetadata
-    from dengine_sm.snapshots import ByteStream
 
 
 @click.command(
@@ -45,26 +43,13 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: 
     """Write the data of a node into FILE.
 
     With --config or --data-dir, that is a stopped node, or one that `connect` hosts; otherwise the
-    one at --target. The file is
-    a tar archive of one point in time, which can be restored on any backend. It is verified before
-    it replaces an older one. FILE may be a pipe, or - for standard output.
+    one at --target. The file is a tar archive of one point in time, which can be restored on any
+    backend. It is verified before it replaces an older one. FILE may be a pipe, or - for standard
+    output.
     """
-    if "stdout" in click.get_current_context().meta and os.isatty(1):
-        raise click.UsageError("standard output is a terminal; expected a pipe or a file")
-    target = file.resolve()  # a link stays one
-    with storage_errors(file, "write"):
-        fd, name = tempfile.mkstemp(".new", f"{file.name}.", target.parent)
-        os.close(fd)
-    aside = Path(name)
-    try:
+    with replacing(file) as aside:
         fetch_backup(aside, machine, ask, options)
         last = verify_backup(aside).last_included
-        with storage_errors(file, "write"):
-            sync_path(aside)
-            os.replace(aside, target)
-            sync_path(target.parent)
-    finally:
-        aside.unlink(missing_ok=True)
     text = f"{as_typed(file)}: has everything up to entry {last.index}"
     print_result(as_json, {"file": as_typed(file), "last_applied": last.index}, text)
 
@@ -92,26 +77,14 @@ async def _write_stopped(config: NodeConfig, ran: Any, path: Path) -> None:
 
 
 async def write_backup(pieces: AsyncIterator[bytes], path: Path) -> None:
-    """Write what `Node.backup` or `Client.backup` yields."""
-    opener = partial(os.open, mode=0o600)  # others may not read the data directory either
+    """Write the pieces of `Node.backup` or `Client.backup` into a private directory."""
     with (
         storage_errors(path, "write"),
-        open(path, "wb", opener=opener) as file,  # noqa: ASYNC230 - alone
-        _progress() as progress,
+        open(path, "wb") as file,  # noqa: ASYNC230 - alone
+        progress_bar("backing up") as advance,
     ):
-        task = progress.add_task("backing up", total=None)
         async for piece in pieces:
-            progress.advance(task, file.write(piece))
-
-
-@contextmanager
-def open_backup(file: Path) -> Iterator[ByteStream]:
-    """Open a backup; errors name it."""
-    with storage_errors(file, "read"), open_with_progress(file) as stream:
-        try:
-            yield stream
-        except SnapshotError as exc:
-            raise SnapshotError(f"{file}: {exc}", path=file) from exc
+            advance(file.write(piece))
 
 
 def verify_backup(file: Path) -> SnapshotMetadata:
@@ -120,9 +93,9 @@ def verify_backup(file: Path) -> SnapshotMetadata:
     Raises:
         SnapshotError: it is damaged.
     """
-    from dengine_sm._admin.backup import check_backup
+    from dengine_sm._admin.backup import check_backup, open_backup
 
-    with open_backup(file) as stream:
+    with open_backup(file, open_with_progress) as stream:
         return check_backup(stream)
 
 
@@ -223,8 +196,8 @@ def restore(
     the .toml file of a node, also of a cluster: that is only read, now or --until a moment. The new
     directory is for a single node; `dengine-sm cluster seed` restores a cluster.
     """
+    from dengine_sm._admin.backup import open_backup, unopened_log
     from dengine_sm._admin.backup import restore as restore_from
-    from dengine_sm._admin.backup import unopened_log
 
     seed = ["dengine-sm", "cluster", "seed", "--archive", as_typed(file)]
     seed += [] if bump_revision is None else ["--bump-revision", str(bump_revision)]
@@ -251,7 +224,7 @@ def restore(
 
         facts, lines, format = rewind(Past(file), until, data_dir, bump_revision, timers)
     else:
-        with open_backup(file) as stream:
+        with open_backup(file, open_with_progress) as stream:
             metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
         facts = {"data_dir": str(data_dir), "last_applied": metadata.last_included.index}
         lines, format = [], metadata.format

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dengine_sm._base.signatures import offered
 from dengine_sm.cli._app import example, run_async
-from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped, open_backup
-from dengine_sm.cli._output import print_json, print_result
+from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
+from dengine_sm.cli._output import open_with_progress, print_json, print_result
 from dengine_sm.cli._run import load_node_config, machine_of_stopped
 from dengine_sm.cli._target import json_option, machine_option
 from dengine_sm.cli._types import EXISTING_FILE, UserPath, as_typed
@@ -177,6 +178,7 @@ def seed(
 ) -> None:
     """Seed a new shared log with a backup, or with the data of a stopped node."""
     from dengine_sm._admin.backup import seed_log, unopened_log, with_bumped_revision
+    from dengine_sm.log._optional import SupportsSeeding
 
     origin = source or archive
     if origin is None or (source and archive):
@@ -190,7 +192,7 @@ def seed(
                 f"{file}: the log {engine!r} is not shared; for a single node, run: dengine-sm "
                 "restore BACKUP --data-dir DIRECTORY"
             )
-        if not hasattr(log, "seed"):
+        if not offered(log, SupportsSeeding):
             raise ConfigError(f"the log {engine!r} cannot be seeded: it has no method 'seed'")
         snapshot = (
             _of_directory(source, config, machine, work) if source else unpack_backup(origin, work)
@@ -208,9 +210,9 @@ def seed(
 
 
 def unpack_backup(archive: Path, work: Path) -> PublishedSnapshot:
-    from dengine_sm._admin.backup import unpack_backup
+    from dengine_sm._admin.backup import open_backup, unpack_backup
 
-    with open_backup(archive) as stream:
+    with open_backup(archive, open_with_progress) as stream:
         return unpack_backup(stream, work / "unpacked")
 
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import json
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -17,7 +15,7 @@ from dengine_sm._history.replay import rows_at
 from dengine_sm._history.source import LogRange
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import dump, schema_reader
-from dengine_sm.cli._output import _progress
+from dengine_sm.cli._output import progress_bar
 from dengine_sm.errors import ClientError, ConfigError, SnapshotError
 from dengine_sm.rpc import _unix
 from dengine_sm.storage._overlay import Overlay
@@ -25,19 +23,18 @@ from dengine_sm.storage._rows import Rows
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
-    from dengine_sm.snapshots import PublishedSnapshot
 
 
 def print_lines(lines: Iterator[bytes]) -> None:
     """Print a dump, whose first line counts the others; a terminal shows the progress."""
     out, head = sys.stdout.buffer, next(lines)
     out.write(head)
-    with _progress(counts_bytes=False) as progress:
-        task = progress.add_task("dumping", total=sum(json.loads(head)["fields"].values()))
+    total = sum(json.loads(head)["fields"].values())
+    with progress_bar("dumping", total, counts_bytes=False) as advance:
         for count, line in enumerate(lines, 1):
             out.write(line)
             if not count % 1000:
-                progress.update(task, completed=count)
+                advance(1000)
     out.flush()
 
 
@@ -89,61 +86,34 @@ def _complete_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
 
 def is_key_value(log_range: LogRange) -> bool:
     """Tell a key-value store from an application; raise `SnapshotError` for any other machine."""
-    if not log_range.format.startswith(("kv/", "machine ")):
+    if not log_range.is_key_value and log_range.data_name is None:
         raise SnapshotError(
             f"the data has the format {log_range.format!r}, expected keys and values, or a Machine"
         )
-    return log_range.format.startswith("kv/")
+    return log_range.is_key_value
 
 
-def machine_of(log_range: LogRange) -> str:
-    """Return the name of an application's data."""
-    return log_range.format.removeprefix("machine ").rpartition("/")[0]
-
-
-def lines_of(
-    log_range: LogRange, machine: Any, scratch: Path, prefix: str
-) -> Generator[bytes, None, None]:
+def lines_of(log_range: LogRange, machine: Any, scratch: Path, prefix: str) -> Generator[bytes]:
     """Yield the dump of an application at the end of a log range; its class may be None."""
     with rows_of(log_range, scratch, machine) as rows:
         if machine is None or schema_reader.version_in(rows) is None:
-            yield from schema_reader.dump(rows, machine_of(log_range), log_range.last.index, prefix)
+            yield from dump.without_code(rows, log_range.data_name, prefix)
         else:
-            state = Application(machine, scratch / "state").state
-            yield from dump.dump(state.scope_on(Overlay(rows)), prefix)
+            yield from dump.dump(
+                Application(machine, scratch).state.scope_on(Overlay(rows)), prefix
+            )
 
 
 @contextmanager
 def rows_of(log_range: LogRange, scratch: Path, machine: Any = None) -> Iterator[Rows]:
-    """Open the rows at the end of a log range. No node starts, so no task or timer runs.
-
-    A class, if one is given, must fit the data. It also reads a backup of release 6286cdb.
-    """
-    if machine is not None:
-        if not issubclass(machine, Machine):
-            raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
-        application, snapshot = Application(machine, scratch / "state"), log_range.snapshot
-        observed, expected = log_range.format, application.snapshot_format
-        if observed not in (expected, *application.readable_formats):
-            raise SnapshotError(f"the data has the format {observed!r}, expected {expected!r}")
-        is_snapshot = snapshot and snapshot.metadata.last_included.index == log_range.last.index
-        if snapshot and is_snapshot and observed != expected:
-            with _rows_in_memory(application, snapshot) as rows:
-                yield rows
-            return
+    """Replay a log range, and yield its rows. A class, if given, must be that of the data."""
+    if machine is not None and not issubclass(machine, Machine):
+        raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
+    application = None if machine is None else Application(machine, scratch / "state")
+    if application is not None and not application.reads(log_range.format):
+        expected = application.snapshot_format
+        raise SnapshotError(f"the data has the format {log_range.format!r}, expected {expected!r}")
     with ExitStack() as stack:
-        with _progress() as progress:
-            task = progress.add_task("reading", total=None)
-            rows = stack.enter_context(rows_at(log_range, scratch, partial(progress.advance, task)))
+        with progress_bar("reading") as advance:
+            rows = stack.enter_context(rows_at(log_range, scratch, advance, application))
         yield rows
-
-
-@contextmanager
-def _rows_in_memory(application: Application, snapshot: PublishedSnapshot) -> Iterator[Rows]:
-    application.start()
-    try:
-        asyncio.run(application.apply_snapshot_from_file(snapshot.metadata, snapshot.directory))
-        with application.state.pinned() as rows:
-            yield rows
-    finally:
-        application.stop()

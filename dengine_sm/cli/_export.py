@@ -6,7 +6,6 @@ import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import click
 
@@ -16,9 +15,8 @@ from dengine_sm.cli._app import example
 from dengine_sm.cli._history_options import Past, moment_option, past_options
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import json_option
-from dengine_sm.cli._types import OutputFile, as_typed
+from dengine_sm.cli._types import OutputFile, as_typed, replacing
 from dengine_sm.errors import ConfigError
-from dengine_sm.files import storage_errors, sync_path
 
 
 @click.command(
@@ -41,21 +39,10 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_j
     """
     from dengine_sm.cli._sql import write_database
 
-    if "stdout" in click.get_current_context().meta and os.isatty(1):
-        raise click.UsageError("standard output is a terminal; expected a pipe or a file")
-    target = file.resolve()  # a link stays one
-    with storage_errors(file, "write"):
-        _check_replaceable(target)
-        directory = TemporaryDirectory(".new", f"{file.name:.50}.", target.parent)
-    with directory, past.log_range(None, at) as (log_range, scratch):
-        aside = Path(directory.name, "export")
+    _check_replaceable(file)
+    with replacing(file) as aside, past.log_range(None, at) as (log_range, scratch):
         written = write_database(log_range, scratch, aside, file, reveals=reveal_secrets)
-        with storage_errors(file, "write"):
-            aside.chmod(0o600)  # others may not read the data directory either
-            sync_path(aside)
-            _check_replaceable(target)
-            os.replace(aside, target)
-            sync_path(target.parent)
+        _check_replaceable(file)
     for note in written.notes:
         click.echo(f"note: {inputs.printable(note)}", err=True)
     name, index, tables = as_typed(file), log_range.last.index, written.tables
@@ -67,10 +54,11 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_j
 
 
 def _check_replaceable(file: Path) -> None:
+    file = file.resolve()
     for journal in (f"{file}-wal", f"{file}-journal"):  # SQLite would apply it to the new file
         if os.path.exists(journal):
             raise ConfigError(f"{journal}: exists; close the database, or choose another name")
-    if file.exists() and file.stat().st_size:
+    if os.path.exists(file) and file.stat().st_size:
         try:
             with closing(sqlite3.connect(f"{file.as_uri()}?immutable=1", uri=True)) as database:
                 database.execute("SELECT position FROM _export")

@@ -18,7 +18,7 @@ from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm.cli._app import example
 from dengine_sm.cli._history_options import Past, moment_option, past_options
-from dengine_sm.cli._output import _progress
+from dengine_sm.cli._output import progress_display
 from dengine_sm.cli._target import json_option
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
@@ -96,7 +96,7 @@ def history(
     filters, zone = _Filters(**chosen), (since or until or Moment()).zone
     with past.log_range(_before(since), until) as (log_range, scratch):
         _explain(log_range, since, until)
-        with _progress() as progress:
+        with progress_display() as progress:
             task = progress.add_task("reading", total=None)
             found = _commits(log_range, scratch, filters, lambda size: progress.advance(task, size))
             if not limit:
@@ -145,14 +145,14 @@ def _is_after(first: int | None, second: int | None) -> bool:
 def _commits(
     log_range: LogRange, scratch: Path, filters: _Filters, report: Callable[[int], object]
 ) -> Iterator[Found]:
-    if log_range.format.startswith("machine "):
+    if log_range.data_name is not None:
         yield from _of_application(log_range, scratch, filters, report)
         return
-    is_kv = log_range.format.startswith("kv/")
+    is_kv = log_range.is_key_value
     if filters.field is not None or (not is_kv and (filters.commands or filters.key is not None)):
         flags = "--field needs a Machine" if is_kv else "only --since and --until can filter it"
         raise ConfigError(f"the data has the format {log_range.format!r}: {flags}")
-    for entry in chain.from_iterable(log_range.blocks):
+    for entry in chain.from_iterable(log_range.blocks()):
         report(len(entry.data))
         if entry.index > log_range.first.index and (entry.data or filters.has_upkeep):
             calls = _kv_calls(entry.data, filters) if is_kv else []
@@ -163,16 +163,18 @@ def _commits(
 def _of_application(
     log_range: LogRange, scratch: Path, filters: _Filters, report: Callable[[int], object]
 ) -> Iterator[Found]:
-    from dengine_sm._history.replay import rows_along
+    from dengine_sm._history.replay import empty_rows, replay
     from dengine_sm.application._internal import History
 
     if filters.key is not None and filters.field is None:
         raise click.UsageError("--key: expected --field as well")
-    with rows_along(log_range, scratch, report) as rows:
+    with empty_rows(scratch, report) as rows:
+        replay(rows, log_range.snapshot, ())
         reader = History(rows, **attrs.asdict(filters))
-        for commit in rows.commits():
-            if commit.index > log_range.first.index and (facts := reader.describe(commit.effect)):
-                yield commit.index, commit.time_ms, facts
+        for entry, effect in chain.from_iterable(map(rows.commits, log_range.blocks())):
+            if entry.index > log_range.first.index and (facts := reader.describe(effect)):
+                yield entry.index, entry.time_ms, facts
+        rows.require_complete()
         reader.check_field()
 
 

@@ -14,7 +14,7 @@ import attrs
 import click
 
 from dengine_sm._base.points_in_time import Moment, moment
-from dengine_sm.cli._output import _progress
+from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._run import load_node_config
 from dengine_sm.cli._target import Ask, node_options
 from dengine_sm.cli._types import InputFile
@@ -23,6 +23,7 @@ from dengine_sm.files import storage_errors
 if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
     from dengine_sm.client import Client
+    from dengine_sm.config import NodeConfig
 
 
 def moment_option(name: str, help_text: str) -> Callable[[Any], Any]:
@@ -33,14 +34,15 @@ def moment_option(name: str, help_text: str) -> Callable[[Any], Any]:
 
 @attrs.frozen
 class Past:
-    """Where the history is: in a directory, a backup or a configuration, or else at a node."""
+    """The place of a history: the log of `config`; or else `path`; or else the node to `ask`."""
 
     path: Path | None
     ask: Ask | None = None
+    config: NodeConfig | None = None
 
     @contextmanager
     def log_range(
-        self, since: Moment | None, until: Moment | None, *, echoes: bool = True
+        self, since: Moment | None, until: Moment | None
     ) -> Iterator[tuple[LogRange, Path]]:
         """Yield `past.range_of`, and a temporary directory; say on stderr what `until` means."""
         from dengine_sm._history import shared_log, wire
@@ -48,20 +50,22 @@ class Past:
 
         with ExitStack() as stack:
             scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
-            if self.path is None:
+            config = self.config
+            if self.path and self.path.suffix.lower() == ".toml":
+                config = load_node_config(self.path, None, None)
+            if config is not None:
+                source = stack.enter_context(shared_log.configured_source(config, scratch))
+                log_range = past.range_of(source, since, until)
+            elif self.path is not None:
+                log_range = past.range_of(past.source_at(self.path, scratch), since, until)
+            else:
                 assert self.ask is not None
                 file = stack.enter_context(open(scratch / "sent", "w+b"))
                 with storage_errors(scratch, "write"):
                     self.ask(lambda client: _receive(client, since, until, file.write))
                     file.seek(0)
                     log_range = wire.range_in(file, scratch)
-            elif self.path.suffix.lower() == ".toml":
-                config = load_node_config(self.path, None, None)
-                source = stack.enter_context(shared_log.configured_source(config, scratch))
-                log_range = past.range_of(source, since, until)
-            else:
-                log_range = past.range_of(past.source_at(self.path, scratch), since, until)
-            if until is not None and echoes:
+            if until is not None:
                 asked = f"{until} is " if until.index is None else "at "
                 click.echo(asked + log_range.last.shown(until.zone), err=True)
             yield log_range, scratch
@@ -74,10 +78,9 @@ async def _receive(
     from dengine_sm.client._client import stream_pieces
 
     first, last = (one and {"index": one.index, "time_ms": one.time_ms} for one in (since, until))
-    with _progress() as progress:
-        task = progress.add_task("receiving", total=None)
+    with progress_bar("receiving") as advance:
         async for piece in stream_pieces(client, ReadHistoryRequest(since=first, until=last)):  # type: ignore[arg-type]  # takes dicts
-            progress.advance(task, write(piece))
+            advance(write(piece))
 
 
 def past_options(command: Callable[..., None]) -> Callable[..., None]:

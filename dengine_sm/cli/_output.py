@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -64,7 +65,7 @@ def _printable(cell: object) -> str:
 
 
 @contextmanager
-def _progress(*, counts_bytes: bool = True) -> Iterator[Progress]:
+def progress_display(*, counts_bytes: bool = True) -> Iterator[Progress]:
     """Yield a display of amount and elapsed time, which only a terminal on stderr shows."""
     from rich import progress
     from rich.console import Console
@@ -80,7 +81,16 @@ def _progress(*, counts_bytes: bool = True) -> Iterator[Progress]:
 
 
 @contextmanager
+def progress_bar(
+    description: str, total: int | None = None, *, counts_bytes: bool = True
+) -> Iterator[Callable[[int], None]]:
+    """Show a display with one bar, and yield the function that advances it."""
+    with progress_display(counts_bytes=counts_bytes) as display:
+        yield partial(display.advance, display.add_task(description, total=total))
+
+
+@contextmanager
 def open_with_progress(file: Path) -> Iterator[BinaryIO]:
     """Open a file to read it once; a terminal shows how far that is."""
-    with _progress() as progress, progress.open(file, "rb", description="reading") as stream:
+    with progress_display() as shown, shown.open(file, "rb", description="reading") as stream:
         yield stream

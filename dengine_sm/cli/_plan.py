@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -15,13 +17,15 @@ from dengine_sm.application import Machine
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import example
 from dengine_sm.cli._backup import fetch_backup
-from dengine_sm.cli._output import _progress, print_result
+from dengine_sm.cli._history_options import Past, past_options
+from dengine_sm.cli._output import print_result, progress_display
 from dengine_sm.cli._run import import_machine, load_node_config
-from dengine_sm.cli._target import Ask, config_options, json_option, machine_option, node_options
+from dengine_sm.cli._target import config_options, json_option, machine_option
 from dengine_sm.cli._types import InputFile
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
+    from dengine_sm._history.source import LogRange
     from dengine_sm.application._internal import Plan
 
 _SHOWN_PROBLEMS = 20
@@ -29,7 +33,7 @@ _SHOWN_PROBLEMS = 20
 
 @click.command(
     epilog=example(
-        "dengine-sm plan --machine shop:Shop ./data",
+        "dengine-sm plan --machine shop:Shop --from ./data",
         "dengine-sm plan --machine shop:Shop monday.tar --json --require-rollback",
         "dengine-sm plan --machine shop:Shop --target 127.0.0.1:9081",
     )
@@ -41,66 +45,77 @@ _SHOWN_PROBLEMS = 20
     is_flag=True,
     help="Exit with code 1 also if the deploy could not be rolled back.",
 )
-@node_options
+@past_options
 @config_options
 @json_option
 def plan(
     source: Path | None,
     machine: str,
     require_rollback: bool,
-    ask: Ask,
+    past: Past,
     as_json: bool,
     **options: Any,
 ) -> None:
     """Say what deploying a Machine class would do, and change nothing.
 
-    SOURCE is a backup, or a data directory that is stopped or that `connect` hosts. Without it,
-    --config or --data-dir name such a directory, or else the node at --target is asked for a
-    backup. Every row that a converter or a new index concerns is checked. Exit code 1 if the
-    deploy would fail.
+    SOURCE is another way to give --from. Without either, --config or --data-dir name the data, or
+    else the node at --target is asked for a backup. Every row that a converter or a new index
+    concerns is checked. Exit code 1 if the deploy would fail.
     """
-    context = click.get_current_context()
-    has_target = context.get_parameter_source("target") is ParameterSource.COMMANDLINE
-    is_backup = source is not None and not source.is_dir()
-    places = [
-        source,
-        has_target,
-        options["data_dir"] or (options["config_file"] and (is_backup or not source)),
-    ]
-    if sum(map(bool, places)) > 1:
-        raise click.UsageError("expected only one of SOURCE, --target, and --config or --data-dir")
-    if source is not None and not is_backup:
-        options["data_dir"] = source
-    if not issubclass(cls := import_machine(machine), Machine):
-        raise ConfigError(f"--machine: expected a Machine, observed {cls.__name__}")
-    with TemporaryDirectory(prefix="dengine-sm-") as name:
-        file = source if source and is_backup else Path(name, "backup.tar")
-        if not is_backup:
-            fetch_backup(file, machine, ask, options)
-        found = _plan_of(file, cls, Path(name), options)
-    print_result(as_json, _facts(found), "\n".join(map(inputs.printable, _lines(found))))
-    if found.problems or (require_rollback and not found.can_roll_back):
-        context.exit(_exit_codes.NEGATIVE)
-
-
-def _plan_of(file: Path, machine: Any, scratch: Path, options: dict[str, Any]) -> Plan:
-    from dengine_sm._history.source import InBackup, range_of
     from dengine_sm.application._internal import Limits, plan_of
     from dengine_sm.cli._dump import rows_of
 
-    log_range = range_of(InBackup(file, scratch), None, None)
+    context = click.get_current_context()
+    has_target = context.get_parameter_source("target") is ParameterSource.COMMANDLINE
+    path = source or context.params["path"]
+    # With a directory as the source, --config only says which log and limits it has.
+    is_configured = options["data_dir"] or (options["config_file"] and not (path and path.is_dir()))
+    if sum(map(bool, [source, context.params["path"], has_target, is_configured])) > 1:
+        raise click.UsageError(
+            "expected only one of SOURCE, --from, --target, and --config or --data-dir"
+        )
+    if path and path.is_dir():
+        path, options["data_dir"] = None, path
+    elif path and path.suffix.lower() == ".toml":
+        path, options["config_file"] = None, path
+    if not issubclass(cls := import_machine(machine), Machine):
+        raise ConfigError(f"--machine: expected a Machine, observed {cls.__name__}")
     settings = load_node_config(**options).state_machine.options if options["config_file"] else {}
     limits = Limits(settings.get("max_key_bytes"), settings.get("max_value_bytes"))
     with (
-        rows_of(log_range, scratch, machine) as rows,
-        _progress(counts_bytes=False) as shown,
+        _present(path, machine, past, options) as (log_range, scratch),
+        rows_of(log_range, scratch, cls) as rows,
+        progress_display(counts_bytes=False) as shown,
     ):
         task = shown.add_task("checking", total=None)
 
         def report(name: str, count: int, total: int) -> None:
             shown.update(task, description=f"checking {name}", completed=count, total=total)
 
-        return plan_of(machine, rows, limits, report)
+        found = plan_of(cls, rows, limits, report)
+    print_result(as_json, _facts(found), "\n".join(map(inputs.printable, _lines(found))))
+    if found.problems or (require_rollback and not found.can_roll_back):
+        context.exit(_exit_codes.NEGATIVE)
+
+
+@contextmanager
+def _present(
+    backup: Path | None, machine: str, past: Past, options: dict[str, Any]
+) -> Iterator[tuple[LogRange, Path]]:
+    """Yield the log range up to the present, and a temporary directory."""
+    from dengine_sm._history.source import NoHistoryError
+
+    with ExitStack() as stack:
+        found = None
+        if options["config_file"] or options["data_dir"]:
+            config = load_node_config(**options, require_data=True)
+            with suppress(NoHistoryError):  # only a node can read the log of such a plugin
+                found = stack.enter_context(Past(None, config=config).log_range(None, None))
+        if not found and not backup:
+            assert past.ask is not None
+            backup = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")), "backup")
+            fetch_backup(backup, machine, past.ask, options)
+        yield found or stack.enter_context(Past(backup).log_range(None, None))
 
 
 def _facts(found: Plan) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""`restore --until`: a new data directory with the state of a moment."""
+"""`restore --until`: a new data directory with the state of a point in time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dengine_sm._history import replay
 from dengine_sm._history import source as past
 from dengine_sm.application._internal import admin
 from dengine_sm.cli._history_options import Past
-from dengine_sm.cli._output import _progress
+from dengine_sm.cli._output import progress_bar
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._directory import stored_by
 
@@ -34,54 +34,59 @@ def rewind(
     if data_dir.resolve().is_relative_to(source.path.resolve()):
         raise ConfigError(f"--data-dir: expected a directory outside {source.path}")
     backend = stored_by(source.path) if source.path.is_dir() else ""
-    with source.log_range(None, until) as (log_range, scratch), _progress() as progress:
-        task = progress.add_task("restoring", total=None)
-        if timers:
-            log_range = _without_timers(source, log_range, timers)
+    with (
+        source.log_range(None, until) as (log_range, scratch),
+        progress_bar("restoring") as advance,
+    ):
+        last, lines = log_range.last, []
+        when = shown(last.time_ms, until.zone if until else None) if last.time_ms else None
+        facts: dict[str, Any] = {
+            "data_dir": str(data_dir),
+            "last_applied": last.index,
+            "time": when,
+        }
+        if log_range.data_name is not None:
+            try:
+                log_range, pending = _pending_after(log_range, timers, scratch, advance)
+                facts, lines = facts | pending, _described(pending)
+            except replay.NeedsCodeError:
+                if timers:
+                    raise
+                lines = ["its timers are not known: an earlier release wrote it"]
+        elif timers:
+            text = f"expected the data of a Machine, observed the format {log_range.format!r}"
+            raise ConfigError(text)
         if bump_revision:
             log_range = _bumped(log_range, bump_revision, scratch)
-        restore_range(log_range, data_dir, backend, lambda size: progress.advance(task, size))
-        last = log_range.last
-        when = shown(last.time_ms, until.zone if until else None) if last.time_ms else None
-        facts = {"data_dir": str(data_dir), "last_applied": last.index, "time": when}
-        if not log_range.format.startswith("machine "):
-            return facts, [], log_range.format
-        try:
-            restored = past.range_of(past.InDirectory(data_dir), None, None)
-            with replay.rows_at(restored, scratch, lambda n: progress.advance(task, n)) as rows:
-                pending = admin.pending_in(rows)
-        except ConfigError:
-            return (
-                facts,
-                ["its timers are not known: an earlier release wrote it"],
-                log_range.format,
-            )
-    return facts | pending, _described(pending), log_range.format
+        restore_range(log_range, data_dir, backend, advance)
+    return facts, lines, log_range.format
 
 
-def _without_timers(source: Past, log_range: past.LogRange, ids: Sequence[str]) -> past.LogRange:
-    with (
-        source.log_range(None, Moment(log_range.last.index), echoes=False) as (same, scratch),
-        replay.rows_at(same, scratch) as rows,
-    ):
+def _pending_after(
+    log_range: past.LogRange, timers: Sequence[str], scratch: Path, report: replay.Report
+) -> tuple[past.LogRange, dict[str, list[dict[str, Any]]]]:
+    """Add an entry that cancels some timers; also return the tasks and timers that are left."""
+    with replay.empty_rows(scratch, report) as rows:
+        replay.replay(rows, log_range.snapshot, log_range.blocks())
+        rows.require_complete()
         try:
-            return attrs.evolve(
-                log_range, blocks=chain(log_range.blocks, [admin.cancelling(rows, ids)])
-            )
+            added = [admin.cancelling(rows, timers)] if timers else []
         except ValueError as exc:
             raise ConfigError(f"--cancel-timer: {exc}") from None
+        replay.replay(rows, None, added)
+        longer = attrs.evolve(log_range, blocks=lambda: chain(log_range.blocks(), added))
+        return longer, admin.pending_in(rows)
 
 
 def _bumped(log_range: past.LogRange, amount: int, scratch: Path) -> past.LogRange:
     from dengine_sm._admin.backup import with_bumped_revision
 
-    if not log_range.format.startswith("kv/"):
-        raise ConfigError(
-            f"--bump-revision: expected keys and values, observed {log_range.format!r}"
-        )
+    if not log_range.is_key_value:
+        text = f"--bump-revision: expected keys and values, observed {log_range.format!r}"
+        raise ConfigError(text)
     replayed = replay.keys_at(log_range, scratch)
     snapshot = with_bumped_revision(replayed, amount, scratch / "bumped", is_entry=False)
-    return attrs.evolve(log_range, snapshot=snapshot, blocks=iter(()))
+    return attrs.evolve(log_range, snapshot=snapshot, blocks=lambda: iter(()))
 
 
 def _described(pending: dict[str, list[dict[str, Any]]]) -> list[str]:

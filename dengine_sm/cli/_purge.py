@@ -6,7 +6,7 @@ import click
 from click.core import ParameterSource
 
 from dengine_sm.cli._app import example
-from dengine_sm.cli._output import _progress, print_result
+from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Ask, json_option, node_options
 
 _OUT_OF_REACH = [
@@ -28,7 +28,10 @@ _NO_LIMIT_S = 10**8
 @node_options
 @json_option
 def purge(ask: Ask, as_json: bool) -> None:
-    """Erase all history, and every byte of deleted values.
+    """Erase a node's history, and the deleted values in its data directory.
+
+    Backups, other nodes and blocks that the disk has not overwritten are out of its reach; it lists
+    such places when it is done.
 
     The node serves meanwhile. It needs room for two snapshots and a second copy of the state, and
     there is no --timeout unless you give one. If the purge is interrupted, repeat it.
@@ -41,8 +44,7 @@ def purge(ask: Ask, as_json: bool) -> None:
     )
     is_shared = ask(lambda client: client.status())["shared_log"] is not None
     timeout_s = _NO_LIMIT_S if is_default else None
-    with _progress() as progress:
-        progress.add_task("purging", total=None)
+    with progress_bar("purging"):
         done = ask(
             lambda one: call_service(one, PurgeRequest(), PurgeResponse, timeout_s=timeout_s)
         )

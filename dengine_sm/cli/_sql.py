@@ -17,9 +17,9 @@ import attrs
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._history.source import LogRange
 from dengine_sm.application._internal import schema_reader, tabular
-from dengine_sm.cli._dump import is_key_value, machine_of, rows_of
+from dengine_sm.cli._dump import is_key_value, rows_of
 from dengine_sm.cli._load import keys_of
-from dengine_sm.cli._output import _progress
+from dengine_sm.cli._output import progress_bar
 from dengine_sm.errors import StorageError
 
 _ABOUT = "_export"
@@ -50,7 +50,7 @@ def write_database(
             tables = [tabular.Flat("keys", columns, items, None)]
         else:
             rows = stack.enter_context(rows_of(log_range, scratch))
-            machine, version = machine_of(log_range), schema_reader.version_in(rows)
+            machine, version = log_range.data_name, schema_reader.version_in(rows)
             fields = schema_reader.fields_in(rows).values()
             tables = [tabular.flattened(one, written.notes, reveals=reveals) for one in fields]
         time_ms = log_range.last.time_ms
@@ -82,13 +82,13 @@ def _write(
         database.executescript(f"PRAGMA {schema}.journal_mode=OFF; PRAGMA {schema}.synchronous=OFF")
     database.execute("BEGIN")
     names = _distinct([one.name for one in tables], reserved="sqlite_")
-    with _progress(counts_bytes=False) as progress:
-        sizes = [one.size for one in tables]
-        task = progress.add_task("exporting", total=None if None in sizes else sum(sizes))  # type: ignore[arg-type]  # has no None
+    sizes = [one.size for one in tables if one.size is not None]
+    total = sum(sizes) if len(sizes) == len(tables) else None
+    with progress_bar("exporting", total, counts_bytes=False) as advance:
         for table, name in zip(tables, names, strict=True):
             if name != table.name:
                 out.notes.append(f"the field {table.name!r} is the table {name!r}")
-            size, classes = _stage(database, table, lambda rows: progress.advance(task, rows))
+            size, classes = _stage(database, table, advance)
             columns = ", ".join(_declarations(table, classes, out.notes))
             database.execute(f"CREATE TABLE main.{_quoted(name)} ({columns})")
             database.execute(f"INSERT INTO main.{_quoted(name)} SELECT * FROM staged.rows")  # noqa: S608 - quoted

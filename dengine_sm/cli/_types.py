@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm.files import storage_errors
+from dengine_sm.files import storage_errors, sync_path
 
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")
 _STDOUT = ("-", "/dev/stdout", "/dev/fd/1")
@@ -94,6 +94,23 @@ def _sending(file: Path, name: str) -> Iterator[None]:
                 with storage_errors(Path(name), "write"), file.open("rb") as source, stack:
                     shutil.copyfileobj(source, stream)
                     stream.flush()
+
+
+@contextmanager
+def replacing(file: Path) -> Iterator[Path]:
+    """Yield a temporary path, whose file atomically replaces an `OutputFile` after the block."""
+    if "stdout" in click.get_current_context().meta and os.isatty(1):
+        raise click.UsageError("standard output is a terminal; expected a pipe or a file")
+    target = file.resolve()  # a link stays one
+    with storage_errors(file, "write"):
+        directory = TemporaryDirectory(".new", f"{file.name:.50}.", target.parent)
+    with directory:
+        yield (aside := Path(directory.name, "output"))
+        with storage_errors(file, "write"):
+            aside.chmod(0o600)  # others may not read the data directory either
+            sync_path(aside)
+            os.replace(aside, target)
+            sync_path(target.parent)
 
 
 def _is_stream(name: str) -> bool:

@@ -1,4 +1,4 @@
-"""What deploying a program would do to some rows; `dengine-sm plan` prints it."""
+"""Works out what deploying a program would do; `dengine-sm plan` prints it."""
 
 from __future__ import annotations
 

@@ -5,30 +5,70 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dengine_sm.application._inspect.browse import (
+    Json,
     _container,
     _line,
+)
+from dengine_sm.application._inspect.schema_reader import (
+    StoredField,
+    fields_in,
+    json_in,
+    version_in,
 )
 from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.effects import Progress
-from dengine_sm.storage._rows import STATE
+from dengine_sm.storage._rows import STATE, Rows
+
+_Fields = dict[str, tuple[int, Iterator[Json]]]
+"""The number of items of each field, and the items."""
 
 
 def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
-    """Yield a line about the state, then one for each item of the fields with a prefix."""
+    """Yield the dump of the fields with a prefix, as the application's class reads them."""
     cls = scope.binding.cls
-    chosen = {name: one for name, one in cls.fields.items() if name.startswith(prefix)}
-    sizes = {name: len(_container(scope, name)) if chosen[name].container else 1 for name in chosen}
-    index = Progress.unpack(scope.rows.get(STATE)).index
-    yield _line(machine=cls.data_name, version=cls.version, last_applied=index, fields=sizes)
-    for name, field in chosen.items():
-        if field.container is None:
-            yield _line(field=name, value=stored_json_of(scope.read(name)))
-        elif field.container is set:
-            yield from (
-                _line(field=name, value=stored_json_of(one)) for one in _container(scope, name)
-            )
-        else:
-            held = _container(scope, name)
-            for key, value in held.items() if field.has_keys else enumerate(held):
-                yield _line(field=name, key=stored_json_of(key), value=stored_json_of(value))
+    fields = {
+        name: (len(_container(scope, name)) if field.container else 1, _items(scope, name))
+        for name, field in cls.fields.items()
+        if name.startswith(prefix)
+    }
+    return _lines(scope.rows, cls.data_name, cls.version, fields)
+
+
+def _items(scope: Scope, name: str) -> Iterator[Json]:
+    field = scope.binding.cls.fields[name]
+    if field.container is None:
+        yield {"value": stored_json_of(scope.read(name))}
+    elif field.container is set:
+        yield from ({"value": stored_json_of(one)} for one in _container(scope, name))
+    else:
+        held = _container(scope, name)
+        for key, value in held.items() if field.has_keys else enumerate(held):
+            yield {"key": stored_json_of(key), "value": stored_json_of(value)}
+
+
+def without_code(rows: Rows, machine: str | None, prefix: str = "") -> Iterator[bytes]:
+    """Yield the same dump by the stored schema alone, so fields have their stored names."""
+    fields = {
+        name: (field.size, _stored_items(field))
+        for name, field in fields_in(rows).items()
+        if name.startswith(prefix)
+    }
+    return _lines(rows, machine, version_in(rows), fields)
+
+
+def _stored_items(field: StoredField) -> Iterator[Json]:
+    for key, shape, data in field.items():
+        keyed = {"key": json_in(field.key_shape, key)} if field.key_shape else {}
+        yield keyed | {"value": json_in(shape, data)}
+
+
+def _lines(
+    rows: Rows, machine: str | None, version: int | None, fields: _Fields
+) -> Iterator[bytes]:
+    """Yield a line about the state, and then one for each item."""
+    index = Progress.unpack(rows.get(STATE)).index
+    sizes = {name: size for name, (size, _) in fields.items()}
+    yield _line(machine=machine, version=version, last_applied=index, fields=sizes)
+    for name, (_, items) in fields.items():
+        yield from (_line(field=name, **item) for item in items)

@@ -20,16 +20,16 @@ ended too early costs an evaluation, and clocks need not agree.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from operator import attrgetter
 from typing import Any
 
 import attrs
 
-from dengine_sm._base.codec import decode, decode_any, decode_prefix, encode
+from dengine_sm._base.codec import decode, decode_any, decode_prefix, encode, split_first
 from dengine_sm.application._containers.layout import PART
-from dengine_sm.contract import LogId
+from dengine_sm.contract import Entry, LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.storage._overlay import Patched
 from dengine_sm.storage._rows import STATE, Rows
@@ -101,13 +101,13 @@ _fields_of = attrgetter(*(field.name for field in attrs.fields(Progress)))
 
 @attrs.define
 class Effect:
-    """What an evaluation changed."""
+    """The rows that an evaluation changed."""
 
     base: bytes
     id: bytes
     rows: dict[bytes, bytes | None]
     notes: bytes
-    """See `notes.py`; a call is its array, any other command bytes."""
+    """See `commit_metadata.py`; a call is its array, any other command bytes."""
 
     def entries(self, node: str, max_bytes: int = 1 << 62) -> Iterator[bytes]:
         """Yield the log entries; the effect commits with the last one."""
@@ -140,7 +140,7 @@ def switch_version(item: Any) -> int | None:
 
 
 def read_entry(data: bytes) -> list[Any] | None:
-    """Return the fields of an entry, for `Applying.apply`; None if it is malformed.
+    """Return the fields of an entry; None if it is malformed.
 
     An effect of one part gets its decoded body.
     """
@@ -180,8 +180,17 @@ class Applying:
         self.notes: list[tuple[int, bytes]] = []
         """Index and notes of each accepted effect."""
 
-    def apply(self, fields: list[Any] | None) -> bool:
-        """Apply what `read_entry` returned; tell whether it was accepted."""
+    def apply(self, block: EntryBlock, start: int = 0) -> set[int]:
+        """Apply a block's entries from a position on; return the positions of the rejected ones."""
+        rejected = set()
+        for at in range(start, len(block)):
+            self._progress.advance(block.first_index + at, block.times[at])
+            if block.payloads[at] and not self._apply_entry(read_entry(block.payloads[at])):
+                rejected.add(at)
+        self._progress.term = block.term
+        return rejected
+
+    def _apply_entry(self, fields: list[Any] | None) -> bool:
         progress = self._progress
         if fields is None:
             return False
@@ -254,15 +263,45 @@ class Applying:
 def changes_after(
     rows: Rows, progress: Progress, blocks: Iterable[EntryBlock]
 ) -> dict[bytes, bytes | None]:
-    """Return what the entries that follow some rows change; they come after the switch."""
+    """Return the row changes of the entries that follow some rows; they come after the switch."""
     progress, changes = progress.copy(), dict[bytes, bytes | None]()
     applying = Applying(rows, progress, changes)
-    for entry in chain.from_iterable(blocks):
-        if entry.index > progress.index:
-            progress.advance(entry.index, (entry.time_ms, entry.elapsed_ms))
-            applying.apply(read_entry(entry.data))
+    for block in blocks:
+        applying.apply(block, max(0, progress.index + 1 - block.first_index))
     changes[STATE] = progress.pack()
     return changes
+
+
+def commits(
+    rows: Rows, write: Callable[[dict[bytes, bytes | None]], object], entries: Iterable[Entry]
+) -> Iterator[tuple[Entry, Effect]]:
+    """Apply entries one at a time, and yield each accepted effect before its rows are written.
+
+    The calls before the switch need the application's code, so they are skipped, and only set
+    `has_old_entries`. The first effect replaces all that they would have written.
+    """
+    progress = Progress.unpack(rows.get(STATE))
+    for entry in entries:
+        changes: dict[bytes, bytes | None] = {}
+        applying = Applying(rows, progress, changes)
+        if progress.switched_at:
+            applying.apply(EntryBlock.of([entry]))
+        else:
+            _skip_call(progress, entry)
+        if applying.accepted:
+            yield entry, applying.accepted
+        write(changes)
+    write({STATE: progress.pack()})
+
+
+def _skip_call(progress: Progress, entry: Entry) -> None:
+    progress.advance(entry.index, (entry.time_ms, entry.elapsed_ms))
+    progress.term = entry.term
+    with suppress(ValueError):
+        if entry.data and switch_version(split_first(entry.data)[0]) is not None:
+            progress.switched_at = entry.index
+            return
+    progress.has_old_entries |= bool(entry.data)
 
 
 def keys_in(data: bytes) -> Iterable[bytes] | None:

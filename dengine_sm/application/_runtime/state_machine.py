@@ -106,6 +106,10 @@ class Application(MachineOnEngine):
         """Return the id of the last entry applied."""
         return self.state.present().last_applied
 
+    def reads(self, format: str) -> bool:
+        """Tell whether snapshots of a format hold the data of this class."""
+        return format in (self.snapshot_format, *self.readable_formats)
+
     def times(self) -> tuple[int, int]:
         """Return the times after the last entry applied."""
         return self.state.progress.time_ms, self.state.progress.elapsed_ms
@@ -128,38 +132,28 @@ class Application(MachineOnEngine):
         self._prepared = None
         if self.state.progress.switched_at:
             with suppress(Exception):  # applying them will tell
-                self._prepared = chunk, self._plan(EntryBlock.of(chunk))
+                self._prepared = chunk, self._plan(chunk)
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
         """Write the rows of the effects whose base is current."""
         self._storage.require_sound()
         prepared, self._prepared = self._prepared, None
-        plan = (
-            prepared[1] if prepared and prepared[0] is chunk else self._plan(EntryBlock.of(chunk))
-        )
+        plan = prepared[1] if prepared and prepared[0] is chunk else self._plan(chunk)
         changes, progress, results, notes = plan
         self.state.write(changes, progress)
         self.recent_calls.add(notes)
         return results
 
-    def _plan(self, block: EntryBlock) -> _Plan:
-        state = self.state
+    def _plan(self, chunk: Sequence[Entry]) -> _Plan:
+        state, block = self.state, EntryBlock.of(chunk)
         progress, changes = state.progress.copy(), dict[bytes, bytes | None]()
         applying, rejected = Applying(state.rows, progress, changes), set[int]()
         values: dict[int, bytes] = {}
         try:
-            start = (
-                0
-                if progress.switched_at
-                else self._replay(block, progress, changes, rejected, values)
-            )
-            for at in range(start, len(block)):
-                progress.advance(block.first_index + at, block.times[at])
-                if block.payloads[at] and not applying.apply(
-                    effects.read_entry(block.payloads[at])
-                ):
-                    rejected.add(at)
-            progress.term = block.term
+            start = 0
+            if not progress.switched_at:
+                start = self._apply_calls(block, progress, changes, rejected, values)
+            rejected |= applying.apply(block, start)
             state.add_progress(changes, progress)
         except Exception:
             with self._storage.errors("apply"):
@@ -167,7 +161,7 @@ class Application(MachineOnEngine):
         results = Results(block.first_index, len(block), rejected, values)
         return changes, progress, [*results] if len(block) == 1 else results, applying.notes
 
-    def _replay(
+    def _apply_calls(
         self,
         block: EntryBlock,
         progress: Progress,

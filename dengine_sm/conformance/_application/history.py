@@ -60,9 +60,9 @@ def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
 
     first_index = start[1] + 1 if start else 1
     log = [entry for block in blocks for entry in block if entry.index >= first_index]
-    first_rows, progress = _state_at(machine, start)
-    old = [] if progress.switched_at else [*takewhile(_is_before_switch, log)]
-    batches = _record_effects(machine, first_rows, progress, log[len(old) :])
+    first_rows = _rows_at(machine, start)
+    old = [] if first_rows else [*takewhile(_is_before_switch, log)]
+    batches = _record_effects(machine, first_rows, log)
     try:
         replayed = _record_calls(machine, start, old)
     except DEngineError:
@@ -97,17 +97,17 @@ def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
 # Effects
 
 
-def _state_at(machine: type[Machine], start: Any) -> tuple[Changes, effects.Progress]:
-    """Return rows and progress of a snapshot of effects; the first effect needs no others."""
+def _rows_at(machine: type[Machine], start: Any) -> Changes:
+    """Return the rows of a snapshot after the switch, or none: the first effect has all rows."""
     application = Application(machine, Path())
-    if start and start[3] not in (application.snapshot_format, *application.readable_formats):
+    if start and not application.reads(start[3]):
         raise _of_another_class(machine, start[3])
     if start and start[3] == application.snapshot_format:
         with closing(_begun(machine, start)) as driver:
             state = driver.machine.state
             if state.progress.switched_at:
-                return dict(state.rows.scan(b"", None)), state.progress
-    return {}, effects.Progress()
+                return dict(state.rows.scan(b"", None))
+    return {}
 
 
 def _of_another_class(machine: type[Machine], found: str) -> ConfigError:
@@ -119,7 +119,7 @@ def _is_before_switch(entry: Entry) -> bool:
 
 
 def _record_effects(
-    machine: type[Machine], first_rows: Changes, progress: effects.Progress, log: Sequence[Entry]
+    machine: type[Machine], first_rows: Changes, log: Sequence[Entry]
 ) -> list[Batch]:
     """Apply entries, and run the calls of each accepted effect on the state before it."""
     stored, batches = {**first_rows}, []
@@ -128,16 +128,11 @@ def _record_effects(
         Rerun(machine),
         NondeterminismDetector(Path(os.devnull)),
     )
-    for entry in log:
-        written = Changes()
-        applying = effects.Applying(state, progress, written)
-        applying.apply(effects.read_entry(entry.data))
-        if effect := applying.accepted:
-            for call in map(calls.call_in, map(calls.decoded, effects.notes_of(effect)[2])):
-                if call and call.data_name and call.data_name != machine.data_name:
-                    raise _of_another_class(machine, call.data_name)
-            batches.append(rerun.record(state, entry.index, effect, tripwire))
-        stored.update(written)
+    for entry, effect in effects.commits(state, stored.update, log):
+        for call in map(calls.call_in, map(calls.decoded, effects.notes_of(effect)[2])):
+            if call and call.data_name and call.data_name != machine.data_name:
+                raise _of_another_class(machine, call.data_name)
+        batches.append(rerun.record(state, entry.index, effect, tripwire))
     return batches
 
 
