@@ -34,7 +34,7 @@ logger = logging.getLogger("dengine_sm.snapshots")
 
 
 class NoHistoryError(ConfigError):
-    """The log is neither in the data directory nor in a `LogStore`, so only a node can read it."""
+    """The log is neither in the data directory nor in a `LogStore`."""
 
 
 @attrs.frozen
@@ -254,5 +254,5 @@ class InBackup:
 def source_at(path: Path, scratch: Path) -> Source:
     """Return the history in a data directory or a backup, which is unpacked into `scratch`."""
     if not path.exists():
-        raise ConfigError(f"{path}: does not exist; expected a data directory or a backup")
+        raise NoHistoryError(f"{path}: does not exist; expected a data directory or a backup")
     return InDirectory(path) if path.is_dir() else InBackup(path, scratch)

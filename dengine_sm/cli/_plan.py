@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -82,11 +81,15 @@ def plan(
         raise ConfigError(f"--machine: expected a Machine, observed {cls.__name__}")
     settings = load_node_config(**options).state_machine.options if options["config_file"] else {}
     limits = Limits(settings.get("max_key_bytes"), settings.get("max_value_bytes"))
-    with (
-        _present(path, machine, past, options) as (log_range, scratch),
-        rows_of(log_range, scratch, cls) as rows,
-        progress_display(counts_bytes=False) as shown,
-    ):
+    with ExitStack() as stack:
+        in_place = _read_in_place(stack, options, cls.data_name)
+        if in_place is None and path is None:
+            assert past.ask is not None
+            path = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")), "backup")
+            fetch_backup(path, machine, past.ask, options)
+        log_range, scratch = in_place or stack.enter_context(Past(path).log_range(None, None))
+        rows = stack.enter_context(rows_of(log_range, scratch, cls))
+        shown = stack.enter_context(progress_display(counts_bytes=False))
         task = shown.add_task("checking", total=None)
 
         def report(name: str, count: int, total: int) -> None:
@@ -98,24 +101,23 @@ def plan(
         context.exit(_exit_codes.NEGATIVE)
 
 
-@contextmanager
-def _present(
-    backup: Path | None, machine: str, past: Past, options: dict[str, Any]
-) -> Iterator[tuple[LogRange, Path]]:
-    """Yield the log range up to the present, and a temporary directory."""
+def _read_in_place(
+    stack: ExitStack, options: dict[str, Any], data_name: str
+) -> tuple[LogRange, Path] | None:
+    """Return the configured log's range up to the present, with a temporary directory.
+
+    None means that a node has to make a backup. It can read the log of any plugin, and it explains
+    why a directory is of no use to a class.
+    """
     from dengine_sm._history.source import NoHistoryError
 
-    with ExitStack() as stack:
-        found = None
-        if options["config_file"] or options["data_dir"]:
-            config = load_node_config(**options, require_data=True)
-            with suppress(NoHistoryError):  # only a node can read the log of such a plugin
-                found = stack.enter_context(Past(None, config=config).log_range(None, None))
-        if not found and not backup:
-            assert past.ask is not None
-            backup = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")), "backup")
-            fetch_backup(backup, machine, past.ask, options)
-        yield found or stack.enter_context(Past(backup).log_range(None, None))
+    if options["config_file"] or options["data_dir"]:
+        past = Past(None, config=load_node_config(**options, require_data=True))
+        with suppress(NoHistoryError):
+            log_range, scratch = stack.enter_context(past.log_range(None, None))
+            if log_range.data_name == data_name:
+                return log_range, scratch
+    return None
 
 
 def _facts(found: Plan) -> dict[str, Any]:

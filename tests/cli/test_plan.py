@@ -12,6 +12,7 @@ from support.site import site, source, version_2
 
 from dengine_sm import connect
 from dengine_sm.cli import main
+from dengine_sm.files import DirectoryLock
 
 UNIQUE = "table()", "table(unique=['name'])"
 NUMBERS = count()
@@ -78,16 +79,35 @@ def test_exit_codes_and_json(data, plan, text, codes, kinds, problems):
 
 def test_reads_a_directory_in_use_a_running_node_and_a_backup(data, plan, tmp_path):
     text, file = source(more=version_2()), tmp_path / "backup.tar"
-    expected = plan(text, data)
+    expected, config = plan(text, data), tmp_path / "node.toml"
+    config.write_text(f"[node]\ndata_dir = '{data}'")
+    places = [[data], ["--target", data], [file], ["--config", config], ["--data-dir", data]]
+    places += [["--from", one] for one in (data, file, config)]
 
     with connect(machine := site(), data) as service:
         assert CliRunner().invoke(main, ["backup", str(file), "--target", str(data)]).exit_code == 0
-        observed = [plan(text, *words) for words in ([data], ["--target", data], [file])]
+        observed = [plan(text, *words) for words in places]
         service.execute(machine.do, "pass")
 
-    assert observed == [expected] * 3
+    assert observed == [expected] * len(places)
     assert "CANNOT be rolled back" in expected[1]
     assert plan(text, file, "--target", data)[0] == 2
+    assert plan(text, file, "--from", data)[0] == 2
+
+
+def test_reads_a_directory_that_a_node_has_locked(data, plan):
+    with DirectoryLock(data).held():
+        code, output = plan(source(UNIQUE), "--from", data)
+
+    assert code == 1
+    assert "users[0] has the same value" in output
+
+
+def test_refuses_the_data_of_another_class_and_a_missing_directory(data, plan, tmp_path):
+    code, output = plan(source(("(Machine)", "(Machine, data_name='Other')")), data)
+
+    assert (code, plan(source(), "--data-dir", tmp_path / "missing")[0]) == (3, 4)
+    assert "holds the data of 'machine Site'" in output
 
 
 def test_a_periodic_command_can_be_removed(tmp_path, plan):
