@@ -95,9 +95,10 @@ _MOVES = {
         "methods>small_methods optional>optional_methods neighbours>isolation"
     ),
     ("conformance.", "conformance._engine."): (
-        "engine_faults>faults engine_holding>long_views engine_model>model engine_runs>operations "
+        "engine_faults>faults engine_holding>long_views engine_runs>operations "
         "engine_sharing>shared_readers"
     ),
+    ("conformance.", "storage."): "engine_model>_model",
     ("conformance.", "conformance._faults."): (
         "kills power>power_loss full_disk tripwire>nondeterminism"
     ),
@@ -105,7 +106,7 @@ _MOVES = {
         "hostile>hostile_commands mutations examples>example_commands traces>divergence"
     ),
     ("conformance.", "conformance._harness."): (
-        "trial case driver subject findings skips replicas observers _reproducing "
+        "trial case driver subject findings skips replicas observers _reproducing>base_trial "
         "reference>effect_log processes>fork_server"
     ),
     ("conformance.", "conformance._key_value."): "key_value>workload key_value_model>model",

@@ -3,7 +3,7 @@
 _suite.py       StateMachineTests, the class to inherit from
 _checks/        a check for each clause
 workload.py     the commands that the kit applies, and how it reads the state
-_harness/       what every check works with: the subject, its replicas, and the findings
+_harness/       one run of a check: the subject under test, its findings, and the verdict
 _faults/        kills, power loss, full disks, and the detector of nondeterminism
 _fuzz/          hostile commands, derived from the workload's own
 _scale/         large states and large chunks

@@ -27,7 +27,7 @@ OUTCOMES = {
     "not bound": "does not apply",
     "passed": "passed",
 }
-"""Of a clause: its name in JSON, and in the terminal and the page."""
+"""Maps the outcome of a clause in JSON to its label in the terminal and the page."""
 
 
 class Reporter:
@@ -56,8 +56,7 @@ class Reporter:
                 "contract_version": CONTRACT_VERSION,
             }
         self._name = name
-        self._never_succeeded: list[dict[str, Any]] = []
-        self._apply_rates: list[dict[str, int]] = []
+        self._measured: dict[str, Any] = {"never_succeeded": [], "apply_rates": []}
         self._clauses: dict[str, dict[str, Any]] = {}
         self._facts = facts | {
             "profile": config.getoption("--conformance-profile"),
@@ -80,16 +79,16 @@ class Reporter:
         clause = next((name for name in PROMISES if PROMISES[name] == clause), clause)
         if clause not in self._promises or (report.when != "call" and report.outcome == "passed"):
             return
-        self._never_succeeded = properties.get("never_succeeded", self._never_succeeded)
-        self._apply_rates = properties.get("apply_rates", self._apply_rates)
+        self._measured |= {name: properties[name] for name in self._measured if name in properties}
+        untested: list[Any] = [one for name, one in report.user_properties if name == "not_tested"]
+        reason = ""
         if "log" in self._facts:
             self._facts["scratch_logs"] += properties.get("scratch_logs", [])
-        reason = properties.get("note", "")
+            reason = "; ".join(f"except {one['what']}" for one in untested if report.passed)
         if report.outcome == "skipped" and isinstance(report.longrepr, tuple):
             reason = report.longrepr[2].removeprefix("Skipped: ")
         is_bound = not reason.startswith(NOT_BOUND)
         reason = reason.removeprefix(NOT_BOUND).removeprefix(NOT_TESTED)
-        untested = [value for name, value in report.user_properties if name == "not_tested"]
         if report.outcome == "skipped" and is_bound:
             what, _, remedy = reason.partition(TO_TEST)
             untested.append({"what": what, "remedy": remedy})
@@ -110,8 +109,7 @@ class Reporter:
         outcomes = {clause["outcome"] for clause in clauses}
         is_whole = len(clauses) == len(self._promises) and "skipped" not in outcomes
         verdict = "failed" if "failed" in outcomes else "passed" if is_whole else "incomplete"
-        found = {"verdict": verdict, "clauses": clauses, "never_succeeded": self._never_succeeded}
-        return self._facts | found | {"apply_rates": self._apply_rates}
+        return self._facts | {"verdict": verdict, "clauses": clauses} | self._measured
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         """List the clauses by outcome, and write the files that were asked for."""

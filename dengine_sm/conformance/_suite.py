@@ -1,4 +1,4 @@
-"""The kit's main door: a test class with all checks."""
+"""`StateMachineTests`: a test class with all checks of a state machine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.read import ReadChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._checks.start import StartChecks
-from dengine_sm.conformance._harness.reproducing import reproduce, seed_of
+from dengine_sm.conformance._harness.base_trial import profile_and_seed
 from dengine_sm.conformance._harness.subject import Subject, subject_of_class
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance.workload import Workload
@@ -28,7 +28,7 @@ _SCRATCH_BYTES = 2 << 30
 
 
 class Fixtures:
-    """What checks work with."""
+    """The fixtures that `StateMachineTests` and `MachineTests` share."""
 
     survives: ClassVar[Survives] = Survives.NOTHING
     """What the stored state survives, as the backend declares it."""
@@ -56,21 +56,17 @@ class Fixtures:
     def trial(
         self, request: pytest.FixtureRequest, subject: Subject, conformance_server: Any
     ) -> Iterator[Trial]:
-        """Return what a check works with."""
+        """Return a new run for the check of this test."""
         subject = self._adapted(request, subject)
         if subject.load:
             conformance_server(subject.load)  # gets ready while the first checks do without
         option = request.config.getoption
-        seed = seed_of(request) or 0
-        profile = option("--conformance-profile")
+        name, options = option("--state-machine"), option("--state-machine-option")
+        plugin = [name, *(f"--option={one}" for one in options)] if name else []
+        profile, seed = profile_and_seed(request)
         with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir=_scratch(profile)) as root:
             trial = Trial(subject, profile, Path(root), seed, conformance_server)
-            trial.reproduce = _reproduce(request)
-            trial.properties = request.node.user_properties
-            trial.properties += [
-                ("clause", request.function.clause),
-                ("reproduce", trial.reproduce),
-            ]
+            trial.report_to(request, request.function.clause, plugin)
             yield trial
 
 
@@ -115,12 +111,6 @@ def _scratch(profile: str) -> str | None:
     if "TMPDIR" in os.environ or profile == "deep" or not os.access(in_memory, os.W_OK):
         return None
     return in_memory if shutil.disk_usage(in_memory).free > _SCRATCH_BYTES else None
-
-
-def _reproduce(request: pytest.FixtureRequest) -> str:
-    name = request.config.getoption("--state-machine")
-    options = [f"--option={one}" for one in request.config.getoption("--state-machine-option")]
-    return reproduce(request, [name, *options] if name else [])
 
 
 loaded(__name__)

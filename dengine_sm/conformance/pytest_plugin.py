@@ -127,7 +127,8 @@ def conformance_server() -> Iterator[Callable[..., ForkServer]]:
             if str(load) not in servers:
                 stack.close()  # one at a time: the tests of a class come together
                 servers.clear()
-                servers[str(load)] = stack.enter_context(closing(ForkServer(load)))
+                started = ForkServer(load, f"{__package__}._suite")  # it imports every check
+                servers[str(load)] = stack.enter_context(closing(started))
             return servers[str(load)]
 
         yield server

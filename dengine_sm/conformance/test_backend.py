@@ -42,7 +42,7 @@ class TestApplication(_OfInstalled):
 
     @classmethod
     def with_checks_for(cls, name: str) -> type | None:
-        """Return a subclass with the checks that `TestBackend` lacks; None for other backends."""
+        """Return a subclass with the checks that `TestBackend` is missing; None for others."""
         tests = machine_tests_of(name)
         if tests is None:
             return None

@@ -5,14 +5,12 @@ This takes milliseconds and finds gross mistakes; the conformance kit finds the 
 
 from __future__ import annotations
 
-import inspect
 import logging
 import tempfile
 import threading
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from hashlib import shake_128
-from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +31,7 @@ from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.store import LogStore
 from dengine_sm.node._capabilities import check_capabilities
 from dengine_sm.snapshots import checksum_of
+from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
 from dengine_sm.storage.engine import (
     Engine,
     SharedReader,
@@ -41,7 +40,7 @@ from dengine_sm.storage.engine import (
 )
 
 _TIMEOUT_S = 20.0
-"""For one call, or one row of a scan; a slow engine may take longer in all."""
+"""The time limit for one call, or for one row of a scan; the whole check may take longer."""
 
 _KEYS = (b"\0", b"\0S", b"\1", b"A", b"B", b"a", b"a\0", b"a\0b", b"aa", b"b", b"\xff", b"\xff\xff")
 _LOOKED_AT = (*_KEYS, b"absent", b"c", b"empty", b"large")
@@ -62,7 +61,7 @@ _STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
 }
 
 _LAST = LogId(1, 2)
-"""Of the entries that a whole machine gets."""
+"""The id of the last entry that the machine gets."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -202,7 +201,10 @@ class _Run:
     ) -> None:
         self.findings: list[str] = []
         self.step = "starting"
-        self._progress = 0
+        self._steps = 0
+        self._when = ""
+        """Describes the circumstances of the next steps."""
+        self._engines: list[ModelledEngine] = []
         self._create = create
         self._survives = survives
         self._root = root
@@ -214,12 +216,15 @@ class _Run:
         thread = threading.Thread(target=self._run_and_clean_up, daemon=True)
         thread.start()
         while True:
-            progress = self._progress
+            progress = self._progress()
             thread.join(_TIMEOUT_S)
             if not thread.is_alive():
                 return self.findings
-            if progress == self._progress:
+            if progress == self._progress():
                 return [*self.findings, f"{self.step}: still busy after {_TIMEOUT_S:g} s"]
+
+    def _progress(self) -> int:
+        return self._steps + sum(engine.rows_compared for engine in self._engines)
 
     def _run(self) -> None:
         raise NotImplementedError
@@ -229,11 +234,17 @@ class _Run:
             try:
                 work()
             except Exception as exc:
-                self.findings.append(f"{self.step}: {type(exc).__name__}: {exc}")
+                self._report(exc)
+
+    def _report(self, error: Exception) -> None:
+        problem = f"{type(error).__name__}: {error}"
+        if isinstance(error, MismatchError):
+            problem = "expected {1}, observed {2}".format(*error.args)
+        self.findings.append(f"{self.step}: {problem}")
 
     def _begin(self, step: str) -> None:
-        self.step = step
-        self._progress += 1
+        self.step = step + self._when
+        self._steps += 1
 
     def _new_machine(self, name: str) -> StateMachine:
         directory = self._root / name
@@ -252,171 +263,123 @@ class _Run:
 
 
 class _EngineRun(_Run):
-    """Compares a storage engine with a dict, by the engine's own methods.
-
-    The machine above it would answer from the rows that it keeps in memory.
-    """
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._when = ""
-        self._wrong: set[tuple[type, str]] = set()
-        self._unclosed: list[Any] = []
-        """The engine, its shared reader, and a view."""
-        self._written: list[bytes] = []
+    """Compares a storage engine with a dict, and reports each kind of read once."""
 
     def _run(self) -> None:
+        self._wrong: set[str] = set()
+        self._written: list[bytes] = []
         try:
             if engine := self._open_empty("first"):
                 self._exercise(engine)
                 self._open_empty("second")
         finally:
+            self._when = ""
             self._close_all()
             if self._written and not self._destroys:
                 self._delete_rows()
 
-    def _open(self, name: str) -> Engine:
-        engine: Engine = _engine_of(self._new_machine(name))
-        self._call(engine, "open")
+    def _open(self, name: str) -> ModelledEngine:
+        engine = ModelledEngine(
+            lambda: _engine_of(self._new_machine(name)), self._begin, is_strict=False
+        )
+        self._engines.append(engine)
+        engine.open()
         return engine
 
-    def _open_empty(self, name: str) -> Engine | None:
-        """Open an engine in a new directory; None if it has rows, which may be real data."""
+    def _open_empty(self, name: str) -> ModelledEngine | None:
+        """Open an engine in a new directory; return None if it has rows, which may be real data."""
         self._when = " in a new directory"
         engine = self._open(name)
-        view = self._call(engine, "view")
-        row = next(iter(self._call(view, "scan", b"", None)), None)
+        view = engine.view()
+        row = next(iter(engine.method(view.view, "scan", "b'', None")(b"", None)), None)
         if row is not None:
             self.findings.append(
-                f"{self.step}: expected no rows, observed the key {_shown(row[0])}; each directory "
+                f"{self.step}: expected no rows, observed the key {brief(row[0])}; each directory "
                 "needs storage of its own, see dengine_sm.kv.state_id"
             )
-        self._call(view, "close")
-        self._when = ""
+        view.close()
         return engine if row is None else None
 
     def _close_all(self) -> None:
-        while self._unclosed:
-            with suppress(Exception):  # `_exercise` reports what `close` raises
-                self._unclosed.pop().close()
+        for engine in self._engines:
+            engine.abandon()  # `_exercise` reports what `close` raises
 
     def _delete_rows(self) -> None:
         """Leave no test rows on a server, even if the engine cannot destroy its state."""
         step = self.step
         with suppress(Exception):
-            self._call(self._open("first"), "write", dict.fromkeys(self._written))
+            self._open("first").write(dict.fromkeys(self._written))
         self._close_all()
         self.step = step
 
-    def _exercise(self, engine: Engine) -> None:
-        rows: dict[bytes, bytes | None] = {key: b"value of " + key for key in _KEYS}
+    def _exercise(self, engine: ModelledEngine) -> None:
+        rows = {key: b"value of " + key for key in _KEYS}
         rows |= {b"empty": b"", b"large": b"v" * _VALUE_BYTES}
-        # Incompressible, because some limits apply after compression.
-        longest = b"k" + shake_128().digest((engine.max_key_bytes or _KEY_BYTES) - 1)
+        # The key is incompressible, because some limits apply after compression.
+        longest = b"k" + shake_128().digest((engine.engine.max_key_bytes or _KEY_BYTES) - 1)
         rows[longest] = b"value of the longest key"
         rows |= {b"n%d" % number: b"%d" % number for number in range(1100)}
         changes = {b"a": b"changed", b"b": None, b"c": b"new"}
-        self._written = [*(rows | changes)]
-        self._when = f" with a key of {len(longest)} bytes (declare a limit as max_key_bytes)"
-        self._call(engine, "write", rows)
-        self._when = ""
-        self._compare(engine, rows)
-        if getattr(engine.get_many, "__func__", None) is not Engine.get_many:  # that calls `get`
-            keys = [*_LOOKED_AT, *rows][:1024]
-            self._expect(map(rows.get, keys), engine, "get_many", keys)
-        view = self._call(engine, "view")
-        self._when = " while a view is open"
-        self._call(engine, "write", changes)
+        self._written = [*rows, *changes]
+        self._when = " (declare a limit for keys as max_key_bytes)"
+        engine.write(rows)
+        self._compare(engine, "")
+        # The inherited `get_many` only calls `get`, which would be slow for so many keys.
+        if getattr(engine.engine.get_many, "__func__", None) is not Engine.get_many:
+            self._read(engine.get_many, [*_LOOKED_AT, *rows][:MOST_KEYS])
+        view, self._when = engine.view(), " while a view is open"
+        engine.write(changes)
         self._when = " after a later write"
-        self._compare_view(view, rows)
-        self._when = " after a second write"
-        rows |= changes
-        self._compare(engine, rows)
-        self._share(engine, rows)
-        self._call(engine, "flush")
-        rows[b"c"] = b"written before close()"
-        self._call(engine, "write", {b"c": rows[b"c"]})
-        self._call(engine, "close")
+        self._compare_view(view)
+        self._compare(engine, " after a second write")
+        if shared_reader_method(engine.engine):
+            self._share(engine)
+        engine.flush()
+        engine.write({b"c": b"written before close()"})
+        engine.close()
         if self._survives is not Survives.NOTHING:
             self._when = " after close() and open()"
-            engine = self._open("first")
-            self._compare(engine, rows)
-            self._call(engine, "close")
+            engine.reopen()
+            self._compare(engine, self._when)
+            engine.close()
 
-    def _share(self, writer: Engine, rows: dict[bytes, bytes | None]) -> None:
-        """Read through a shared reader, if the engine has one, before and after a write."""
-        if shared_reader_method(writer) is None:
-            return
+    def _share(self, writer: ModelledEngine) -> None:
+        """Read through a shared reader, before and after a write."""
         engine, self._when = _engine_of(self._new_machine("first")), ""
         self._begin("shared readers")
-        if not (findings := _missing_in(engine, SupportsSharedReaders)):
-            reader = self._call(engine, "open_shared_reader")
-            if not (findings := _missing_in(reader, SharedReader)):
-                self._when = " of a shared reader"
-                view = self._call(reader, "view")
-                writer.write({b"a": b"shared"})
-                self._compare_view(view, rows, _RANGES[1:2])
-                rows[b"a"] = b"shared"
-                self._compare_view(self._call(reader, "view"), rows, _RANGES[1:2])
-                self._call(reader, "close")
-        if findings:
+        if findings := _missing_in(engine, SupportsSharedReaders):
             raise TypeError("; ".join(findings))
+        reader = writer.method(engine, "open_shared_reader")()
+        if findings := _missing_in(reader, SharedReader):
+            raise TypeError("; ".join(findings))
+        with closing(reader):
+            self._when = " of a shared reader"
+            view = writer.view(reader)
+            writer.write({b"a": b"shared"})
+            self._compare_view(view, _RANGES[1:2])
+            self._compare_view(writer.view(reader), _RANGES[1:2])
         self._when = " after a shared reader has closed"
 
-    def _compare(self, engine: Engine, rows: Mapping[bytes, bytes | None]) -> None:
-        for key in _LOOKED_AT:
-            self._expect([rows.get(key)], engine, "get", key)
-        self._expect(map(rows.get, _LOOKED_AT), engine, "get_many", [*_LOOKED_AT])
-        self._compare_view(self._call(engine, "view"), rows)
+    def _compare(self, engine: ModelledEngine, when: str) -> None:
+        self._when = when
+        self._read(engine.get, _LOOKED_AT)
+        self._read(engine.get_many, _LOOKED_AT)
+        self._compare_view(engine.view())
 
-    def _compare_view(
-        self,
-        view: Any,
-        rows: Mapping[bytes, bytes | None],
-        ranges: Iterable[tuple[bytes, bytes | None]] = _RANGES,
-    ) -> None:
-        for key in _LOOKED_AT:
-            self._expect([rows.get(key)], view, "get", key)
+    def _compare_view(self, view: ModelledView, ranges: Iterable[Any] = _RANGES) -> None:
+        self._read(view.get, _LOOKED_AT)
         for start, stop in ranges:
-            keys = [key for key in sorted(rows) if key >= start and (stop is None or key < stop)]
-            expected = [(key, rows[key]) for key in keys if rows[key] is not None]
-            self._expect(expected, view, "scan", start, stop)
-        self._call(view, "close")
+            self._read(view.scan, start, stop)
+        view.close()
 
-    def _expect(self, expected: Iterable[Any], owner: Any, method: str, *arguments: Any) -> None:
-        """Compare what a read returns; each method is reported once."""
-        if (type(owner), method) in self._wrong:
-            return
-        try:
-            returned = self._call(owner, method, *arguments)
-            for one, observed in zip_longest(expected, [returned] if method == "get" else returned):
-                self._progress += 1
-                if one != observed:
-                    problem = f"expected {_shown(one)}, observed {_shown(observed)}"
-                    break
-            else:
-                return
-        except Exception as exc:
-            problem = f"{type(exc).__name__}: {exc}"
-        self._wrong.add((type(owner), method))
-        self.findings.append(f"{self.step}: {problem}")
-
-    def _call(self, owner: Any, method: str, *arguments: Any) -> Any:
-        shown = ", ".join(map(_shown, arguments))
-        self._begin(f"{type(owner).__name__}.{method}({shown}){self._when}")
-        if method == "close":
-            self._unclosed.pop()
-        if inspect.iscoroutinefunction(getattr(owner, method)):
-            raise TypeError("expected def, observed async def")
-        returned = getattr(owner, method)(*arguments)
-        if method in ("open", "view", "open_shared_reader"):
-            self._unclosed.append(owner if method == "open" else returned)
-        return returned
-
-
-def _shown(value: object) -> str:
-    text = repr(value)
-    return text if len(text) <= 60 else f"{text[:50]}... ({len(text)} characters)"
+    def _read(self, compare: Callable[..., None], *arguments: Any) -> None:
+        """Compare a read, unless its kind has failed before; a failure does not end the run."""
+        if compare.__qualname__ not in self._wrong:
+            try:
+                compare(*arguments)
+            except Exception as exc:
+                self._wrong.add(compare.__qualname__)
+                self._report(exc)
 
 
 class _MachineRun(_Run):

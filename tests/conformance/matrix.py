@@ -44,22 +44,22 @@ from dengine_sm.conformance._suite import CHECKS  # noqa: E402
 CELL, LEFT, TOP = 17, 250, 62
 
 ALONE = {
-    "RestartsWithNoNan": ("APPLY-5", "hostile.attack_each_field"),
-    "RollsBackTheWholeChunk": ("APPLY-5", "hostile.attack_within_chunks"),
-    "StaysAbortedAfterAnOverdraft": ("APPLY-5", "hostile.look_for_traces"),
-    "AuditsCommandsAsJson": ("APPLY-5", "hostile.attack_at_once"),
-    "LosesAnAccountWhenItCompacts": ("APPLY-4", "sizes.cut_a_long_log"),
-    "SnapshotsTheFirstPageOnly": ("SNAP-2", "sizes.renew_a_large_state"),
-    "SnapshotsOnePageOfSavings": ("SNAP-2", "sizes.other_growths"),
-    "FlushesNoMoreAfterManyChunks": ("CRASH-2", "sizes.kill_after_many_chunks"),
+    "RestartsWithNoNan": ("APPLY-5", "_fuzz.hostile_commands.attack_each_field"),
+    "RollsBackTheWholeChunk": ("APPLY-5", "_fuzz.hostile_commands.attack_within_chunks"),
+    "StaysAbortedAfterAnOverdraft": ("APPLY-5", "_fuzz.hostile_commands.look_for_traces"),
+    "AuditsCommandsAsJson": ("APPLY-5", "_fuzz.hostile_commands.attack_at_once"),
+    "LosesAnAccountWhenItCompacts": ("APPLY-4", "_scale.size_checks.cut_a_long_log"),
+    "SnapshotsTheFirstPageOnly": ("SNAP-2", "_scale.size_checks.renew_a_large_state"),
+    "SnapshotsOnePageOfSavings": ("SNAP-2", "_scale.size_checks.other_growths"),
+    "FlushesNoMoreAfterManyChunks": ("CRASH-2", "_scale.size_checks.kill_after_many_chunks"),
     "LoadsAllFilesForASnapshot": ("SNAP-4", None),
-    "ResetsByPrefix": ("START-2", "neighbours.machines"),
-    "InOrderOfArrival": ("SNAP-3", "optional.reproducible_snapshots"),
-    "SortsTheKeys": ("READ-2", "optional.several_keys"),
-    "DestroysFilesByPrefix": ("START-2", "neighbours.engines"),
-    "RenewsViewsAfterFiveSeconds": ("READ-2", "engine_runs.held_views"),
-    "KeepsFewOldRows": ("APPLY-4", "engine_runs.large_writes"),
-    "CachesAFailedBulkWrite": ("CRASH-4", "engine_faults.failing_writes"),
+    "ResetsByPrefix": ("START-2", "_checks.isolation.machines"),
+    "InOrderOfArrival": ("SNAP-3", "_checks.optional_methods.reproducible_snapshots"),
+    "SortsTheKeys": ("READ-2", "_checks.optional_methods.several_keys"),
+    "DestroysFilesByPrefix": ("START-2", "_checks.isolation.engines"),
+    "RenewsViewsAfterFiveSeconds": ("READ-2", "_engine.operations.held_views"),
+    "KeepsFewOldRows": ("APPLY-4", "_engine.operations.large_writes"),
+    "CachesAFailedBulkWrite": ("CRASH-4", "_engine.faults.failing_writes"),
     "SharesAStaleState": ("SHARE-1", None),
     "SharesTornViews": ("SHARE-1", None),
     "DeletesTheLogAsTheLastReader": ("SHARE-1", None),
@@ -89,13 +89,15 @@ def machine_failures(name: str, clauses: Iterable[str]) -> Iterator[tuple[str, s
     subject = subject_named(name)
     assert subject.load is not None
     with ExitStack() as stack:
-        server = stack.enter_context(closing(ForkServer(subject.load)))
+        server = stack.enter_context(
+            closing(ForkServer(subject.load, "dengine_sm.conformance._suite"))
+        )
 
         def new_trial() -> Trial:
             root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             trial = Trial(subject, "quick", root, server=lambda _: server)
             trial.shrinking_s = 0.0
-            stack.callback(trial.end_processes)
+            stack.callback(trial.close)
             return trial
 
         holder, holding = new_trial(), None

@@ -136,7 +136,7 @@ def test_no_state_is_left_on_a_server(tmp_path, monkeypatch):
     monkeypatch.setenv("TEST_SERVER", str(server))
     on_server = subject_of(engines.OnAServer)
 
-    with closing(ForkServer(on_server.load)) as forks:
+    with closing(ForkServer(on_server.load, "dengine_sm.conformance._suite")) as forks:
         for clause in ("START-2", "APPLY-1", "CRASH-2", "READ-4"):
             CHECKS[clause](None, Trial(on_server, "quick", root, server=lambda _: forks))
 

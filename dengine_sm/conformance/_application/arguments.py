@@ -32,7 +32,7 @@ from dengine_sm.application._internal import (
 )
 
 Strategies: TypeAlias = Mapping[Any, st.SearchStrategy[Any]]
-"""By type, `"method.argument"` or `"method"`; see `MachineTests.strategies`."""
+"""A key is a type, `"method.argument"` or `"method"`; see `MachineTests.strategies`."""
 Arguments: TypeAlias = dict[str, Any]
 
 # Few values, so that commands meet each other's items.
@@ -51,11 +51,11 @@ _VALUES: Strategies = {
 _ADDRESSES = st.sampled_from(["a@example.org", "b@example.org"])
 _URLS = st.sampled_from(["https://example.org/", "https://example.org/a"])
 _MOST_LEVELS = 4
-"""Of the classes and aliases that contain themselves."""
+"""Classes and aliases that contain themselves are nested at most this deep."""
 
 
 def check_strategies(owner: str, machine: type[Machine], given: Strategies) -> None:
-    """Raise TypeError for names that the class lacks, and for values that are no strategies."""
+    """Raise TypeError for unknown names, and for values that are not strategies."""
     problems = []
     for key, strategy in given.items():
         if not isinstance(strategy, st.SearchStrategy):
@@ -213,8 +213,8 @@ class _Maker:
             strategy = self.of(hint, level, model)
             if model and hint in (int, float, str):
                 strategy = _within_limits(strategy, hint, model.model_fields[name].metadata)
-            may_lack = not isinstance(type_, Record) and not type_.is_required(name)
-            (optional if may_lack else required)[name] = strategy
+            is_optional = not isinstance(type_, Record) and not type_.is_required(name)
+            (optional if is_optional else required)[name] = strategy
         drawn = st.fixed_dictionaries(required)
         if optional:
             drawn = st.fixed_dictionaries(required, optional=optional)

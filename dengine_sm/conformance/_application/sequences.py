@@ -11,7 +11,7 @@ import logging
 import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from typing import Any, TypeAlias
 from uuid import UUID
 
@@ -37,7 +37,7 @@ from dengine_sm.conformance._application.arguments import (
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.effect_log import Reference
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
-from dengine_sm.conformance._harness.trial import Trial, for_each
+from dengine_sm.conformance._harness.trial import Trial, draw
 from dengine_sm.contract import Entry
 
 Invariants: TypeAlias = Mapping[str, Callable[[Any], object]]
@@ -48,7 +48,7 @@ _FIRST_TIME_MS = 1_700_000_000_000
 _WAITS_MS = (1, 10, 1000, 100_000, 3_600_000, 366 * 86_400_000)
 _MOST_FINDINGS = 10
 _MOST_ITEMS = 50
-"""Of a container, that are searched for values; and simpler arguments that are tried."""
+"""The search takes values from this many items of a container, and tries as many arguments."""
 _MOST_CHARS = 200
 _LARGEST_COUNT = 1000
 """A larger number is reused only as an id: a command may loop that often."""
@@ -62,7 +62,7 @@ class Step:
     name: str = ""
     arguments: Arguments = attrs.field(factory=dict)
     origins: Mapping[str, Origin] = attrs.field(factory=dict)
-    """Of the reused arguments: a random id differs when the sequence runs again."""
+    """The origins of the reused arguments, because a random id differs in the next run."""
     wait_ms: int = 0
 
 
@@ -122,10 +122,10 @@ class Search:
                 found.append({"name": name, "calls": outcomes.total(), "error": error})
         return found
 
-    def _run(self, steps: Callable[[Values], Iterable[Step]]) -> Run:
+    def _run(self, steps: Callable[[Values], Iterable[Step]]) -> CallSequence:
         state_dir, node_dir = self._trial.directory(), self._trial.directory()
-        with _timer_failures() as failures, Case(self._trial, ()) as case:
-            run = Run(self._invariants, failures)
+        with _timer_failures() as failures, Case(self._trial) as case:
+            run = CallSequence(self._invariants, failures)
             with closing(Reference(case.open(state_dir), node_dir)) as reference:
                 run.perform(reference, steps(run.values))
         for finding in case.findings:  # the machine itself has raised
@@ -198,16 +198,16 @@ def _with_simpler(step: Step, samples: Sequence[Arguments]) -> Iterator[Step]:
         yield attrs.evolve(step, arguments=step.arguments | simpler, origins=origins)
 
 
-class Run:
+class CallSequence:
     """One sequence on a new machine."""
 
     def __init__(self, invariants: Invariants, timer_failures: list[tuple[str, str]]) -> None:
         self.values = Values()
         self.steps: list[Step] = []
         self.errors: list[str] = []
-        """For each call; empty if it succeeded."""
+        """The error of each call; empty if the call succeeded."""
         self.findings: dict[str, tuple[Finding, int]] = {}
-        """Each with the number of steps that led to it."""
+        """Each finding comes with the number of steps that led to it."""
         self._invariants, self._timer_failures = invariants, timer_failures
         self._history: list[str] = []
         self._elapsed_ms = 1
@@ -363,10 +363,10 @@ def _identifiers_in(value: Any) -> Iterator[Any]:
 
 def _sample(strategy: SearchStrategy[Arguments], count: int, seed: int) -> list[Arguments]:
     """Return some values, the simplest first; none if validators refuse them all."""
-    drawn: list[Arguments] = []
-
-    with suppress(Unsatisfiable):
-        for_each(strategy, count, seed, drawn.append)
+    try:
+        drawn = draw(strategy, count, seed)
+    except Unsatisfiable:
+        return []
     return drawn[:1] + sorted(drawn[1:], key=lambda one: (len(repr(one)), repr(one)))
 
 

@@ -6,6 +6,7 @@ import copy
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
+from operator import methodcaller
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ClassVar
@@ -147,7 +148,7 @@ class MachineTests(Fixtures):
 def _expect_pure_converters(
     case: Case, old: Machine, newest: type[Machine], detector: NondeterminismDetector
 ) -> None:
-    """Convert each value of a dict twice: until it is stored, every read converts it anew."""
+    """Convert each value of a dict twice: until it is stored, every read converts it again."""
     expected = "a result that depends on the argument alone"
     for name, field in old.fields.items():
         values = [*getattr(old, name).values()] if field.has_keys else []
@@ -173,19 +174,15 @@ def machine_workload(machine: type[Machine], given: Strategies = MappingProxyTyp
         if isinstance(call, Command)
     ]
     others = st.sampled_from([b"", b"malformed", encode([machine.version + 1, "unknown", []])])
-    reads = {name: functools.partial(_read, name.encode()) for name in machine.fields}
+    reads = {name: methodcaller("get", name.encode()) for name in machine.fields}
     commands = st.one_of(*calls * 4, others)
     return Workload(machine.__qualname__, commands, reads, describe=_describe)
 
 
 def _call(call: Operation[Any, Any, Any], *parts: Arguments) -> bytes:
-    # An earlier version lacks the arguments that were added since.
+    # An earlier version does not have the arguments that were added since.
     known = {name: part[name] for part in parts for name in part if name in call.arguments}
     return call.to_bytes((), known)
-
-
-def _read(name: bytes, application: Any) -> Any:
-    return application.get(name)
 
 
 def _describe(command: bytes) -> str:

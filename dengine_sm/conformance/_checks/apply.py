@@ -7,11 +7,10 @@ from hypothesis import strategies as st
 from dengine_sm.conformance._checks import small_methods
 from dengine_sm.conformance._engine import operations
 from dengine_sm.conformance._engine.operations import run_on_engine
-from dengine_sm.conformance._faults.full_disk import SIZES, Failure, fill_disk
+from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
 from dengine_sm.conformance._fuzz import hostile_commands
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.observers import matching_ends, observe
-from dengine_sm.conformance._harness.replicas import is_due
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._scale import size_checks
@@ -41,18 +40,18 @@ class ApplyChecks:
             small_methods.expect_bookkeeping(case)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             ends = {LogId.ZERO, *(chunk.last_id for chunk in case.chunks)}
-            for sight in observe(case):
-                if sight.error:
+            for seen in observe(case):
+                if seen.error:
                     continue  # READ-1
-                for last in {sight.before, sight.after} - ends:
+                for last in {seen.before, seen.after} - ends:
                     case.expect("last_applied() in another thread", "the end of a chunk", str(last))
-                matching = matching_ends(case, sight)
+                matching = matching_ends(case, seen)
                 if matching and not any(
-                    sight.before.index <= end <= sight.after.index for end in matching
+                    seen.before.index <= end <= seen.after.index for end in matching
                 ):
-                    between = f"a value between {sight.before} and {sight.after}"
-                    observed = f"{sight.value!r}, the value at index {matching[-1]}"
-                    case.expect(f"{sight.name} between two last_applied()", between, observed)
+                    between = f"a value between {seen.before} and {seen.after}"
+                    observed = f"{seen.value!r}, the value at index {matching[-1]}"
+                    case.expect(f"{seen.name} between two last_applied()", between, observed)
 
     @check("APPLY-3", needs=Survives.KILL)
     def test_apply_3_a_failed_chunk_changes_nothing(self, trial: Trial) -> None:
@@ -61,7 +60,7 @@ class ApplyChecks:
         for size in SIZES:
             with trial.case(trial.sample(100)) as case:
                 process = trial.spawn(fill_disk, trial.directory(), case.chunks, size)
-                failure: Failure = next(process)
+                failure: FullDiskOutcome = next(process)
                 if failure.call == "apply_chunk":
                     has_failed = True
                     case.history = [f"apply_chunk() with a full disk: {failure.error}"]
@@ -82,7 +81,7 @@ class ApplyChecks:
         def run(case: Case) -> None:
             driver = case.open()
             for chunk in case.chunks:
-                case.expect_results(chunk, driver.apply(chunk))
+                case.apply(driver, chunk)
                 case.expect_state("the state", driver, chunk.last_id)
 
         trial.explore(run)
@@ -100,7 +99,7 @@ class ApplyChecks:
             now = (-1, -1)
             for entry in case.log:
                 before, times = driver.state(), (entry.time_ms, entry.elapsed_ms)
-                is_still = now == times and not is_due(driver.machine, entry.elapsed_ms)
+                is_still = now == times and not driver.is_due(entry.elapsed_ms)
                 (result,) = driver.apply([entry])
                 if trial.workload.model:
                     case.expect_results([entry], [result])

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm.conformance._engine import faults as engine_faults
-from dengine_sm.conformance._faults.full_disk import SIZES, Failure, fill_disk
-from dengine_sm.conformance._faults.kills import Step, flush_each, kill_somewhere, work
+from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
+from dengine_sm.conformance._faults.kills import ReturnedCall, flush_each, kill_somewhere, work
 from dengine_sm.conformance._faults.power_loss import fail_power
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.trial import Trial, check
@@ -74,7 +74,7 @@ def _fill_disks(trial: Trial) -> None:
     for chunks, size in [*((trial.sample(100), size) for size in SIZES), (large, 1.5)]:
         with trial.case(chunks) as case:
             process = trial.spawn(fill_disk, trial.directory(), case.chunks, size)
-            failure: Failure = next(process)
+            failure: FullDiskOutcome = next(process)
             case.history = ["the disk is full", f"{failure.call or 'nothing'} fails"]
             if not failure.is_storage_error:
                 case.expect(f"error of {failure.call}()", "StorageError", failure.error)
@@ -82,7 +82,7 @@ def _fill_disks(trial: Trial) -> None:
             for last, state in process:
                 case.expect_state_at("the state with room again", last, state)
                 _expect_kept(case, failure.durable, last)
-            case.expect("last_applied() after the rest", case.id_at(len(case.log)), last)
+            case.expect("last_applied() after the rest", case.last_id, last)
 
 
 def _expect_power_failures(case: Case, *work: Any) -> None:
@@ -120,7 +120,7 @@ def _kills(trial: Trial, case: Case) -> Iterator[tuple[Path, LogId]]:
             directory, durable, has_started = trial.directory(), LogId.ZERO, False
 
 
-def _durable(steps: Sequence[Step]) -> LogId:
+def _durable(steps: Sequence[ReturnedCall]) -> LogId:
     return max((step.last_applied for step in steps if step.is_durable), default=LogId.ZERO)
 
 

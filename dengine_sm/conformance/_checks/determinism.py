@@ -50,7 +50,7 @@ class DeterminismChecks:
         def run(case: Case) -> None:
             driver, model = case.open(), KeyValueModel()
             for chunk in case.chunks:
-                case.expect_results(chunk, driver.apply(chunk))
+                case.apply(driver, chunk)
                 case.expect_state("the state", driver, chunk.last_id)
                 for entry in chunk:
                     model.apply(entry)

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from dengine_sm._identity import IDENTITY_FILE
-from dengine_sm.conformance._engine.model import MismatchError, ModelledEngine, engine_of
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
-from dengine_sm.conformance._harness.findings import differ, shown
 from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.contract import Survives, destroy_method
+from dengine_sm.contract import destroy_method
 from dengine_sm.errors import StorageError
+from dengine_sm.storage._model import ModelledEngine
 
 _ROWS = 1300
-"""Of the state that is destroyed: more than one batch of deletes."""
+"""The destroyed state has this many rows, which is more than one batch of deletes."""
 
 
 def _directories(trial: Trial) -> list[Path]:
@@ -44,20 +43,18 @@ def machines(trial: Trial) -> None:
 def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
     """Compare each neighbour with itself earlier: other checks tell whether its state is right."""
     trial, half = case.trial, (len(case.chunks) + 1) // 2
-    survives = trial.subject.survives is not Survives.NOTHING
     empty: dict[str, Any] = {}
     before: dict[Driver, dict[str, Any]] = {}
 
     def expect(what: str, expected: dict[str, Any], driver: Driver) -> None:
         case.history.append(f"reading {what}")
-        for name, observed in _look(driver).items():
-            if differ(expected[name], observed) and not case.findings:
-                case.add(what, f"{name} = {shown(expected[name])}", shown(observed))
+        state = _look(driver)
+        if not case.findings:
+            case.expect_same(what, expected, state)
 
     def restart(driver: Driver) -> None:
-        if survives:  # it may answer from memory
-            driver.stop()
-            driver.start()
+        if trial.subject.is_durable:
+            driver.restart()
 
     for number, one in enumerate(others, 1):
         driver = case.open(one, name=f"neighbour {number}")
@@ -67,7 +64,7 @@ def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
         restart(driver)
         before[driver] = _look(driver)
     running = [*before]
-    while survives and len(running) > 2:
+    while trial.subject.is_durable and len(running) > 2:
         running.pop().stop()
     driver = case.open(directory)
     expect("a new state beside another", empty, driver)
@@ -90,11 +87,10 @@ def _live_and_die(case: Case, driver: Driver, directory: Path) -> Iterator[str]:
     with suppress(Exception):  # other checks report these calls
         driver.apply_all(case.chunks)
         yield "was filled"
-        snapshot = case.trial.directory() / "snapshot"
-        metadata = driver.snapshot(snapshot)
+        snapshot = case.snapshot(driver)
         driver.reset()
         yield "was reset"
-        driver.install(metadata, snapshot)
+        driver.install(*snapshot)
         yield "was rebuilt from a snapshot"
     driver.stop()
     for one in directory, case.trial.state_directory():  # the second was never opened
@@ -108,15 +104,10 @@ def engines(trial: Trial) -> None:
     """Do the same to engines, whose rows no machine caches; a destroyed one has no rows left."""
     if not trial.has_engine:
         return
-    with trial.case() as case, ExitStack() as cleanup:
+    with trial.case() as case:
 
         def opened(directory: Path, name: str, count: int) -> ModelledEngine:
-            engine = ModelledEngine(
-                lambda: engine_of(trial.subject.create(directory)),
-                lambda line: case.history.append(f"{name}: {line}"),
-            )
-            cleanup.callback(engine.abandon)
-            engine.open()
+            engine = case.open_engine(directory, name)
             engine.compare(keys[:3])
             engine.write(dict.fromkeys(keys[:count], name.encode()))
             engine.compare(keys[:3])
@@ -124,32 +115,27 @@ def engines(trial: Trial) -> None:
 
         keys = [b"row %d" % number for number in range(_ROWS)]
         directory, *others = _directories(trial)
-        survives = trial.subject.survives is not Survives.NOTHING
-        try:
-            running = [opened(one, f"neighbour {at}", 20) for at, one in enumerate(others[:2], 1)]
-            # With more than 16, two share a place on a server that has 16 numbered databases.
-            others += [trial.state_directory() for _ in range(trial.effort(0, 15, 300))]
-            stopped = []
-            for number, place in enumerate(others[2:] if survives else ()):
-                stopped.append(opened(place, f"stopped neighbour {number}", 5))
-                stopped[-1].close()
-            view = running[0].view()
-            engine = opened(directory, "another engine", _ROWS)
-            _destroy(engine, directory, keys)
-            view.scan()
-            for one in stopped:
+        running = [opened(one, f"neighbour {at}", 20) for at, one in enumerate(others[:2], 1)]
+        # With more than 16, two share a place on a server that has 16 numbered databases.
+        others += [trial.state_directory() for _ in range(trial.effort(0, 15, 300))]
+        stopped = []
+        for number, place in enumerate(others[2:] if trial.subject.is_durable else ()):
+            stopped.append(opened(place, f"stopped neighbour {number}", 5))
+            stopped[-1].close()
+        view = running[0].view()
+        engine = opened(directory, "another engine", _ROWS)
+        _destroy(engine, directory, keys)
+        view.scan()
+        for one in stopped:
+            one.reopen()
+            one.compare(keys[:3])
+            one.close()
+        for one in running:
+            one.compare(keys[:3])
+            one.write({keys[0]: b"later"})
+            if trial.subject.is_durable:
                 one.reopen()
-                one.compare(keys[:3])
-                one.close()
-            for one in running:
-                one.compare(keys[:3])
-                one.write({keys[0]: b"later"})
-                if survives:
-                    one.reopen()
-                one.compare(keys[:3])
-        except MismatchError as exc:
-            what, expected, observed = exc.args
-            case.add(f"{what}, beside other states", expected, observed)
+            one.compare(keys[:3])
 
 
 def _destroy(engine: ModelledEngine, directory: Path, keys: list[bytes]) -> None:

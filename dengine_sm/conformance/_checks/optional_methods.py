@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.observers import observe
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.contract import Entry, Survives
+from dengine_sm.contract import Entry
 
 _MOST_KEYS = 50
 
@@ -22,26 +23,26 @@ def reproducible_snapshots(trial: Trial) -> None:
     checksums: list[str] = []
 
     def run(case: Case) -> None:
-        def expect_same(how: str, driver: Any) -> None:
-            observed = driver.snapshot(trial.directory() / "snapshot").checksum.hex()
+        def expect_checksum(how: str, driver: Driver) -> None:
+            observed = case.snapshot(driver)[0].checksum.hex()
             case.expect(f"checksum of a snapshot {how}", expected, observed)
 
         first, half = case.open(), len(case.chunks) // 2
         first.apply_all(case.chunks)
-        expected: str = first.snapshot(trial.directory() / "snapshot").checksum.hex()
-        expect_same("that is repeated", first)
+        expected: str = case.snapshot(first)[0].checksum.hex()
+        expect_checksum("that is repeated", first)
         other = case.open(home := trial.directory(), name="another machine")
         other.apply_all([entry] for chunk in case.chunks[:half] for entry in chunk)
-        metadata = other.snapshot(middle := trial.directory() / "snapshot")
-        if trial.subject.survives is not Survives.NOTHING:
+        middle = case.snapshot(other)
+        if trial.subject.is_durable:
             other.stop()
             other = case.open(home, name="another machine")
         other.apply_all(case.chunks[half:])
-        expect_same("after other chunks, an earlier snapshot and any restart", other)
+        expect_checksum("after other chunks, an earlier snapshot and any restart", other)
         installed = case.open(name="a third machine")
-        installed.install(metadata, middle)
+        installed.install(*middle)
         installed.apply_all(case.chunks[half:])
-        expect_same("after an install", installed)
+        expect_checksum("after an install", installed)
         checksums.append(expected)
 
     trial.explore(run)
@@ -88,7 +89,7 @@ def several_keys(trial: Trial) -> None:
         for read in driver.reads.values():
             with suppress(Exception):  # it may need the machine itself
                 read(asked)
-        if hasattr(machine, "scan_prefix"):
+        if driver.has_scan:
             asked.keys.update((key, None) for key, _ in machine.scan_prefix(b"").entries)
         found = [*asked.keys][:_MOST_KEYS]
         keys = [*reversed(found), b"no such key", *found]
@@ -101,7 +102,7 @@ def several_keys(trial: Trial) -> None:
             case.expect(
                 "get_many(), compared with get()", states[-1], [*driver.machine.get_many(keys)]
             )
-        for sight in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):
-            if sight.error or sight.value not in states:
+        for seen in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):
+            if seen.error or seen.value not in states:
                 expected = "the values at the end of one chunk"
-                case.expect("get_many() in another thread", expected, sight.error or sight.value)
+                case.expect("get_many() in another thread", expected, seen.error or seen.value)

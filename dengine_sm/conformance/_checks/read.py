@@ -34,30 +34,31 @@ class ReadChecks:
         run_on_engine(trial, operations.other_threads)
         run_on_engine(trial, operations.concurrent_writes)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
-            for sight in observe(case):
-                if sight.error:
-                    case.expect(f"{sight.name} in another thread", "no error", sight.error)
-                elif not matching_ends(case, sight):
+            for seen in observe(case):
+                if seen.error:
+                    case.expect(f"{seen.name} in another thread", "no error", seen.error)
+                elif not matching_ends(case, seen):
                     expected = "what it is at the end of a chunk"
-                    case.expect(f"{sight.name} in another thread", expected, repr(sight.value))
+                    case.expect(f"{seen.name} in another thread", expected, repr(seen.value))
 
     @check("READ-2")
     def test_read_2_a_scan_is_one_point_in_time(self, trial: Trial) -> None:
         """Scan from threads while entries are applied; then scan ranges of every kind."""
         run_on_engine(trial, operations.ranges)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
-            machine = case.open().machine
+            driver = case.open()
+            machine = driver.machine
             has_get_many = Capabilities.of(machine, "").get_many == getattr(machine, "get_many", 0)
             if has_get_many and not trial.is_only_an_engine:
                 optional_methods.several_keys(trial)
-            if not hasattr(machine, "scan_prefix"):
+            if not driver.has_scan:
                 if has_get_many:
                     return
                 not_bound("the machine has neither scan_prefix nor get_many")
-            for sight in observe(case, {_SCAN: lambda machine: machine.scan_prefix(b"")}):
-                case.expect("error of a scan in another thread", "", sight.error)
-                if not sight.error:
-                    found: ScanResult = sight.value
+            for seen in observe(case, {_SCAN: lambda machine: machine.scan_prefix(b"")}):
+                case.expect("error of a scan in another thread", "", seen.error)
+                if not seen.error:
+                    found: ScanResult = seen.value
                     what = "a scan in another thread"
                     case.expect_state_at(what, found.last_applied, {_SCAN: found.entries})
 
@@ -70,8 +71,8 @@ class ReadChecks:
             scan = driver.machine.scan_prefix
             everything = scan(b"").entries
             for prefix, start_after, limit, max_bytes in ranges:
-                is_behind = [start_after is None or key > start_after for key, _ in everything]
-                rows = [row for row in compress(everything, is_behind) if row[0].startswith(prefix)]
+                is_later = [start_after is None or key > start_after for key, _ in everything]
+                rows = [row for row in compress(everything, is_later) if row[0].startswith(prefix)]
                 rows = rows[:limit]
                 sizes = accumulate(len(key) + len(value) for key, value in rows[:-1])
                 fitting = 1 + sum(max_bytes is None or size < max_bytes for size in sizes)
@@ -112,19 +113,17 @@ class ReadChecks:
                     case.history = [f"Put({sizes})"]
                     case.expect(what, value if is_kept else None, driver.machine.get(key))
 
-            for chunk in case.chunks:
-                case.expect_results(chunk, driver.apply(chunk))
+            case.apply(driver, *case.chunks)
             expect_rows("get()")
-            if trial.subject.survives is not Survives.NOTHING:
-                driver.stop()  # until now, the machine may have answered from memory
-                driver.start()
+            if trial.subject.is_durable:
+                driver.restart()  # until now, the machine may have answered from memory
                 expect_rows("get() after stop() and start()")
 
     @check("READ-4", needs=Survives.KILL)
     def test_read_4_damage_is_never_read_as_data(self, trial: Trial) -> None:
         """Cut files short, and flip bits in keys and values; each read is right or raises."""
         engine_faults.fail_reads(trial)
-        # Engines may pass over a damaged block as a whole: there must be sound ones behind it.
+        # Engines may pass over a damaged block as a whole: there must be sound ones after it.
         # Random values cannot be compressed, and so are found in the files.
         rows = [(b"key %d" % number, trial.rng.randbytes(750)) for number in range(100, 200)]
         commands = [(encode_command(Put(*row)), 0) for row in rows]

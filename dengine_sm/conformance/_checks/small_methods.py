@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
-from dengine_sm.contract import LogId, SnapshotMetadata, Survives
+from dengine_sm.contract import LogId, SnapshotMetadata
 
 
 def expect_bookkeeping(case: Case) -> None:
@@ -28,7 +28,7 @@ def expect_bookkeeping(case: Case) -> None:
                 case.expect(f"last_applied() after {name}()", last, driver.last_applied())
     for name in driver.FLUSHES:
         driver.flush(name)
-        case.expect_state(f"the state after {name}()", driver, case.id_at(len(case.log)))
+        case.expect_state(f"the state after {name}()", driver, case.last_id)
 
 
 def _expect_summary(case: Case, driver: Driver) -> None:
@@ -50,7 +50,7 @@ def expect_snapshot_metadata(case: Case) -> None:
     names = ("update_last_snapshot_metadata", "persist_last_snapshot_metadata") * 2
     for name, chunk in zip(names, case.chunks, strict=False):
         driver.apply(chunk)
-        metadata = driver.snapshot(case.trial.directory() / "snapshot")
+        metadata, _ = case.snapshot(driver)
         driver.note(f"{name}(at {metadata.last_included})")
         getattr(machine, name)(metadata)
         observed: SnapshotMetadata | None = machine.snapshot_metadata()
@@ -59,21 +59,19 @@ def expect_snapshot_metadata(case: Case) -> None:
 
 def expect_reset(case: Case) -> None:
     """`reset` empties a machine for good, which then takes a snapshot or the log again."""
-    driver, directory = case.open(), case.trial.directory() / "snapshot"
+    driver = case.open()
     first, *rest = case.chunks
     driver.apply(first)
-    metadata = driver.snapshot(directory)
+    snapshot = case.snapshot(driver)
     driver.apply_all(rest)
     driver.flush()
     driver.reset()
     case.expect_state("the state after reset()", driver, LogId.ZERO)
-    driver.install(metadata, directory)
-    for chunk in rest:
-        case.expect_results(chunk, driver.apply(chunk))
-    case.expect_state("the refilled state", driver, case.id_at(len(case.log)))
+    driver.install(*snapshot)
+    case.apply(driver, *rest)
+    case.expect_state("the refilled state", driver, case.last_id)
     driver.reset()
-    if case.trial.subject.survives is not Survives.NOTHING:
-        driver.stop()
-        driver.start()
+    if case.trial.subject.is_durable:
+        driver.restart()
     case.expect_state("the state after reset() and a restart", driver, LogId.ZERO)
-    case.expect_results(first, driver.apply(first))
+    case.apply(driver, first)

@@ -16,15 +16,14 @@ from dengine_sm._base.processes import anonymous_memory
 from dengine_sm.conformance._checks import optional_methods, small_methods
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations
-from dengine_sm.conformance._engine.model import engine_of
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.conformance._harness.fork_server import Process, open_files
-from dengine_sm.conformance._harness.skips import not_bound, partly_tested
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.skips import not_bound
+from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._scale import size_checks
 from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, measure
@@ -72,12 +71,10 @@ class SnapshotChecks:
             driver = case.open()
             before, after = _halves(case)
             driver.apply_all(before)
-            directory = trial.directory() / "snapshot"
             other = case.open(name="another machine")
-            other.install(driver.snapshot(directory), directory)
-            for chunk in after:
-                case.expect_results(chunk, other.apply(chunk))
-            case.expect_state("the state", other, case.id_at(len(case.log)))
+            other.install(*case.snapshot(driver))
+            case.apply(other, *after)
+            case.expect_state("the state", other, case.last_id)
 
         trial.explore(run)
         with trial.case(trial.sample(40)) as case:
@@ -93,9 +90,9 @@ class SnapshotChecks:
     def test_snap_3_equal_states_give_identical_bytes(self, trial: Trial) -> None:
         """Compare snapshots with those of the engine in memory, and install them crosswise."""
         if not trial.is_key_value:
-            with trial.case() as case:
-                if not is_reproducible(case.open(start=False).machine):
-                    not_bound("the machine does not declare has_reproducible_snapshots")
+            # If the machine cannot be constructed, the check goes on to report that.
+            if trial.unstarted is not None and not is_reproducible(trial.unstarted):
+                not_bound("the machine does not declare has_reproducible_snapshots")
             optional_methods.reproducible_snapshots(trial)
             return
 
@@ -103,18 +100,16 @@ class SnapshotChecks:
             driver, installed = case.open(), case.open(name="another machine")
             reference = Driver(KeyValueStateMachine(trial.directory(), MemoryEngine(Path())), {})
             reference.start()
-            for chunk in case.chunks:
-                driver.apply(chunk)
-                reference.apply(chunk)
-            directories = [trial.directory() / "snapshot" for _ in range(3)]
-            metadata = reference.snapshot(directories[0])
+            driver.apply_all(case.chunks)
+            reference.apply_all(case.chunks)
+            metadata, directory = case.snapshot(reference)
             reference.close()
-            driver.snapshot(directories[1])
-            case.expect("files of the snapshot", *map(_contents, directories[:2]))
-            installed.install(metadata, directories[0])
+            expected = _contents(directory)
+            case.expect("files of the snapshot", expected, _contents(case.snapshot(driver)[1]))
+            installed.install(metadata, directory)
             case.expect_state("the state from the other engine", installed, metadata.last_included)
-            installed.snapshot(directories[2])
-            case.expect("files of a snapshot after the install", *map(_contents, directories[::2]))
+            observed = _contents(case.snapshot(installed)[1])
+            case.expect("files of a snapshot after the install", expected, observed)
 
         trial.explore(run)
 
@@ -123,7 +118,7 @@ class SnapshotChecks:
         """Measure the memory of a process that writes and installs a large state."""
         if (items := _large_items(trial)) is None:
             what = "the memory for a snapshot of a large state"
-            partly_tested(trial.properties, what, _LONG_TEXT if trial.growth else REMEDY)
+            trial.partly_tested(what, _LONG_TEXT if trial.growth else REMEDY)
             engine_faults.scan_in_bounded_memory(trial)
             return
         growth, item_bytes = items
@@ -190,7 +185,7 @@ def _contents(directory: Path) -> dict[str, bytes]:
 
 
 async def _cancel(machine: Any, directory: Path, after_s: float) -> str:
-    """Cancel a snapshot after a moment; return what it raised instead of `CancelledError`."""
+    """Cancel a snapshot after a delay; return what it raised instead of `CancelledError`."""
     writing = asyncio.ensure_future(
         machine.generate_snapshot_data(directory, machine.last_applied())
     )

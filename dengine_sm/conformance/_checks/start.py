@@ -134,8 +134,7 @@ def _use_while_stopped(
         for name, call in _calls(driver.machine, directory.parent, chunk).items():
             yield f"{name}() {when}", ""
             try:
-                result = call()
-                observed = f"returned {driver.run(result) if hasattr(result, 'send') else result!r}"
+                observed = f"returned {driver.finish(call())!r}"
             except NotRunningError:
                 continue
             except Exception as exc:

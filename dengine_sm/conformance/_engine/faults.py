@@ -1,4 +1,4 @@
-"""What the checks do with a storage engine in other processes: faults, kills, leaks and memory."""
+"""Checks of a storage engine in other processes: faults, kills, leaks and memory."""
 
 from __future__ import annotations
 
@@ -19,25 +19,19 @@ from typing import Any
 
 from dengine_sm._base.platform import open_paths
 from dengine_sm._base.processes import held_resources
-from dengine_sm.conformance._engine.model import MismatchError, ModelledEngine, engine_of
 from dengine_sm.conformance._engine.operations import expect_generation, generation, numbered
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.storage._model import MismatchError
 from dengine_sm.storage.engine import Engine
 
 _ROWS = 3000
-"""Rows of a write that is interrupted."""
+"""The number of rows in a write that is interrupted."""
 _WATCHED = [b"row %05d" % number for number in (0, 1, 2, _ROWS - 1)]
 """Rows that such a write deletes, adds and changes."""
 _SCANNED_ROWS, _SCANNED_ROW_BYTES = 30_000, 600
-
-
-def _opened(subject: Subject, directory: Path) -> ModelledEngine:
-    engine = ModelledEngine(lambda: engine_of(subject.create(directory)))
-    engine.open()
-    return engine
 
 
 def _stored_generation(engine: Engine, what: str) -> int:
@@ -49,15 +43,10 @@ def _kill_and_expect(case: Case, process: Process, directory: Path, durable: int
     """Open what a killed process has left; expect one whole write, and not an outdated one."""
     process.kill()
     process.wait()
-    case.history.append("Engine.open()")
-    with closing(_opened(case.trial.subject, directory)) as engine:
-        try:
-            number = _stored_generation(engine.engine, "a row of the engine after a restart")
-        except MismatchError as exc:
-            case.add(*exc.args)
-        else:
-            if number < durable:
-                case.add("the engine's last write", f"at least number {durable}", str(number))
+    with closing(case.open_engine(directory)) as engine:
+        number = _stored_generation(engine.engine, "a row of the engine after a restart")
+    if number < durable:
+        case.add("the engine's last write", f"at least number {durable}", str(number))
 
 
 def kill_during_writes(trial: Trial) -> None:
@@ -76,7 +65,7 @@ def kill_during_writes(trial: Trial) -> None:
 
 def _write_for_ever(subject: Subject, directory: Path) -> Iterator[tuple[int, float]]:
     """Yield the number of a flushed write and its duration, then go on writing."""
-    engine = _opened(subject, directory).engine
+    engine = subject.open_engine(directory).engine
     first = _stored_generation(engine, "a row") + 1
     writes = [generation(first + number, _ROWS) for number in range(3)]
     began_s = time.monotonic()
@@ -115,7 +104,7 @@ def failing_writes(trial: Trial) -> Iterator[None]:
 def _write_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator[Any]:
     """Yield the number of the durable write; after the fault, with something to compare."""
     inherited = set(open_paths())
-    engine = _opened(subject, directory).engine
+    engine = subject.open_engine(directory).engine
     engine.write(generation(1, _ROWS))
     engine.flush()
     for key in _WATCHED:
@@ -171,7 +160,7 @@ def fail_reads(trial: Trial) -> None:
 def _read_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator[Any]:
     """Yield None before the fault, and then each mismatch."""
     inherited = set(open_paths())
-    engine = _opened(subject, directory)
+    engine = subject.open_engine(directory)
     engine.write(numbered(Random(0), 1500, 750))  # noqa: S311 - no secret
     engine.flush()
     engine.reopen()  # empties its caches
@@ -240,7 +229,7 @@ def leak_views(trial: Trial) -> None:
 
 
 def _use_views(subject: Subject, directory: Path, views: int) -> Iterator[Counter[str]]:
-    with closing(_opened(subject, directory)) as modelled:
+    with closing(subject.open_engine(directory)) as modelled:
         modelled.write(numbered(Random(0), 20))  # noqa: S311 - no secret
         for _ in range(3):
             for _ in range(views):
@@ -264,7 +253,7 @@ def scan_in_bounded_memory(trial: Trial) -> None:
 
 
 def _scan_many(subject: Subject, directory: Path) -> Iterator[int]:
-    with closing(_opened(subject, directory)) as modelled:
+    with closing(subject.open_engine(directory)) as modelled:
         for first in range(0, _SCANNED_ROWS, 5000):
             numbers = range(first, first + 5000)
             modelled.engine.write({b"%05d" % n: bytes(_SCANNED_ROW_BYTES) for n in numbers})

@@ -9,7 +9,6 @@ import tempfile
 import time
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, closing, suppress
-from itertools import islice
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -17,16 +16,15 @@ from weakref import WeakKeyDictionary
 
 import pytest
 
-from dengine_sm.conformance._engine.model import ModelledEngine, engine_of, expect_rows
 from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
-from dengine_sm.conformance._harness.skips import partly_tested
 from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._harness.trial import LOAD_REMEDY, Trial
 from dengine_sm.kv import MemoryEngine
+from dengine_sm.storage._model import ModelledEngine
 
 _ROWS, _TICK_S = 2500, 0.25
 _GRACE_S = 5
-"""More time for the writes of a slow engine."""
+"""A slow engine gets this much more time for its writes."""
 _started: WeakKeyDictionary[Trial, Process | None] = WeakKeyDictionary()
 """The process that began to hold views for a trial's subject; None if there can be none."""
 
@@ -37,8 +35,8 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
     keys = [b"row %04d" % number for number in range(_ROWS)]
     engine.write({key: rng.randbytes(8) for key in keys})
     unread, scanned = engine.view(), engine.view()
-    unfinished, expected = iter(scanned.view.scan(b"", None)), scanned.between(b"", None)
-    expect_rows("a row of View.scan()", expected[:10], islice(unfinished, 10))
+    compare_next = scanned.begin_scan()
+    compare_next(10)
     changed, done = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
     end_s = time.monotonic() + seconds
     while (now_s := time.monotonic()) < end_s or (done < writes and now_s < end_s + _GRACE_S):
@@ -53,7 +51,7 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
     engine.flush()
     engine.compare(changed)
     engine.note(f"View.scan(continued after {seconds:g} s and {done} writes)")
-    expect_rows("a row of a scan in a view that was held", expected[10:], unfinished)
+    compare_next(None)
     for view in unread, scanned:
         view.get(changed)
         view.scan()
@@ -65,8 +63,7 @@ def _effort(trial: Trial) -> tuple[float, int]:
 
 
 def _hold_elsewhere(subject: Subject, directory: Path, *effort: Any) -> Iterator[None]:
-    with closing(ModelledEngine(lambda: engine_of(subject.create(directory)))) as engine:
-        engine.open()
+    with closing(subject.open_engine(directory)) as engine:
         if type(engine.engine) is not MemoryEngine:  # it has no timeout, and its checks are short
             yield from hold(engine, *effort)
 
@@ -76,8 +73,7 @@ def held_views(trial: Trial, engine: ModelledEngine) -> None:
     if trial not in _started:
         return
     if (process := _started[trial]) is None:
-        remedy = "put the class at module level, and let the fixture ask for no other fixtures"
-        partly_tested(trial.properties, "views that are held for seconds", remedy)
+        trial.partly_tested("views that are held for seconds", LOAD_REMEDY)
         return
     try:
         list(process)
@@ -99,8 +95,7 @@ class HoldingFixtures:
                 processes[key] = None
                 root = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="dengine-sm-"))
                 trial = Trial(of.subject, of.profile, Path(root), server=conformance_server)
-                cleanup.callback(trial.discard)
-                cleanup.callback(trial.end_processes)
+                cleanup.callback(trial.close)
                 with suppress(ProcessFailedError):  # the other checks report that
                     if of.subject.load and trial.has_engine:
                         directory = trial.directory()

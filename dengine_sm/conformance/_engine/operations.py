@@ -1,4 +1,4 @@
-"""What the checks do with a healthy storage engine: sizes, edges, ranges, views and threads."""
+"""Checks of a storage engine without faults: sizes, unusual keys, ranges, views and threads."""
 
 from __future__ import annotations
 
@@ -7,21 +7,12 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from itertools import islice
 from random import Random
 
 from dengine_sm.conformance._engine.long_views import held_views
-from dengine_sm.conformance._engine.model import (
-    MOST_KEYS,
-    Changes,
-    MismatchError,
-    ModelledEngine,
-    engine_of,
-    expect_rows,
-)
 from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.contract import Survives
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
+from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
 from dengine_sm.storage.engine import Engine
 
 _ALIKE = (
@@ -45,23 +36,11 @@ _READERS = 32
 
 def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) -> None:
     """Call a function with an open, empty engine, if the machine has one."""
-    if not trial.has_engine:
-        return
-    directory = trial.state_directory()
-    with trial.case() as case:
-        engine = ModelledEngine(
-            lambda: engine_of(trial.subject.create(directory)), case.history.append
-        )
-        try:
-            engine.open()
+    if trial.has_engine:
+        with trial.case() as case:
+            engine = case.open_engine()
             run(trial, engine)
             engine.close()
-        except MismatchError as exc:
-            case.add(*exc.args)
-        finally:
-            history = [*case.history]
-            engine.abandon()
-            case.history[:] = history
 
 
 def numbered(rng: Random, count: int, value_bytes: int = 8) -> dict[bytes, bytes]:
@@ -78,7 +57,7 @@ def _random_changes(rng: Random, keys: Sequence[bytes], count: int) -> Changes:
 def _compare_twice(trial: Trial, engine: ModelledEngine, keys: Sequence[bytes]) -> None:
     """Compare now, and after reopening if the rows survive that."""
     engine.compare(keys)
-    if trial.subject.survives is not Survives.NOTHING:
+    if trial.subject.is_durable:
         engine.reopen()
         engine.compare(keys)
 
@@ -211,10 +190,10 @@ def _ranges(trial: Trial, engine: ModelledEngine) -> None:
         for start, stop in [(b"b", b"a"), (b"", b""), (b"", b"\1"), (b"\xff" * 10, None)]:
             view.scan(start, stop)
         view.scan(keys[2500], keys[3800])
-        outer, expected = iter(view.view.scan(b"", None)), view.between(b"", None)
-        for at in range(0, len(expected) + 700, 700):
+        compare_next = view.begin_scan()
+        for _ in range(0, len(engine.rows) + 700, 700):
             engine.note("View.scan(continued after other reads of its view)")
-            expect_rows("a row of a continued scan", expected[at : at + 700], islice(outer, 700))
+            compare_next(700)
             view.get([rng.choice(keys)])
             view.scan(b"a", b"b")
 
@@ -226,8 +205,8 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
     engine.write(numbered(rng, 2500))
     keys = [*engine.rows, *(b"new %d" % number for number in range(500))]
     scanned = engine.view()
-    unfinished, expected = iter(scanned.view.scan(b"", None)), scanned.between(b"", None)
-    expect_rows("a row of View.scan()", expected[:10], islice(unfinished, 10))
+    compare_next = scanned.begin_scan()
+    compare_next(10)
     for _ in range(3):
         engine.write(_random_changes(rng, keys, 1500))
         twin = engine.view()
@@ -238,7 +217,7 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
     engine.flush()
     engine.compare(keys[:20])
     engine.note("View.scan(continued after later writes)")
-    expect_rows("a row of a continued scan", expected[10:], unfinished)
+    compare_next(None)
     for view in [views[1], empty, scanned, views[2], views[0]]:
         view.get([*keys[:5], *rng.sample(keys, 20)])
         view.scan()

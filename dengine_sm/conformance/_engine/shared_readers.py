@@ -13,13 +13,13 @@ from itertools import count
 from pathlib import Path
 
 from dengine_sm._identity import IDENTITY_FILE
-from dengine_sm.conformance._engine.model import MismatchError, engine_of
 from dengine_sm.conformance._engine.operations import expect_generation, generation
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.storage._model import MismatchError
 from dengine_sm.storage._store import directory_bytes
 from dengine_sm.storage.engine import Engine, SharedReader, View, shared_reader_method
 
@@ -30,27 +30,21 @@ _OVERWRITES, _VALUE_BYTES = 96, 128 << 10
 
 def shared_readers(trial: Trial) -> None:
     """Run each part on a state of its own, up to the first that finds something."""
-    sample = trial.has_engine and engine_of(trial.subject.create(trial.directory()))
-    if not shared_reader_method(sample):
+    if not (trial.has_engine and shared_reader_method(engine_of(trial.unstarted))):
         not_bound("the machine has no engine with open_shared_reader")
     for part in (_without_a_state, _in_one_process, _beside_killed_writers, _lost_views):
         with trial.case() as case:
-            try:
-                part(case, trial.state_directory())
-            except MismatchError as exc:
-                case.add(*exc.args)
+            part(case, trial.state_directory())
         if trial.findings:
             return
 
 
 def _writer(subject: Subject, directory: Path) -> closing[Engine]:
-    engine = engine_of(subject.create(directory))
-    engine.open()
-    return closing(engine)
+    return closing(subject.open_engine(directory).engine)
 
 
 def _reader(subject: Subject, directory: Path) -> closing[SharedReader]:
-    return closing(engine_of(subject.create(directory)).open_shared_reader())
+    return closing(subject.engine(directory).open_shared_reader())
 
 
 def _shown_by(view: View) -> int:

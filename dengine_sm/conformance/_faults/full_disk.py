@@ -24,8 +24,8 @@ Look = tuple[LogId | None, Mapping[str, Any]]
 
 
 @attrs.frozen
-class Failure:
-    """What happened when the disk was full."""
+class FullDiskOutcome:
+    """The outcome of the calls that met a full disk."""
 
     durable: LogId
     """The id at the latest `flush` that returned."""
@@ -44,12 +44,12 @@ def fill_disk(
 
     Args:
         subject: the state machine.
-        directory: empty.
+        directory: an empty directory.
         chunks: the log.
         size: the limit, as a part of the largest file.
 
     Yields:
-        The `Failure`. Then, with room again, a `Look` after a new start, and one after the rest of
+        The outcome. Then, with room again, a `Look` after a new start, and one after the rest of
         the log.
     """
     driver = subject.open(directory)
@@ -70,7 +70,7 @@ def fill_disk(
     yield driver.look()
 
 
-def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> Failure:
+def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> FullDiskOutcome:
     before, durable = driver.look(), driver.last_applied()
     for chunk in chunks:
         for call in ("apply_chunk", "flush"):
@@ -78,7 +78,9 @@ def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> Failure:
                 driver.apply(chunk) if call == "apply_chunk" else driver.machine.flush()
             except Exception as exc:
                 is_right = isinstance(exc, StorageError)
-                return Failure(durable, call, describe_error(exc), is_right, before, driver.look())
+                return FullDiskOutcome(
+                    durable, call, describe_error(exc), is_right, before, driver.look()
+                )
             before = driver.look()
         durable = driver.last_applied()
-    return Failure(durable, "", "", True, before, before)
+    return FullDiskOutcome(durable, "", "", True, before, before)

@@ -17,11 +17,11 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 
 _RUNNING: list[Driver] = []
-"""Kept until the process ends, so that no finalizer writes what a machine has held back."""
+"""Keeps machines until the process ends, so that no finalizer writes what they have held back."""
 
 
 @attrs.frozen
-class Step:
+class ReturnedCall:
     """A call that returned."""
 
     call: str
@@ -32,49 +32,49 @@ class Step:
 
     @property
     def is_durable(self) -> bool:
-        """Whether it promises that everything applied is kept."""
+        """Whether the call promises that everything applied is kept."""
         return self.call in (*Driver.FLUSHES, "stop")
 
 
 def work(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock], seed: int
-) -> Iterator[Step]:
+) -> Iterator[ReturnedCall]:
     """Go on with the log where the state ends: apply, flush, take snapshots, stop and start."""
     rng = random.Random(seed)  # noqa: S311 - no secret
     driver = subject.open(directory)
-    yield Step("start", driver.last_applied())
+    yield ReturnedCall("start", driver.last_applied())
     for chunk in chunks:
         if chunk.first_index <= driver.last_applied().index:
             continue
         driver.apply(chunk)
-        yield Step("apply_chunk", driver.last_applied())
+        yield ReturnedCall("apply_chunk", driver.last_applied())
         match rng.randrange(8):
             case 0 | 1:
                 driver.machine.flush()
-                yield Step("flush", driver.last_applied())
+                yield ReturnedCall("flush", driver.last_applied())
             case 2:
                 driver.snapshot(directory.with_name(f"snapshot-{seed}-{chunk.first_index}"))
             case 3:
                 last = driver.last_applied()
                 driver.stop()
-                yield Step("stop", last)
+                yield ReturnedCall("stop", last)
                 driver.start()
 
 
 def flush_each(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock], names: Sequence[str]
-) -> Iterator[Step]:
+) -> Iterator[ReturnedCall]:
     """Apply a chunk for each of some `Driver.FLUSHES`, and call it; the machine is not stopped."""
     driver = subject.open(directory)
     for chunk, name in zip(chunks, names, strict=False):
         driver.apply(chunk)
         driver.flush(name)
-        yield Step(name, driver.last_applied())
+        yield ReturnedCall(name, driver.last_applied())
     _RUNNING.append(driver)
 
 
-def kill_somewhere(process: Process, rng: random.Random) -> list[Step]:
-    """Kill a process after some steps, and a moment; return all steps it had told."""
+def kill_somewhere(process: Process, rng: random.Random) -> list[ReturnedCall]:
+    """Kill a process after some steps and a short delay; return the steps that it reported."""
     steps = [*islice(process, rng.randrange(12))]
     time.sleep(rng.random() * 0.002)  # the instant is random, not awaited
     return [*steps, *process.kill()]

@@ -34,7 +34,7 @@ if TYPE_CHECKING:  # `record` works without the packages that the kit needs
 
 _KIT = str(Path(__file__).parents[1])
 _ENGINE = StoredEngine.write.__code__.co_filename
-"""Below it, a storage engine may look at anything: it only keeps rows."""
+"""Calls that come through this file are a storage engine's, which may look at anything."""
 _MACHINERY = (
     "asyncio",
     "concurrent",
@@ -86,12 +86,12 @@ class NondeterminismDetector:
     """Writes down what a machine looks at, besides its own directory.
 
     Args:
-        directory: the machine's.
+        directory: the machine's own directory.
     """
 
     def __init__(self, directory: Path) -> None:
         self.found: dict[str, str] = {}
-        """What was looked at: the first line that did."""
+        """Maps each source of nondeterminism to the first line of code that used it."""
         self._directory = str(directory)
         self._is_armed = False
         sys.addaudithook(self._audit)

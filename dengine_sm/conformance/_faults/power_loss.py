@@ -20,7 +20,7 @@ from typing import IO, Any
 
 from dengine_sm._base.platform import IS_LINUX, allow_tracing
 from dengine_sm._base.processes import thread_ids
-from dengine_sm.conformance._faults.kills import Step
+from dengine_sm.conformance._faults.kills import ReturnedCall
 from dengine_sm.conformance._harness.skips import not_tested
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
@@ -94,8 +94,8 @@ def _mix(durable: bytes, present: bytes, rng: random.Random) -> bytes:
 
 
 def fail_power(
-    trial: Trial, work: Callable[..., Iterator[Step]], *args: Any
-) -> Iterator[tuple[str, Path, list[Step]]]:
+    trial: Trial, work: Callable[..., Iterator[ReturnedCall]], *args: Any
+) -> Iterator[tuple[str, Path, list[ReturnedCall]]]:
     """Run `work(subject, directory, *args)`, and let the power fail at each sync.
 
     Yields:
@@ -108,7 +108,7 @@ def fail_power(
     process = trial.spawn(_work_traced, directory, work, *args)
     next(process)
     with closing(_Disk(directory)) as disk, _trace(process.pid) as log:
-        steps: list[Step] = []
+        steps: list[ReturnedCall] = []
         try:
             for path in _syncs(log, process.pid):
                 steps += process.available()
@@ -124,8 +124,8 @@ def fail_power(
 
 
 def _work_traced(
-    subject: Subject, directory: Path, work: Callable[..., Iterator[Step]], *args: Any
-) -> Iterator[Step | None]:
+    subject: Subject, directory: Path, work: Callable[..., Iterator[ReturnedCall]], *args: Any
+) -> Iterator[ReturnedCall | None]:
     """Work on a log when the kit says that strace is there."""
     allow_tracing()
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])

@@ -50,7 +50,7 @@ def explain(case: Case, steps: Sequence[Entry | None]) -> None:
 def _replay(trial: Trial, steps: Sequence[Entry | None]) -> tuple[Finding | None, dict[int, Entry]]:
     """Return the first finding, and the rejected entries by their place among the steps."""
     rejected, index = {}, 0
-    with Case(trial, ()) as case:
+    with Case(trial) as case:
         replicas = Replicas(case)
         for at, step in enumerate(steps):
             if step is None:

@@ -43,7 +43,7 @@ def find_examples(trial: Trial) -> list[Example]:
         commands = rng.choices(trial.commands, k=_LENGTH)
         with Case(trial, trial.with_settings(at_once(commands))) as case:  # others report errors
             driver = case.open()
-            results = [result for chunk in case.chunks for result in driver.apply(chunk)]
+            results = driver.apply_all(case.chunks)
             for at, result in enumerate(results[-_LENGTH:]):
                 runs.append((commands[:at], commands[at], result.succeeded))
     rng.shuffle(runs)

@@ -10,7 +10,7 @@ from dengine_sm.conformance._fuzz.divergence import explain
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._fuzz.mutations import FIXED, fields_of, truncations
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.replicas import Replicas, expect_same
+from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.trial import Trial
 
 _DAY_MS = 24 * 3600 * 1000
@@ -55,7 +55,7 @@ def _attack(case: Case, original: bytes, mutants: deque[bytes]) -> None:
             following.append(original)
             break
         if is_still:
-            expect_same(case, "state after a rejected entry", before, state)
+            case.expect_same("state after a rejected entry", before, state)
     else:
         following.insert(0, original)  # the most likely to meet a trace of its mutants
     replicas.renew()
@@ -80,7 +80,7 @@ def attack_within_chunks(trial: Trial) -> None:
         for chunk in case.chunks:
             due = [result for entry in chunk for result in single.apply([entry])]
             case.expect("results of a chunk with hostile commands", due, whole.apply(chunk))
-            expect_same(case, "the state after that chunk", single.state(), whole.state())
+            case.expect_same("the state after that chunk", single.state(), whole.state())
             if case.findings:
                 break
 

@@ -1,1 +1,14 @@
-"""What every check works with: the subject under test, its replicas, and the findings."""
+"""The harness that all checks share.
+
+base_trial.py   BaseTrial: one run of a check on any plugin, with its findings and its verdict
+findings.py     Finding, the clauses, and the text of a failure
+skips.py        the two reasons to leave a check out
+trial.py        Trial: a run on a state machine, and the decorator `check`
+case.py         Case: one history within such a run
+subject.py      the state machine under test
+driver.py       blocking calls to a machine
+replicas.py     machines that restart or install snapshots, beside one that does not
+observers.py    threads that read while entries are applied
+effect_log.py   turns commands into log entries, for a machine that logs effects
+fork_server.py  processes that a check can kill
+"""

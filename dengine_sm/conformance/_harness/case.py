@@ -1,10 +1,12 @@
-"""One history of a check: a log, machines that apply it, and what is due."""
+"""One history of a check: a log, the machines that apply it, and the expected results."""
 
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -13,11 +15,12 @@ import attrs
 
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.effect_log import Reference
-from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.conformance.workload import Model
-from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome
+from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
+from dengine_sm.storage._model import MismatchError, ModelledEngine
 
 if TYPE_CHECKING:
     from dengine_sm.conformance._harness.trial import Trial
@@ -26,7 +29,8 @@ Chunks = Sequence[Sequence[tuple[bytes, int]]]
 """Commands in chunks, each with the milliseconds that pass before it."""
 
 _MOST_CALLS = 30
-"""Lines of a history that are shown."""
+"""A finding shows at most this many lines of its history."""
+_GET = re.compile(r"\w+\.get\(")
 _LONG_GAP = 400
 _FIRST_TIME_MS = 1_700_000_000_000
 _YEAR_MS = 365 * 24 * 3600 * 1000
@@ -38,11 +42,11 @@ class Case:
     A context manager, which closes the machines and turns an exception into a finding.
 
     Args:
-        trial: has the machine.
+        trial: the trial that has the machine.
         chunks: the commands; or another case, to use its log again.
     """
 
-    def __init__(self, trial: Trial, chunks: Chunks | Case) -> None:
+    def __init__(self, trial: Trial, chunks: Chunks | Case = ()) -> None:
         self.trial = trial
         self.findings: list[Finding] = []
         self.history: list[str] = []
@@ -50,8 +54,9 @@ class Case:
         """If the machine logs effects: each command, and its result unless it was refused."""
         self.chunks: list[EntryBlock] = []
         self._commands: dict[bytes, bytes | None] = {}
-        """For an effect, the command that caused it."""
+        """Maps each effect to the command that caused it."""
         self._drivers: list[Driver] = []
+        self._engines: list[ModelledEngine] = []
         if isinstance(chunks, Case):
             self.chunks, self._commands = chunks.chunks, chunks._commands
         elif chunks and trial.logs_effects:
@@ -61,7 +66,8 @@ class Case:
             self.chunks += _blocks(chunks)
         self.log: list[Entry] = list(itertools.chain.from_iterable(self.chunks))
         self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
-        """Indices between chunks."""
+        """The index after each chunk, and 0."""
+        self.last_id = self.id_at(len(self.log))
         self.due = Oracle(self._new_model, self.log)
 
     def _evaluate(self, chunks: Iterable[EntryBlock]) -> None:
@@ -73,7 +79,9 @@ class Case:
                 start = len(reference.entries)
                 self.history.append("evaluate(commands)")
                 for command in chunk:
-                    self.note_command(command)
+                    self.history.append(
+                        f"  at {command.elapsed_ms} ms: {self._words(command.data)}"
+                    )
                     count, result = len(reference.entries), reference.evaluate(command)
                     self.answers.append((command, result))
                     *others, last = (entry.data for entry in reference.entries[count:])
@@ -86,11 +94,6 @@ class Case:
                     self.expect("the state", due, {name: state.get(name) for name in due})
                 self.chunks.append(EntryBlock.of(reference.entries[start:]))
         self.history = []
-
-    def note_command(self, command: Entry) -> None:
-        """Add a command that is evaluated to the history."""
-        words = self._words(command.data)
-        self.history.append(f"  at {command.elapsed_ms} ms: {words}")
 
     def describe(self, data: bytes) -> str:
         """Return an entry in readable words; an effect as its command."""
@@ -111,7 +114,9 @@ class Case:
     def __exit__(
         self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
     ) -> bool:
-        if isinstance(error, Exception):
+        if isinstance(error, MismatchError):
+            self.add(*error.args)
+        elif isinstance(error, Exception):
             call = next((line for line in reversed(self.history) if line[0] != " "), "the machine")
             is_elsewhere = isinstance(error, ProcessFailedError)
             observed = str(error) if is_elsewhere else describe_error(error)
@@ -120,6 +125,8 @@ class Case:
             with suppress(Exception):  # a broken machine may not stop; its check says so
                 driver.close()
         self._drivers = []
+        while self._engines:
+            self._engines.pop().abandon()
         return isinstance(error, Exception)
 
     def open(self, directory: Path | None = None, *, start: bool = True, name: str = "") -> Driver:
@@ -132,11 +139,27 @@ class Case:
         """
         driver = self._construct(directory)
         driver.describe = self.describe
-        prefix = f"{name}: " if name else ""
-        driver.note = lambda line: self.history.append(line if line[0] == " " else prefix + line)
+        driver.note = partial(self._note, name)
         if start:
             driver.start()
         return driver
+
+    def open_engine(self, directory: Path | None = None, name: str = "") -> ModelledEngine:
+        """Open the storage engine of a machine; the arguments are those of `open`."""
+        directory = self.trial.state_directory(directory)
+        self._engines.append(self.trial.subject.open_engine(directory, partial(self._note, name)))
+        return self._engines[-1]
+
+    def _note(self, name: str, line: str) -> None:
+        """Add a call to the history; of a run of `get` calls, only the last one stays."""
+        if self.history and _GET.match(line) and _GET.match(self.history[-1]):
+            self.history.pop()
+        self.history.append(f"{name}: {line}" if name and line[0] != " " else line)
+
+    def snapshot(self, driver: Driver) -> tuple[SnapshotMetadata, Path]:
+        """Write a snapshot into a new directory; return the arguments for `Driver.install`."""
+        directory = self.trial.directory() / "snapshot"
+        return driver.snapshot(directory), directory
 
     def close(self, driver: Driver) -> None:
         """Stop a machine for good, before the case ends."""
@@ -168,6 +191,18 @@ class Case:
         if expected != observed:
             self.add(what, shown(expected), shown(observed))
 
+    def expect_same(self, what: str, due: Mapping[str, Any], state: Mapping[str, Any]) -> None:
+        """Note the first read that differs between two states."""
+        for name in due:
+            if differ(due[name], state[name]):
+                self.expect(what, {name: due[name]}, {name: state[name]})
+                return
+
+    def apply(self, driver: Driver, *chunks: Sequence[Entry]) -> None:
+        """Apply chunks, and compare their results with those that are due."""
+        for chunk in chunks:
+            self.expect_results(chunk, driver.apply(chunk))
+
     def expect_results(self, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         """Compare the results of entries with those that are due."""
         for entry, result in zip(entries, results, strict=False):
@@ -180,7 +215,7 @@ class Case:
 
         Args:
             what: names the state in a finding.
-            driver: of the machine.
+            driver: the machine.
             last: what `last_applied()` must be, if that is known.
         """
         observed = driver.last_applied()

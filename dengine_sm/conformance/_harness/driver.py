@@ -22,17 +22,19 @@ from dengine_sm.errors import StorageError
 from dengine_sm.kv import Range
 
 Result = TypeVar("Result")
+Reads = Mapping[str, Callable[[Any], Any]]
+"""Functions that read from a machine, by the name under which a finding shows them."""
 
 _MOST_NOTED = 10
-"""Commands of a chunk that are told one by one."""
+"""The history lists the commands of a chunk only if it has fewer than this."""
 
 
 class Driver:
     """A state machine with blocking calls, which are noted in readable words.
 
     Args:
-        machine: as its factory made it.
-        reads: show its state.
+        machine: the machine, as its factory made it.
+        reads: the reads that show its state.
     """
 
     FLUSHES = (
@@ -44,14 +46,11 @@ class Driver:
     )
     """The methods that make everything applied durable."""
 
-    def __init__(
-        self,
-        machine: StateMachine,
-        reads: Mapping[str, Callable[[Any], Any]],
-    ) -> None:
+    def __init__(self, machine: StateMachine, reads: Reads) -> None:
         self.machine: Any = machine
         self.reads = {"len()": lambda machine: machine.len(), **reads}
-        if hasattr(machine, "scan_prefix"):
+        self.has_scan = hasattr(machine, "scan_prefix")
+        if self.has_scan:
             self.reads["scan_prefix(b'')"] = lambda machine: machine.scan_prefix(b"").entries
         if hasattr(machine, "events"):
             self.reads["range()"] = lambda machine: machine.range(Range(b"", b"\0")).entries
@@ -67,10 +66,9 @@ class Driver:
         # `Runner.run` handles Ctrl-C, which takes longer than most calls.
         return self._runner.get_loop().run_until_complete(call)
 
-    def finish(self, result: object) -> None:
-        """Await the result of `start` or `stop`, which may be async."""
-        if inspect.isawaitable(result):
-            self.run(awaited(result))
+    def finish(self, result: object) -> Any:
+        """Return the result of a method that may be async."""
+        return self.run(awaited(result)) if inspect.isawaitable(result) else result
 
     def start(self) -> None:
         """Start the machine."""
@@ -81,6 +79,11 @@ class Driver:
         """Stop the machine."""
         self.note("stop()")
         self.finish(self.machine.stop())
+
+    def restart(self) -> None:
+        """Stop and start the machine, so that it cannot answer from memory."""
+        self.stop()
+        self.start()
 
     def note_chunk(self, entries: Sequence[Entry]) -> None:
         """Note that a chunk is applied; a short one with its commands."""
@@ -93,10 +96,9 @@ class Driver:
         self.note_chunk(entries)
         return list(self.run(self.machine.apply_chunk(entries)))
 
-    def apply_all(self, chunks: Iterable[Sequence[Entry]]) -> None:
-        """Apply chunks, one after the other."""
-        for chunk in chunks:
-            self.apply(chunk)
+    def apply_all(self, chunks: Iterable[Sequence[Entry]]) -> list[ApplyResult]:
+        """Apply chunks one after the other, and return the results of all their entries."""
+        return [result for chunk in chunks for result in self.apply(chunk)]
 
     def flush(self, name: str = "flush") -> None:
         """Call one of `FLUSHES`."""
@@ -127,9 +129,15 @@ class Driver:
         applied: LogId = self.machine.last_applied()
         return applied
 
-    def state(self) -> dict[str, Any]:
-        """Return what each read shows."""
-        return {name: read(self.machine) for name, read in self.reads.items()}
+    def is_due(self, elapsed_ms: int) -> bool:
+        """Tell whether an entry at this time makes something expire, besides its command."""
+        has_deadlines = hasattr(self.machine, "next_deadline")
+        due_ms = self.machine.next_deadline() if has_deadlines else None
+        return due_ms is not None and due_ms <= elapsed_ms
+
+    def state(self, more: Reads | None = None) -> dict[str, Any]:
+        """Return what each read shows, and what more reads show."""
+        return {name: read(self.machine) for name, read in {**self.reads, **(more or {})}.items()}
 
     def look(self) -> tuple[LogId | None, dict[str, Any]]:
         """Return id and state without what raises `StorageError`."""

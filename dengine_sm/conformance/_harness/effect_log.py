@@ -17,7 +17,7 @@ class Reference:
     """The `EvaluationHost` of a lone node, whose log is a list.
 
     Args:
-        driver: of a started machine.
+        driver: the reference machine, which has started.
         directory: stands for the node's data directory.
     """
 
@@ -27,7 +27,7 @@ class Reference:
     def __init__(self, driver: Driver, directory: Path) -> None:
         self.directory = directory
         self.entries: list[Entry] = []
-        """All that were appended."""
+        """All entries that were appended."""
         self._driver = driver
         self._like: Entry
         self._evaluator: Evaluator | None = None

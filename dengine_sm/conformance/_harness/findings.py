@@ -1,4 +1,8 @@
-"""What a check finds, and how a failure is printed."""
+"""The findings of a check, and the text of a failure.
+
+A check that can go on after a finding calls `Case.expect`. A check that cannot raises
+`MismatchError`, which the trial turns into a finding like any other exception.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ import re
 import sysconfig
 import textwrap
 import traceback
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Any
 
@@ -18,6 +22,7 @@ from dengine_sm import contract
 from dengine_sm.application._internal import pydantic_support, records
 from dengine_sm.log import store
 from dengine_sm.storage import engine
+from dengine_sm.storage._model import MismatchError
 
 _CLAUSE = re.compile(
     r"^    ((?:START|APPLY|CRASH|SNAP|READ|DET|SHARE|STORE)-\d+): (.+?)(?=\n    \S|\n\n|\Z)",
@@ -44,14 +49,25 @@ _STDLIB = os.path.realpath(sysconfig.get_path("stdlib")) + os.sep
 
 @attrs.frozen
 class Finding:
-    """One way in which a machine breaks a clause."""
+    """One way in which a plugin breaks a clause."""
 
     what: str
-    """What was looked at; a check reports each `what` once."""
+    """Names the thing that the check looked at; a check reports each `what` once."""
     expected: str
     observed: str
     history: Sequence[str] = ()
-    """Calls that led to it, oldest first, as few as could be found."""
+    """The calls that led to the finding, oldest first, and as few as the kit could find."""
+
+
+def expect(what: str, expected: object, observed: object) -> None:
+    """End the check unless two values are equal."""
+    require(what, expected == observed, expected, observed)
+
+
+def require(what: str, holds: bool, expected: object, observed: object) -> None:
+    """End the check unless a condition holds."""
+    if not holds:
+        raise MismatchError(what, expected, observed)
 
 
 def shown(value: Any) -> str:
@@ -104,9 +120,8 @@ def is_stdlib(file: str) -> bool:
     return file.startswith("<frozen") or (real.startswith(_STDLIB) and "-packages" not in real)
 
 
-def failure_text(clause: str, findings: Iterable[Finding], reproduce: str) -> str:
+def failure_text(clause: str, findings: Sequence[Finding], reproduce: str) -> str:
     """Return what a failed check prints."""
-    findings = list(findings)
     ways = "" if len(findings) == 1 else f" in {len(findings)} ways"
     promise = CLAUSES.get(clause) or STORE_CLAUSES.get(clause)
     lines = [f"{clause} is broken{ways}: {promise}" if promise else f"broken{ways}: {clause}"]

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
@@ -106,12 +106,13 @@ class ForkServer:
     Its hash seed and time zone differ from those of this process, for DET-1.
 
     Args:
-        load: returns the subject there.
+        load: returns the subject in that process.
+        modules: the server imports these once, or each process would import them for its function.
     """
 
-    def __init__(self, load: Callable[[], Subject]) -> None:
+    def __init__(self, load: Callable[[], Subject], *modules: str) -> None:
         self._control, theirs = socket.socketpair()
-        code = f"from {__name__} import serve; serve({theirs.fileno()})"
+        code = f"from {__name__} import serve; serve({theirs.fileno()}, {modules})"
         environment = {
             "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
             "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1",
@@ -144,14 +145,13 @@ class ForkServer:
         self._server.wait()
 
 
-def serve(fd: int) -> NoReturn:
+def serve(fd: int, modules: Sequence[str]) -> NoReturn:
     """Load the subject, and fork for each connection until the kit closes the socket."""
     control = socket.socket(fileno=fd)
     with Connection(os.dup(fd)) as connection:
         subject = connection.recv()()
-    importlib.import_module(
-        "dengine_sm.conformance._suite"
-    )  # has the functions that will be called
+    for module in modules:
+        importlib.import_module(module)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them
     gc.freeze()  # a collection would copy all memory into each process
     while True:

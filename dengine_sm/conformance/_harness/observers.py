@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Mapping
 from typing import Any
 
 import attrs
 
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.contract import LogId
 
@@ -20,27 +19,27 @@ _SWITCH_INTERVAL_S = 1e-5
 
 
 @attrs.frozen
-class Sight:
-    """What one read showed, between two calls of `last_applied()`."""
+class Observation:
+    """The result of one read, between two calls of `last_applied()`."""
 
     name: str
     before: LogId
     value: Any
     after: LogId
     error: str = ""
-    """Why it raised."""
+    """Describes the exception, if the read raised one."""
 
 
-def observe(case: Case, reads: Mapping[str, Callable[[Any], Any]] | None = None) -> list[Sight]:
+def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
     """Apply the log while threads read; return what they saw, without repetitions.
 
     Args:
-        case: has the log.
-        reads: instead of those that show the state.
+        case: the case that has the log.
+        reads: the reads to make; by default, those that show the state.
     """
     driver = case.open()
     reads = reads or driver.reads
-    seen: list[Sight] = []
+    seen: list[Observation] = []
     has_ended = threading.Event()
     threads = [
         threading.Thread(target=_read, args=(driver, reads, has_ended, seen))
@@ -62,12 +61,9 @@ def observe(case: Case, reads: Mapping[str, Callable[[Any], Any]] | None = None)
 
 
 def _read(
-    driver: Driver,
-    reads: Mapping[str, Callable[[Any], Any]],
-    has_ended: threading.Event,
-    seen: list[Sight],
+    driver: Driver, reads: Reads, has_ended: threading.Event, seen: list[Observation]
 ) -> None:
-    latest: dict[str, Sight] = {}
+    latest: dict[str, Observation] = {}
     while not has_ended.is_set():
         for name, read in reads.items():
             before = after = LogId.ZERO
@@ -78,12 +74,12 @@ def _read(
                 after = driver.last_applied()
             except Exception as exc:
                 error = describe_error(exc)
-            sight = Sight(name, before, value, after, error)
-            if latest.get(name) != sight:
-                latest[name] = sight
-                seen.append(sight)
+            observation = Observation(name, before, value, after, error)
+            if latest.get(name) != observation:
+                latest[name] = observation
+                seen.append(observation)
 
 
-def matching_ends(case: Case, sight: Sight) -> list[int]:
+def matching_ends(case: Case, observation: Observation) -> list[int]:
     """Return the indices at which a chunk ends with what was seen; 0 is the empty state."""
-    return [end for end in case.ends if case.due.state(end)[sight.name] == sight.value]
+    return [end for end in case.ends if case.due.state(end)[observation.name] == observation.value]

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import attrs
 
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.driver import Driver
-from dengine_sm.conformance._harness.findings import differ
-from dengine_sm.contract import ApplyResult, Entry, LogId, Survives
+from dengine_sm.conformance._harness.driver import Driver, Reads
+from dengine_sm.contract import ApplyResult, Entry, LogId
 from dengine_sm.entries import EntryBlock
 
 _RESTARTED = "a replica that restarted"
@@ -21,21 +20,21 @@ class Replicas:
     """Machines that apply the same entries.
 
     Args:
-        case: takes the findings.
-        reads: besides those of the workload.
+        case: the case that takes the findings.
+        reads: more reads to compare, besides those of the workload.
     """
 
-    def __init__(self, case: Case, reads: Mapping[str, Callable[[Any], Any]] | None = None) -> None:
+    def __init__(self, case: Case, reads: Reads | None = None) -> None:
         self._case = case
-        self._reads = reads or {}
+        self._reads = reads
         self.steady = case.open()
-        """Never restarts."""
+        """This machine never restarts."""
         self.steps: list[Entry | None] = []
         """The entries so far; None stands for `renew`."""
         self._last = Entry(0, 1, 1, 1, b"")
         self._others: dict[str, Driver] = {}
         self._directory = case.trial.directory()
-        if case.trial.subject.survives is not Survives.NOTHING:
+        if case.trial.subject.is_durable:
             self._others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
 
     def apply(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
@@ -61,19 +60,19 @@ class Replicas:
     def wait(self, duration_ms: int) -> None:
         """Let time pass, with an empty entry."""
         last = self._last
-        is_due(self.steady.machine, last.elapsed_ms)  # a node asks, and it may raise
+        self.steady.is_due(last.elapsed_ms)  # a node asks, and it may raise
         times = last.time_ms + duration_ms, last.elapsed_ms + duration_ms
         self.apply(EntryBlock(last.index + 1, last.term, [times], [b""]))
 
     def is_still(self) -> bool:
         """Tell whether an entry from `propose` does nothing besides its command."""
-        return self._last.index > 0 and not is_due(self.steady.machine, self._last.elapsed_ms)
+        return self._last.index > 0 and not self.steady.is_due(self._last.elapsed_ms)
 
     def state(self, driver: Driver | None = None) -> dict[str, Any]:
         """Return what the reads show, by default of the steady machine."""
         driver = driver or self.steady
         self._case.history.append("a read")  # stays if it raises, and names the finding
-        state = driver.state() | {name: read(driver.machine) for name, read in self._reads.items()}
+        state = driver.state(self._reads)
         self._case.history.pop()
         return state
 
@@ -83,7 +82,7 @@ class Replicas:
         for name, other in self._others.items():
             last = self._last.log_id if self._last.index else LogId.ZERO
             self._case.expect(f"last_applied() of {name}", last, other.last_applied())
-            expect_same(self._case, f"the state of {name}", due, self.state(other))
+            self._case.expect_same(f"the state of {name}", due, self.state(other))
 
     def renew(self) -> None:
         """Restart one replica, replace the other by a snapshot, and compare."""
@@ -94,22 +93,7 @@ class Replicas:
             self._others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
         if _INSTALLED in self._others:
             case.close(self._others[_INSTALLED])
-        directory = case.trial.directory() / "snapshot"
-        metadata = self.steady.snapshot(directory)
+        snapshot = case.snapshot(self.steady)
         self._others[_INSTALLED] = case.open(name="another machine")
-        self._others[_INSTALLED].install(metadata, directory)
+        self._others[_INSTALLED].install(*snapshot)
         self.compare()
-
-
-def expect_same(case: Case, what: str, due: Mapping[str, Any], state: Mapping[str, Any]) -> None:
-    """Note the first read that differs between two states."""
-    for name in due:
-        if differ(due[name], state[name]):
-            case.expect(what, {name: due[name]}, {name: state[name]})
-            return
-
-
-def is_due(machine: Any, elapsed_ms: int) -> bool:
-    """Tell whether the next entry does something besides its command."""
-    due_ms = machine.next_deadline() if hasattr(machine, "next_deadline") else None
-    return due_ms is not None and due_ms <= elapsed_ms

@@ -24,16 +24,3 @@ def not_tested(reason: str, remedy: str) -> NoReturn:
         remedy: what the author must do, in the imperative: "install strace".
     """
     pytest.skip(NOT_TESTED + reason + TO_TEST + remedy)
-
-
-def partly_tested(properties: list[tuple[str, object]], what: str, remedy: str) -> None:
-    """Report a part that a check leaves out; the check goes on, and may pass.
-
-    Args:
-        properties: the `user_properties` of the test, such as `Trial.properties`.
-        what: the part that was not tested.
-        remedy: as for `not_tested`.
-    """
-    part = ("not_tested", {"what": what, "remedy": remedy})
-    if part not in properties:
-        properties.append(part)

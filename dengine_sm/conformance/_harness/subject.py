@@ -17,6 +17,8 @@ from dengine_sm.conformance._key_value.workload import READS
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine, Survives
 from dengine_sm.plugins import Backend, find, structure_options
+from dengine_sm.storage._model import ModelledEngine
+from dengine_sm.storage.engine import ExternalEngine
 
 
 @attrs.frozen(eq=False)
@@ -27,9 +29,14 @@ class Subject:
     """Constructs a machine on a directory."""
     survives: Survives
     workload: Workload | None = None
-    """None for a key-value machine."""
+    """A key-value machine has None."""
     load: Callable[[], Subject] | None = None
-    """Picklable; returns the same subject in another process. None if that is impossible."""
+    """A picklable function that returns this subject in another process, if one exists."""
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the state survives a restart."""
+        return self.survives is not Survives.NOTHING
 
     def open(self, directory: Path, *, start: bool = True) -> Driver:
         """Construct a machine, and start it."""
@@ -37,6 +44,24 @@ class Subject:
         if start:
             driver.start()
         return driver
+
+    def engine(self, directory: Path) -> Any:
+        """Construct a machine, and return its storage engine, which is not open."""
+        return engine_of(self.create(directory))
+
+    def open_engine(
+        self, directory: Path, note: Callable[[str], None] = lambda line: None
+    ) -> ModelledEngine:
+        """Open a storage engine beside its model, which starts empty."""
+        engine = ModelledEngine(partial(self.engine, directory), note)
+        engine.open()
+        return engine
+
+
+def engine_of(machine: Any) -> Any:
+    """Return the storage engine of a machine; None if it has none, or adapts an old store."""
+    engine = getattr(machine, "storage_engine", None)
+    return None if isinstance(engine, ExternalEngine) else engine
 
 
 def installed_subject(name: str, options: Mapping[str, Any]) -> Subject:

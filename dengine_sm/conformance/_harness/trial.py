@@ -1,41 +1,41 @@
-"""What a check works with: the machine under test, histories for it, and what was found."""
+"""One run of a check on a state machine, and the random histories that the check applies."""
 
 from __future__ import annotations
 
 import functools
 import itertools
 import math
-import random
 import shutil
 import time
 import timeit
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 import attrs
 import hypothesis
-import pytest
 from hypothesis import HealthCheck, Phase
 from hypothesis import strategies as st
 from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
-from dengine_sm.conformance._engine.model import engine_of
 from dengine_sm.conformance._fuzz.example_commands import Example, at_once, find_examples
+from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.case import Case, Chunks
-from dengine_sm.conformance._harness.findings import Finding, failure_text
+from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.conformance._harness.fork_server import ForkServer, Process
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._key_value.workload import key_value_workload
 from dengine_sm.conformance._scale.large_states import Growth, find_growth
 from dengine_sm.conformance.workload import Workload
-from dengine_sm.contract import Survives
+from dengine_sm.contract import Survives, destroy_method
 from dengine_sm.kv import Configure, KeyValueStateMachine, Limits, MemoryEngine, decode_command
 
 T = TypeVar("T")
+
+LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
 
 _WAITS_MS = st.sampled_from([0, 0, 0, 1, 9, 10, 1000, 3_600_000])
 _MOST_FINDINGS = 10
@@ -43,15 +43,10 @@ _SMALL_BYTES = 4096
 _SLOW_READ_S = 0.002
 
 
-class Trial:
-    """One run of a check.
+class Trial(BaseTrial):
+    """One run of a check on a state machine, its storage engine or its `Machine` class.
 
-    Args:
-        subject: the state machine.
-        profile: how hard to try: `quick`, `standard` or `deep`.
-        root: an empty directory.
-        seed: chooses histories and instants.
-        server: returns the fork server that has called a function.
+    `server` returns the fork server for a `Subject.load`. See `BaseTrial` for the other arguments.
     """
 
     def __init__(
@@ -62,28 +57,16 @@ class Trial:
         seed: int | str = 0,
         server: Callable[..., ForkServer] = ForkServer,
     ) -> None:
+        super().__init__(profile, root, seed)
         self.subject = subject
         self.workload = subject.workload or key_value_workload()
         self.is_key_value = subject.workload is None
-        self.profile = profile
-        self.rng = random.Random(seed)  # noqa: S311 - no secret
         self.shrinking_s = 2.0
-        """Time to look for a shorter history, for each finding."""
-        self.findings: dict[str, Finding] = {}
-        self.reproduce = ""
-        """Command that repeats the check."""
-        self.properties: list[tuple[str, object]] = []
-        """What pytest reports with the test."""
-        self.seed = seed
-        self._root = root
+        """The time to look for a shorter history, for each finding."""
         self._numbers = itertools.count(1)
         self._server = server
         self._processes: list[Process] = []
         self._states: set[Path] = set()
-
-    def effort(self, quick: int, standard: int, deep: int) -> int:
-        """Return the number for the profile."""
-        return {"quick": quick, "standard": standard, "deep": deep}[self.profile]
 
     def if_fast(self, count: int) -> int:
         """Return a number of calls; a fifth of it for a slow machine, to end in time."""
@@ -92,31 +75,41 @@ class Trial:
     @functools.cached_property
     def _is_slow(self) -> bool:
         """Whether even the fastest of some reads takes as long as over a network."""
-        with Case(self, ()) as case:
+        with Case(self) as case:
             driver = case.open()
             seconds = min(timeit.repeat(driver.state, number=1, repeat=5))
             return seconds > _SLOW_READ_S * len(driver.reads)
         return False  # it does not start, which the check will say
 
     @functools.cached_property
-    def has_engine(self) -> bool:
-        """Whether the machine has a storage engine to test; an application's default is none."""
-        with Case(self, ()) as case:
-            engine = engine_of(case.open(start=False).machine)
-            return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
-        return False  # it cannot be constructed, which the check will say
+    def unstarted(self) -> Any:
+        """A machine that was only constructed, to see what it offers; None if that raises."""
+        with Case(self) as case:
+            return case.open(start=False).machine
+        return None  # the check will report the error
 
     @functools.cached_property
+    def has_engine(self) -> bool:
+        """Whether the machine has a storage engine to test; an application's default is none."""
+        with suppress(Exception):  # the machine may have no engine before its start
+            engine = engine_of(self.unstarted)
+            return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
+        return False
+
+    @property
     def is_only_an_engine(self) -> bool:
         """Whether all but the engine is the library's, so that tests of the engine say the most."""
-        with Case(self, ()) as case:
-            machine = case.open(start=False).machine
-            return type(machine) is KeyValueStateMachine and self.is_key_value and self.has_engine
-        return False  # it cannot be constructed, which the check will say
+        is_ours = type(self.unstarted) is KeyValueStateMachine
+        return is_ours and self.is_key_value and self.has_engine
+
+    @property
+    def logs_effects(self) -> bool:
+        """Whether the machine evaluates commands, and logs what they change."""
+        return callable(getattr(self.unstarted, "open_evaluator", None))
 
     def directory(self) -> Path:
         """Return a new, empty directory."""
-        directory = self._root / str(next(self._numbers))
+        directory = self.root / str(next(self._numbers))
         directory.mkdir()
         return directory
 
@@ -139,44 +132,36 @@ class Trial:
         """Destroy every state, also what it has on a database server, and remove all files."""
         while self._states:
             with suppress(Exception):  # the machine may be broken, or its files damaged
-                machine = self.subject.create(self._states.pop())
-                if destroy := getattr(machine, "destroy_state", None):
+                if destroy := destroy_method(self.subject.create(self._states.pop())):
                     destroy()
-        for path in self._root.iterdir():
+        for path in self.root.iterdir():
             shutil.rmtree(path, ignore_errors=True)
-
-    @property
-    def load(self) -> Callable[[], Subject]:
-        """Returns the subject in another process; the check is skipped if that is impossible."""
-        if self.subject.load is None:
-            not_tested(
-                "another process cannot call open_state_machine",
-                "put the class at module level, and let the fixture ask for no other fixtures",
-            )
-        return self.subject.load
 
     def spawn(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
         """Run `function(subject, *args)` in another process, which ends with the check.
 
-        Each argument that is a path is the directory of a state.
+        Each argument that is a path is the directory of a state. The check is skipped if another
+        process cannot load the subject.
         """
+        if self.subject.load is None:
+            not_tested("another process cannot call open_state_machine", LOAD_REMEDY)
         self._states.update(one for one in args if isinstance(one, Path))
-        process = self._server(self.load).start(function, *args)
+        process = self._server(self.subject.load).start(function, *args)
         self._processes.append(process)
         return process
 
-    def end_processes(self) -> None:
-        """Kill what still runs."""
+    def close(self) -> None:
+        """Kill the processes that still run, and then discard all states."""
         for process in self._processes:
             process.kill()
+        self.discard()
 
     @contextmanager
     def case(self, chunks: Chunks | Case = ()) -> Iterator[Case]:
         """Yield one history, and keep what is found; given a case, its log is used again."""
         with Case(self, chunks if isinstance(chunks, Case) else self.with_settings(chunks)) as case:
             yield case
-        for finding in case.findings:
-            self.findings.setdefault(finding.what, finding)
+        self.keep(case.findings)
 
     def sample(self, entries: int) -> Chunks:
         """Return a long history of random commands."""
@@ -202,11 +187,12 @@ class Trial:
         drawn = [command for chunk in _sample(self.workload, self.seed) for command, _ in chunk]
         if self.is_key_value or self.logs_effects:
             return drawn
-        return drawn + _varied(self.workload, self.seed)
+        # Within one history, hypothesis repeats a few kinds of command, so add single ones.
+        return drawn + _drawn(self.workload.commands, 200, self.seed)
 
     @functools.cached_property
     def examples(self) -> list[Example]:
-        """The fields of those commands."""
+        """The fields of the commands in `commands`."""
         return find_examples(self)
 
     @functools.cached_property
@@ -246,12 +232,12 @@ class Trial:
 
         count = self.if_fast(self.effort(10, 40 if self.is_only_an_engine else 80, 2000))
         with suppress(_FoundError):
-            for chunks in _drawn(commands, count, self.seed):
+            for chunks in _drawn(_histories(commands), count, self.seed):
                 attempt(chunks)
         if shortest:  # hypothesis draws the same histories again, and shrinks this one
             end_s = math.inf
             with suppress(_FoundError, _ShortEnoughError, Flaky):
-                for_each(_histories(commands), count, self.seed, attempt)
+                _for_each(_histories(commands), count, self.seed, attempt)
         return shortest
 
     def with_settings(self, chunks: Chunks) -> Chunks:
@@ -268,28 +254,22 @@ class Trial:
         return Limits()
 
     @functools.cached_property
-    def logs_effects(self) -> bool:
-        """Whether the machine evaluates commands, and logs what they change."""
-        with Case(self, ()) as case:
-            return callable(getattr(case.open(start=False).machine, "open_evaluator", None))
-        return False  # it cannot be constructed, which the check will say
-
-    @functools.cached_property
     def _settings(self) -> Chunks:
         """The command that a node commits first, if the machine asks for one."""
-        with Case(self, ()) as case:
+        with Case(self) as case:
             machine = case.open().machine
             command = machine.settings_command("") if hasattr(machine, "settings_command") else None
             return [] if command is None else [[(command, 0)]]
         return []  # it does not start, which the check will say
 
 
+@functools.lru_cache(maxsize=16)
 def _histories(commands: SearchStrategy[bytes]) -> SearchStrategy[Chunks]:
     entries = st.tuples(commands, _WAITS_MS)
     return st.lists(st.lists(entries, min_size=1, max_size=12), min_size=1, max_size=12)
 
 
-def for_each(
+def _for_each(
     strategy: SearchStrategy[T], count: int, seed: int | str, function: Callable[[T], None]
 ) -> None:
     """Call a function with random values; if it raises, again with simpler ones."""
@@ -310,24 +290,19 @@ def for_each(
     run()
 
 
-@functools.lru_cache(maxsize=16)
-def _drawn(commands: SearchStrategy[bytes], count: int, seed: int | str) -> list[Chunks]:
-    """Draw histories, once for all checks: hypothesis takes its time."""
-    drawn: list[Chunks] = []
-    for_each(_histories(commands), count, seed, drawn.append)
+def draw(strategy: SearchStrategy[T], count: int, seed: int | str) -> list[T]:
+    """Return random values, the simplest first."""
+    drawn: list[T] = []
+    _for_each(strategy, count, seed, drawn.append)
     return drawn
+
+
+# Hypothesis is slow, so all checks of a class share what it has drawn.
+_drawn = functools.lru_cache(maxsize=24)(draw)
 
 
 def _sample(workload: Workload, seed: int | str) -> Chunks:
-    return [chunk for history in _drawn(workload.commands, 20, seed) for chunk in history]
-
-
-@functools.lru_cache(maxsize=8)
-def _varied(workload: Workload, seed: int | str) -> list[bytes]:
-    """Draw single commands: within one history, hypothesis repeats a few kinds."""
-    drawn: list[bytes] = []
-    for_each(workload.commands, 200, seed, drawn.append)
-    return drawn
+    return [*itertools.chain.from_iterable(_drawn(_histories(workload.commands), 20, seed))]
 
 
 class _FoundError(Exception):
@@ -342,7 +317,7 @@ def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]
     """Make a method the check of a clause, which fails with everything that it found.
 
     Args:
-        clause: its id, or a promise of its own.
+        clause: the id of the clause, or the text of a promise that has none.
         needs: what the state must survive for the clause to bind the machine.
     """
 
@@ -352,19 +327,8 @@ def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]
             order = list(Survives)
             if order.index(trial.subject.survives) < order.index(needs):
                 not_bound(f"the state is declared to survive {trial.subject.survives.value}")
-            try:
+            with trial.judging(clause), closing(trial):
                 function(self, trial)
-            except pytest.skip.Exception:
-                if not trial.findings:
-                    raise
-            finally:
-                trial.end_processes()
-                trial.discard()
-            if trial.findings:
-                findings = [attrs.asdict(finding) for finding in trial.findings.values()]
-                trial.properties.append(("findings", findings))
-                text = failure_text(clause, trial.findings.values(), trial.reproduce)
-                pytest.fail(text, pytrace=False)
 
         test.clause = clause  # type: ignore[attr-defined]  # read by the fixture `trial`
         return test

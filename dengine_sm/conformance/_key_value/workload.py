@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping
 from itertools import product
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any
 
 from dengine_sm.conformance._key_value.model import KeyValueModel
@@ -38,9 +39,7 @@ _VALUES = (b"", b"\0", b"1", b"2" * 40)
 
 _EVERYTHING = (b"", b"\0")
 
-READS = {
-    f"get({key!r})": functools.partial(lambda key, machine: machine.get(key), key) for key in KEYS
-}
+READS = {f"get({key!r})": methodcaller("get", key) for key in KEYS}
 
 
 class _Model(KeyValueModel):

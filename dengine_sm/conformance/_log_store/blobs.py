@@ -9,16 +9,10 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
-from dengine_sm.conformance._log_store.trial import (
-    Connection,
-    StoreTrial,
-    Violation,
-    expect,
-    own,
-    require,
-    together,
-)
+from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, own, together
 from dengine_sm.errors import DEngineError
+from dengine_sm.storage._model import MismatchError
 
 
 class _UploadError(Exception):
@@ -53,7 +47,7 @@ async def _blobs(trial: StoreTrial, connections: Sequence[Connection]) -> None:
     reader, first, second, third = connections
 
     async def write(writer: Connection, *sizes: int) -> tuple[Any, bytes]:
-        chunks = [trial.random.randbytes(size) for size in sizes]
+        chunks = [trial.rng.randbytes(size) for size in sizes]
         return await writer.write_blob(partial(chunks_of, chunks)), b"".join(chunks)
 
     async def compare(what: str, reference: Any, data: bytes | None) -> None:
@@ -64,7 +58,7 @@ async def _blobs(trial: StoreTrial, connections: Sequence[Connection]) -> None:
     old.append(await write(first, 10, int(min(largest, first.store.max_bytes / 8)), 1))
     with suppress(_UploadError):
         await second.write_blob(partial(chunks_of, [b"never", b"finished"], fails=True))
-        raise Violation("write_blob whose chunks raise", "their error", "a reference")
+        raise MismatchError("write_blob whose chunks raise", "their error", "a reference")
     async with aclosing(reader.store.read_blob(old[1][0])) as unfinished:
         await anext(unfinished, None)
     for blob in old:
@@ -72,7 +66,7 @@ async def _blobs(trial: StoreTrial, connections: Sequence[Connection]) -> None:
     kept = [await write(second, 500, 500, 500)]
     kept += await together([write(first, *many), write(third, *many)])
     # As a node does: the manifest is always newer than the oldest blob that is kept.
-    await first.call("swap_manifest", b"kept", (await first.call("read_manifest"))[1])
+    await first.publish(b"kept")
     for reference in kept[0][0], kept[0][0], old[0][0]:
         await first.call("trim_blobs", reference)
     expect("the manifest after trim_blobs", b"kept", (await reader.call("read_manifest"))[0])

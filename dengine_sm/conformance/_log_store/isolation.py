@@ -5,19 +5,13 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._log_store.blobs import chunks_of
 from dengine_sm.conformance._log_store.records import Written, compare_records
-from dengine_sm.conformance._log_store.trial import (
-    Connection,
-    StoreTrial,
-    Violation,
-    expect,
-    place_of,
-    require,
-    until,
-)
+from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, place_of, random_name
 from dengine_sm.errors import DEngineError
 from dengine_sm.log.store import Member, Place
+from dengine_sm.storage._model import MismatchError
 
 
 class _Log:
@@ -44,8 +38,7 @@ class _Log:
             reference = await connection.write_blob(partial(chunks_of, chunks))
             self.blobs.append((reference, b"".join(chunks)))
         self.manifest = b"%s %d" % (data, len(self.written))
-        version = (await connection.call("read_manifest"))[1]
-        await connection.call("swap_manifest", self.manifest, version)
+        await connection.publish(self.manifest)
         self.version = (await connection.call("read_manifest"))[1]
 
     async def trim(self) -> None:
@@ -69,19 +62,15 @@ class _Log:
             expect(f"the manifest {when}", (self.manifest, self.version), manifest)
             await other.close()
         except DEngineError as exc:
-            raise Violation(f"a log {when}", "no error", f"{type(exc).__name__}: {exc}") from exc
-
-    async def announce(self) -> None:
-        await self.connection.call("announce", Member("node", self.name, 0, 1))
-
-    async def addresses(self) -> list[str]:
-        return [one.address for one in await self.connection.call("members")]
+            raise MismatchError(
+                f"a log {when}", "no error", f"{type(exc).__name__}: {exc}"
+            ) from exc
 
 
 async def neighbours(trial: StoreTrial) -> None:
     """STORE-11: each log is made, filled, trimmed and closed beside the other."""
     # With a digit more, "name" + "12" is also "name1" + "2".
-    stem, keys = trial.new_stem(), [trial.key() for _ in range(36)]
+    stem, keys = random_name()[:-1], [trial.key() for _ in range(36)]
     long = _Log(trial, *await trial.new_log(1, trial.new_name(stem + "1")))
     await long.fill(keys[:12])
     short = _Log(trial, *await trial.new_log(1, trial.new_name(stem)))
@@ -103,12 +92,12 @@ async def neighbours(trial: StoreTrial) -> None:
 
 async def _members(trial: StoreTrial, one: _Log, other: _Log) -> None:
     async def see_themselves() -> bool:
-        await one.announce()
-        await other.announce()
-        seen = [await one.addresses(), await other.addresses()]
-        for log, addresses in zip((one, other), seen, strict=True):
-            foreign = [address for address in addresses if address != log.name]
+        for log in one, other:
+            await log.connection.call("announce", Member("node", log.name, 0, 1))
+        seen = [await log.connection.call("members") for log in (one, other)]
+        for log, members in zip((one, other), seen, strict=True):
+            foreign = [member.address for member in members if member.address != log.name]
             expect("addresses of another log's nodes in members", [], foreign)
         return all(seen)
 
-    await until(trial, "a node in members whose name another log has, too", see_themselves)
+    await trial.until("a node in members whose name another log has, too", see_themselves)

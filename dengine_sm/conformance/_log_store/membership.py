@@ -8,21 +8,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from dengine_sm.conformance._log_store.trial import (
-    Connection,
-    StoreTrial,
-    Violation,
-    expect,
-    own,
-    require,
-    together,
-    until,
-)
+from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, own, together
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError
 from dengine_sm.log.store import Identity, Member
+from dengine_sm.storage._model import MismatchError
 
 _NODE_NAMES = ("Host.example:/var/d ü/0", "host.example:/var/d ü/0", "host.example:/var/d ü/0 '%*>")
-"""In order; they differ only by case, or by characters that patterns and queries use."""
+"""These sorted names differ only by case, or by characters that patterns and queries use."""
 
 
 async def identity(trial: StoreTrial) -> None:
@@ -53,7 +46,9 @@ async def identity(trial: StoreTrial) -> None:
         with suppress(CommitLogError, DataLossError, TimeoutError):
             async with asyncio.timeout(min(trial.refusal_s, trial.timeout_s / 2)):
                 await missing.open(known.text)
-            raise Violation("open of a missing log with an identity", "CommitLogError", "no error")
+            raise MismatchError(
+                "open of a missing log with an identity", "CommitLogError", "no error"
+            )
         await missing.close()
     other = (await missing.open()).identity
     require("identity of another log", other.text != known.text, "another text", other)
@@ -65,12 +60,8 @@ async def members(trial: StoreTrial) -> None:
 
     def member(number: int, turn: int) -> Member:
         address = f"[::1]:{9000 + turn}" if number else ""
-        return Member(
-            _NODE_NAMES[number],
-            address,
-            connections[number].place.position,
-            10**10 * (turn + 1),
-        )
+        position = connections[number].place.position
+        return Member(_NODE_NAMES[number], address, position, 10**10 * (turn + 1))
 
     async def agree(active: Sequence[Connection], turn: int) -> bool:
         await together(one.read(one.place) for one in active)  # a node reads all the time
@@ -89,10 +80,10 @@ async def members(trial: StoreTrial) -> None:
     for turn in range(2):
         await connections[0].append(b"moves the positions")
         what = "each node once in members, as it was last announced"
-        await until(trial, what, partial(agree, connections, turn))
+        await trial.until(what, partial(agree, connections, turn))
     json.dumps(dict(await connections[0].call("describe")), allow_nan=False)
     if trial.scale > 1:
         await connections[-1].close()
-        await until(trial, "members without a silent node", partial(agree, connections[:-1], 2))
+        await trial.until("members without a silent node", partial(agree, connections[:-1], 2))
     else:
-        trial.not_tested("that a silent node expires", "use the profile standard")
+        trial.partly_tested("that a silent node expires", "use the profile standard")

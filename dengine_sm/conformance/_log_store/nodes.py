@@ -5,12 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from dengine_sm.config import NodeConfig, NodeSection
-from dengine_sm.conformance._log_store.trial import (
-    StoreTrial,
-    expect,
-    together,
-    until,
-)
+from dengine_sm.conformance._harness.findings import expect
+from dengine_sm.conformance._log_store.trial import StoreTrial, together
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node import Node, NodeBuilder
@@ -21,7 +17,7 @@ async def nodes(trial: StoreTrial) -> None:
     (watcher,) = await trial.new_log(1)
 
     async def start(name: str) -> Node:
-        directory = trial.directory / name
+        directory = trial.root / name
         store = trial.subject.create(watcher.name)
         log = SharedLog(directory / "log", store, timeout_s=trial.timeout_s)
         config = NodeConfig(node=NodeSection(name=name, data_dir=directory))
@@ -38,7 +34,7 @@ async def nodes(trial: StoreTrial) -> None:
         cluster = await together(map(start, "abc"))
         count = 12 * trial.scale
         for turn in range(3):
-            value = trial.random.randbytes(4000)
+            value = trial.rng.randbytes(4000)
             won = await together(write(number, value) for number in range(count))
             expect("winners of a compare-and-swap", 1, sum(won))
             await cluster[turn].take_snapshot()
@@ -46,7 +42,7 @@ async def nodes(trial: StoreTrial) -> None:
         async def is_published() -> bool:
             return bool((await watcher.call("read_manifest"))[0])
 
-        await until(trial, "a published snapshot", is_published)
+        await trial.until("a published snapshot", is_published)
         await cluster[0].propose(encode_command(Put(b"last", b"after the snapshots")))
         await together(node.stop() for node in cluster)
         keys = [b"last", *(b"%d" % number for number in range(count))]

@@ -4,30 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
 
-from dengine_sm.conformance._log_store.trial import (
-    Connection,
-    StoreTrial,
-    Violation,
-    cancelled,
-    expect,
-    own,
-    place_of,
-    require,
-    together,
-    until,
-)
+from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._log_store.blobs import chunks_of
+from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, own, place_of, together
 from dengine_sm.errors import DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Place, Record
+from dengine_sm.storage._model import MismatchError
 
 _PAUSES_S = (0, 0.0001, 0.0003, 0.001, 0.003, 0.01)
 _FAR = 1000
-"""More barriers than a store adds during a check."""
+"""A store adds fewer barriers than this during a check."""
 _ALIKE_KEYS = (2, 10, 2**31 + 2, 2**32 + 2, 2**53, 2**53 + 1, 2**62 + 2, 2**63 - 2, 2**63 - 3)
 """Keys that 32 bits or a float would confuse."""
 _ODD_DATA = (
@@ -45,6 +37,13 @@ _ODD_DATA = (
 
 Written = dict[int, tuple[str, bytes]]
 """Kind and data, by the position that `append` returned."""
+
+
+async def _cancelled(call: Awaitable[object], after_s: float) -> None:
+    """Cancel a call, unless it returns first."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(after_s):
+            await call
 
 
 async def write_record(
@@ -73,7 +72,14 @@ def compare_records(what: str, written: Written, records: Sequence[Record]) -> N
     for position in sorted({*written, *observed}):
         one, other = written.get(position), observed.get(position)
         if one != other:
-            raise Violation(f"record {position} {what}", _described(one), _described(other))
+            raise MismatchError(f"record {position} {what}", _described(one), _described(other))
+
+
+async def compare_trimmed(reader: Connection, written: Written, kept: Record, end: int) -> None:
+    """Expect the records up to `end` that follow the position of a trim."""
+    later = {at: one for at, one in written.items() if at > kept.position}
+    observed = await reader.read_to(end, place_of(kept))
+    compare_records(f"after trim({kept.position})", later, observed)
 
 
 def _described(record: tuple[str, bytes] | None) -> str:
@@ -99,8 +105,8 @@ async def order(trial: StoreTrial) -> None:
         while all(one.data != b"end" for one in seen):
             after = place_of(seen[-1]) if seen else Place()
             if is_impatient:
-                await cancelled(reader.read(after), trial.random.choice(_PAUSES_S))
-            seen += await until(trial, "the next record", partial(reader.read, after))
+                await _cancelled(reader.read(after), trial.rng.choice(_PAUSES_S))
+            seen += await trial.until("the next record", partial(reader.read, after))
         return seen
 
     async def write() -> list[Record]:
@@ -116,7 +122,7 @@ async def order(trial: StoreTrial) -> None:
         require(f"position for the new key {key}", position not in written, "unused", position)
         written[position] = "log", data
     largest = int(min(first.store.max_record_bytes, first.store.max_bytes / 4))
-    await write_record(first, written, trial.random.randbytes(largest))
+    await write_record(first, written, trial.rng.randbytes(largest))
     await write_record(second, written, b"\0")
     records = await (await first.another()).read_to(max(written), Place())
     compare_records("as it was appended", written, records)
@@ -127,7 +133,7 @@ async def order(trial: StoreTrial) -> None:
         require(f"tag of record {one.position}", holds, "a number in [1, 2**63)", one.tag)
         holds = isinstance(one.stored_ms, int) and 10**12 < one.stored_ms < 10**13
         require(f"stored_ms of record {one.position}", holds, "Unix milliseconds", one.stored_ms)
-    for start in trial.random.sample(range(1, len(followed[0]) - 3), 3):
+    for start in trial.rng.sample(range(1, len(followed[0]) - 3), 3):
         for after in place_of(records[start - 1]), Place(start):
             observed = await second.read_to(start + 3, after)
             _same(f"a record after {after}", records[start : start + 3], observed)
@@ -149,7 +155,7 @@ async def idempotence(trial: StoreTrial) -> None:
     for number in range(12 * trial.scale):
         call = trial.key(), "log", b"equal data", first.place
         if number % 2:
-            await cancelled(first.call("append", *call), _PAUSES_S[number // 2 % len(_PAUSES_S)])
+            await _cancelled(first.call("append", *call), _PAUSES_S[number // 2 % len(_PAUSES_S)])
             await write_record(first, written, b"after a cancelled call")
         racing = connections if number % 3 == 2 else [first]
         position, *more = await together(one.call("append", *call) for one in racing)
@@ -160,7 +166,7 @@ async def idempotence(trial: StoreTrial) -> None:
         await first.read_to(position, first.place)
     await _fill(others, written, 10)
     for position in calls:
-        await repeat("after later ones", trial.random.choice(connections), position)
+        await repeat("after later ones", trial.rng.choice(connections), position)
     compare_records("after repeated appends", written, await first.read_all())
     await first.call("trim", max(written) - 1)
     with suppress(PurgedError):
@@ -173,19 +179,18 @@ async def durability(trial: StoreTrial) -> None:
     """STORE-3: the servers are killed during appends, if the subject can; all nodes reconnect."""
     first, reader, *writers = connections = await trial.new_log(4)
     written: Written = {}
-
-    async def chunks() -> AsyncIterator[bytes]:
-        yield b"blob"
-
     for turn in range(min(trial.scale, 3)):
         await _fill(writers, written, 5)
         seen = await reader.read_to(max(written), Place())
-        blob, manifest = await first.write_blob(chunks), b"manifest %d" % turn
-        await first.call("swap_manifest", manifest, (await first.call("read_manifest"))[1])
+        blob, manifest = (
+            await first.write_blob(partial(chunks_of, [b"blob"])),
+            b"manifest %d" % turn,
+        )
+        await first.publish(manifest)
         call = trial.key(), "log", b"sent twice", first.place
         written[position := await first.call("append", *call)] = call[1:3]
         if trial.subject.restart is None:
-            trial.not_tested(
+            trial.partly_tested(
                 "a crash, since the servers were not killed",
                 "inherit from LogStoreTests, and override its fixture restart_servers",
             )
@@ -287,7 +292,7 @@ async def _refused(connection: Connection, place: Place, what: str) -> None:
         except DataLossError:
             await other.close()
         else:
-            raise Violation(f"{method} of a place {what}", "DataLossError", observed)
+            raise MismatchError(f"{method} of a place {what}", "DataLossError", observed)
 
 
 async def trimming(trial: StoreTrial) -> None:
@@ -305,9 +310,7 @@ async def trimming(trial: StoreTrial) -> None:
             one.place = place_of(records[-1])
         await together([first.call("trim", kept.position), _fill(writers, written, 2)])
         await first.call("trim", 1)
-        later = {at: one for at, one in written.items() if at > kept.position}
-        observed = await (await first.another()).read_to(max(written), place_of(kept))
-        compare_records(f"after trim({kept.position})", later, observed)
+        await compare_trimmed(await first.another(), written, kept, max(written))
         for after in Place(), place_of(records[kept.position - 2]):
             has_deleted |= await is_trimmed(await first.another(), after, records)
     await reader.read_to(end := await reader.tail(), reader.place)
@@ -322,7 +325,9 @@ async def trimming(trial: StoreTrial) -> None:
         "after all was trimmed", written, await reader.read_to(max(written), reader.place)
     )
     if not has_deleted:
-        trial.not_tested("reads of trimmed records", "let trim delete some records of a short log")
+        trial.partly_tested(
+            "reads of trimmed records", "let trim delete some records of a short log"
+        )
 
 
 async def is_trimmed(reader: Connection, after: Place, records: Sequence[Record]) -> bool:

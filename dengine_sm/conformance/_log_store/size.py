@@ -6,32 +6,26 @@ import time
 from collections.abc import AsyncIterator
 from functools import partial
 
+from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._log_store.blobs import chunks_of, digest
 from dengine_sm.conformance._log_store.records import (
     Written,
     compare_records,
+    compare_trimmed,
     is_trimmed,
     write_record,
 )
-from dengine_sm.conformance._log_store.trial import (
-    Connection,
-    StoreTrial,
-    expect,
-    place_of,
-    require,
-    together,
-    until,
-)
+from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, place_of, together
 from dengine_sm.log.store import Place, Record
 
 _LEAST = 1300
-"""Records, and chunks of a blob; more than 1,024 are left between two trims."""
+"""The least number of records, and of chunks in a blob; it leaves over 1,024 between two trims."""
 _RECORD_BYTES = 1024
-"""More than a store needs for a small record."""
+"""A store needs fewer bytes than this for a small record."""
 
 
 class _Effort:
-    """How many to write: `_LEAST`, and those of the profile as far as they fit into its time."""
+    """Allows `_LEAST` writes, and then the profile's number for as long as its time lasts."""
 
     def __init__(self, trial: StoreTrial, what: str, room_bytes: float) -> None:
         self._trial, self._what, self._count = trial, what, 0
@@ -44,7 +38,7 @@ class _Effort:
         if self._count <= self._most and is_in_time:
             return True
         if self._most < _LEAST:
-            self._trial.not_tested(f"more than {self._most} {self._what}", "raise max_bytes")
+            self._trial.partly_tested(f"more than {self._most} {self._what}", "raise max_bytes")
         return False
 
 
@@ -82,7 +76,7 @@ async def _records(
 
     async def follow() -> None:
         while all(one.data != b"end" for one in followed[-20:]):
-            followed.extend(await until(trial, "a record", partial(reader.read, reader.place)))
+            followed.extend(await trial.until("a record", partial(reader.read, reader.place)))
 
     await together([write_all(), follow()])
     for connection in first, writers[0]:
@@ -97,9 +91,7 @@ async def _records(
     compare_records("for a reader that catches up", written, records)
     for kept in records[len(records) // 14], records[-len(records) // 14]:
         await first.call("trim", kept.position)
-        later = {at: one for at, one in written.items() if at > kept.position}
-        observed = await late.read_to(end, place_of(kept))
-        compare_records(f"after trim({kept.position})", later, observed)
+        await compare_trimmed(late, written, kept, end)
     # A trim that stops early must not leave a hole, which a reader would skip or wait in.
     for at in range(0, kept.position, max(kept.position // 8, 1)):
         other = await first.another()
@@ -112,7 +104,7 @@ async def _backlog(trial: StoreTrial, writer: Connection, reader: Connection) ->
     """Read more bytes than fit into one answer of most servers."""
     store, start = writer.store, reader.place
     total = int(min((5 if trial.scale == 1 else 20) << 20, store.max_bytes / 4))
-    data = trial.random.randbytes(min(store.max_record_bytes, total // 10))
+    data = trial.rng.randbytes(min(store.max_record_bytes, total // 10))
     written: Written = {}
     for number in range(total // len(data)):
         writer.place = Place(max(written)) if written else start
@@ -129,18 +121,18 @@ async def _blobs(trial: StoreTrial, writer: Connection, reader: Connection) -> N
         for chunk in chunks:  # of an attempt that failed
             yield chunk
         while effort.take():
-            chunks.append(trial.random.randbytes(16))
+            chunks.append(trial.rng.randbytes(16))
             yield chunks[-1]
 
-    # With the time of a whole check for the call: each chunk may wait for a sync.
-    with trial.patience(4):
-        large = await writer.write_blob(many)
-        observed = await reader.read_blob(large)
+    trial.timeout_s *= 4  # each chunk may wait for a sync
+    large = await writer.write_blob(many)
+    observed = await reader.read_blob(large)
+    trial.timeout_s /= 4
     expect(f"a blob of {len(chunks)} chunks", digest(b"".join(chunks)), digest(observed))
     # Their numbers get one more digit. Equal chunks must not share what a trim deletes.
     small = [[b"equal", b"equal", b"%d" % number] for number in range(11 * min(trial.scale, 10))]
     references = [await writer.write_blob(partial(chunks_of, one)) for one in small]
-    await writer.call("swap_manifest", b"kept", (await writer.call("read_manifest"))[1])
+    await writer.publish(b"kept")
     await writer.call("trim_blobs", references[1])
     for reference, one in zip(references[1:], small[1:], strict=True):
         expect(

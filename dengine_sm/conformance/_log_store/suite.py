@@ -6,12 +6,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import attrs
 import pytest
 
-from dengine_sm.conformance._harness.findings import failure_text
-from dengine_sm.conformance._harness.reproducing import reproduce, seed_of
-from dengine_sm.conformance._harness.skips import partly_tested
+from dengine_sm.conformance._harness.base_trial import profile_and_seed
 from dengine_sm.conformance._log_store import (
     blobs,
     isolation,
@@ -88,23 +85,16 @@ class LogStoreTests:
         tmp_path: Path,
     ) -> None:
         """Run the check of a clause."""
-        option = request.config.getoption
-        profile, seed = option("--conformance-profile"), seed_of(request) or 0
+        profile, seed = profile_and_seed(request)
         trial = StoreTrial(store_subject, profile, tmp_path / "nodes", seed)
-        target = []
-        if name := option("--commit-log"):
-            options = shown_options(option("--commit-log-option"))
-            target = ["--log", name, *(f"--option={key}={one}" for key, one in options.items())]
-        command = reproduce(request, target)
-        properties = request.node.user_properties
-        properties += [("clause", clause), ("reproduce", command), ("scratch_logs", trial.names)]
-        findings = trial.run(CHECKS[clause])
-        properties.append(("findings", [attrs.asdict(one) for one in findings]))
-        if findings:
-            pytest.fail(failure_text(clause, findings, command), pytrace=False)
-        for what, remedy in trial.gaps.items():
-            partly_tested(properties, what, remedy)
-        properties.append(("note", "; ".join(f"except {what}" for what in trial.gaps)))
+        plugin = []
+        if name := request.config.getoption("--commit-log"):
+            options = shown_options(request.config.getoption("--commit-log-option"))
+            plugin = ["--log", name, *(f"--option={key}={one}" for key, one in options.items())]
+        trial.report_to(request, clause, plugin)
+        trial.properties.append(("scratch_logs", trial.names))
+        with trial.judging(clause):
+            trial.run(CHECKS[clause])
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Refuse to replace the checks: they would pass unseen."""

@@ -1,54 +1,32 @@
-"""What the check of a store works with: scratch logs, and connections to them."""
+"""One run of a check on a log store, with its scratch logs and the connections to them."""
 
 from __future__ import annotations
 
 import asyncio
-import random
+import itertools
 import secrets
+import time
 from collections import deque
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Coroutine,
-    Iterable,
-    Iterator,
-    Sequence,
-)
-from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._harness.base_trial import BaseTrial
+from dengine_sm.conformance._harness.findings import Finding, describe_error, expect, require, shown
 from dengine_sm.conformance._log_store.subject import StoreSubject
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError
 from dengine_sm.log._retry import PAUSE_S
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Identity, LogStore, Place, Record, StoreUnavailableError
 from dengine_sm.node._preflight import check_store
+from dengine_sm.storage._model import MismatchError
 
 T = TypeVar("T")
 
-_SCALES = {"quick": 1, "standard": 10, "deep": 100}
 _HISTORY = 12
-
-
-class Violation(Exception):  # noqa: N818 - the store's, not an error of the kit
-    """Ends a check with what was looked at, what was expected, and what was observed."""
-
-
-def expect(what: str, expected: object, observed: object) -> None:
-    """End the check unless two values are equal."""
-    if expected != observed:
-        raise Violation(what, expected, observed)
-
-
-def require(what: str, holds: bool, expected: str, observed: object) -> None:
-    """End the check unless a condition holds."""
-    if not holds:
-        raise Violation(what, expected, observed)
 
 
 def place_of(record: Record) -> Place:
@@ -67,56 +45,38 @@ async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     return [task.result() for task in tasks]
 
 
-async def cancelled(call: Awaitable[object], after_s: float) -> None:
-    """Cancel a call, unless it returns first."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(after_s):
-            await call
-
-
-class StoreTrial:
-    """One run of one check.
-
-    Args:
-        subject: the store.
-        profile: how hard to try.
-        directory: for the data of nodes.
-        seed: of keys, data and pauses.
-    """
+class StoreTrial(BaseTrial):
+    """One run of a check on a log store; `BaseTrial` describes the arguments."""
 
     timeout_s = 30.0
-    """For one call with its repetitions, or one wait."""
+    """The time limit for one call with its retries, or for one wait."""
     busy_share = 0.6
-    """Of a core; a read that uses more while it waits is spinning."""
+    """A read that uses more than this share of a core while it waits is spinning."""
 
-    def __init__(self, subject: StoreSubject, profile: str, directory: Path, seed: Any = 0) -> None:
-        self.subject, self.scale, self.directory = subject, _SCALES[profile], directory
-        self.random = random.Random(seed)  # noqa: S311 - test data
+    def __init__(self, subject: StoreSubject, profile: str, root: Path, seed: Any = 0) -> None:
+        super().__init__(profile, root, seed)
+        self.subject, self.scale = subject, self.effort(1, 10, 100)
         self.refusal_s = 1.0 * self.scale
-        """For how long a call that must fail is watched: a store may first wait for its servers."""
+        """The time to wait for a call that must fail: a store may first wait for its servers."""
         self.names: list[str] = []
-        """Of the scratch logs that may have been made."""
-        self.gaps: dict[str, str] = {}
-        """What a check that passed could not see, with the remedies."""
+        """The names of the scratch logs that may have been made."""
         self.history: deque[str] = deque(maxlen=_HISTORY)
         self.cleanup = AsyncExitStack()
-        self._connections = 0
+        self._numbers = itertools.count(1)
 
     def run(self, check: Callable[[StoreTrial], Awaitable[None]]) -> list[Finding]:
-        """Run a check, and return what it found, without secrets."""
+        """Run a check, and return the findings. They contain no secrets."""
         try:
             asyncio.run(self._run(check))
-        except Violation as exc:
-            fields = exc.args
         except Exception as exc:
-            fields = "a call", "no error", describe_error(exc)
-        else:
-            return []
-        hide = self.subject.redacted
-        what, expected, observed = (
-            shown(hide(one if isinstance(one, str) else repr(one))) for one in fields
-        )
-        return [Finding(what, expected, observed, [*map(hide, self.history)])]
+            is_mismatch, hide = isinstance(exc, MismatchError), self.subject.redacted
+            fields = exc.args if is_mismatch else ("a call", "no error", describe_error(exc))
+            # Hide secrets first: `shown` could cut one in half.
+            what, expected, observed = (
+                shown(hide(one if isinstance(one, str) else repr(one))) for one in fields
+            )
+            self.keep([Finding(what, expected, observed, [*map(hide, self.history)])])
+        return [*self.findings.values()]
 
     async def _run(self, check: Callable[[StoreTrial], Awaitable[None]]) -> None:
         try:
@@ -127,35 +87,27 @@ class StoreTrial:
             raise
         await self.cleanup.aclose()
 
-    def not_tested(self, what: str, remedy: str) -> None:
-        """Note what the check could not see, and what the author must do to have it tested."""
-        self.gaps[what] = remedy
-
-    @contextmanager
-    def patience(self, factor: int) -> Iterator[None]:
-        """Allow calls more time."""
-        usual_s, self.timeout_s = self.timeout_s, self.timeout_s * factor
-        try:
-            yield
-        finally:
-            self.timeout_s = usual_s
-
-    def new_stem(self) -> str:
-        """Return a name that is one character shorter than usual, and begins no log's name."""
-        return _random_name()[:-1]
+    async def until(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a call until it returns something true."""
+        deadline_s = time.monotonic() + self.timeout_s
+        while not (result := await call()):
+            require(
+                what, time.monotonic() < deadline_s, f"it within {self.timeout_s:g} s", "nothing"
+            )
+            await asyncio.sleep(0.005)
+        return result
 
     def new_name(self, name: str = "") -> str:
         """Note the name of a scratch log; by default a new one, which any server accepts."""
-        self.names.append(name or _random_name())
+        self.names.append(name or random_name())
         return self.names[-1]
 
     def connection(self, name: str) -> Connection:
         """Return a connection that is not open; it is closed after the check."""
-        self._connections += 1
         store = self.subject.create(name)
         check_store(store)
-        self.cleanup.push_async_callback((made := Connection(self, store, name)).close)
-        made.label = f"store{self._connections}"
+        made = Connection(self, store, name, f"store{next(self._numbers)}")
+        self.cleanup.push_async_callback(made.close)
         return made
 
     async def new_log(self, count: int, name: str = "") -> list[Connection]:
@@ -170,21 +122,21 @@ class StoreTrial:
     def refuse(self, why: str) -> NoReturn:
         """Stop before a log that may be in use gets damaged."""
         observed = f"{why}; the kit wrote nothing to it"
-        raise Violation("a scratch log", "a new log for each scratch name", observed)
+        raise MismatchError("a scratch log", "a new log for each scratch name", observed)
 
     def key(self) -> int:
         """Return a new key for `append`."""
-        return self.random.randrange(2, 2**63 - 1)
+        return self.rng.randrange(2, 2**63 - 1)
 
 
 class Connection:
     """Calls a store as `SharedLog` does: again and again while it is unavailable."""
 
-    def __init__(self, trial: StoreTrial, store: LogStore, name: str) -> None:
-        self.store, self.name, self.label, self._trial = store, name, "", trial
+    def __init__(self, trial: StoreTrial, store: LogStore, name: str, label: str) -> None:
+        self.store, self.name, self.label, self._trial = store, name, label, trial
         self.identity = Identity("", 0)
         self.place = Place()
-        """Of the record that was read last."""
+        """The place of the record that was read last."""
 
     async def _ask(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
         what, cause, outcome = f"{self.label}.{what}", "no answer", "was cancelled"
@@ -203,7 +155,9 @@ class Connection:
             if not limit.expired():
                 outcome = f"raised {type(exc).__name__}"
                 raise
-            raise Violation(what, f"an answer within {self._trial.timeout_s:g} s", cause) from None
+            raise MismatchError(
+                what, f"an answer within {self._trial.timeout_s:g} s", cause
+            ) from None
         finally:
             if not what.endswith(".close()"):
                 self._trial.history.append(f"{what} {outcome}")
@@ -270,13 +224,17 @@ class Connection:
         found: list[Record] = []
         while after.position < position:
             what = f"record {after.position + 1} of {position}"
-            found += await until(self._trial, what, partial(self.read, after))
+            found += await self._trial.until(what, partial(self.read, after))
             after = place_of(found[-1])
         return [one for one in found if one.position <= position]
 
     async def read_all(self) -> list[Record]:
         """Return the whole log."""
         return await self.read_to(await self.tail(), Place())
+
+    async def publish(self, manifest: bytes) -> None:
+        """Replace the manifest, whatever its version is."""
+        await self.call("swap_manifest", manifest, (await self.call("read_manifest"))[1])
 
     async def write_blob(self, chunks: Callable[[], AsyncIterator[bytes]]) -> Any:
         """Write a blob, and return its reference as another node gets it."""
@@ -301,16 +259,6 @@ def own(records: Iterable[Record]) -> list[Record]:
     return [one for one in records if one.kind != "barrier"]
 
 
-async def until(trial: StoreTrial, what: str, call: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a call until it returns something true."""
-    clock = asyncio.get_running_loop().time
-    deadline_s = clock() + trial.timeout_s
-    while not (result := await call()):
-        require(what, clock() < deadline_s, f"it within {trial.timeout_s:g} s", "nothing")
-        await asyncio.sleep(0.005)
-    return result
-
-
 def probe(subject: StoreSubject) -> list[str]:
     """Make two scratch logs and write nothing; return their names.
 
@@ -331,7 +279,8 @@ def probe(subject: StoreSubject) -> list[str]:
     return trial.names
 
 
-def _random_name() -> str:
+def random_name() -> str:
+    """Return a name for a scratch log that any server accepts."""
     return f"scratch{secrets.token_hex(6)}"
 
 
@@ -342,9 +291,7 @@ def _brief(value: Any) -> str:
         return f"Place{(*value,)}"
     if isinstance(value, Sequence) and value and isinstance(value[0], Record):
         return f"records {value[0].position} to {value[-1].position}"
-    return repr(value) if isinstance(value, int | bytes | Identity | None) else _kind(value)
-
-
-def _kind(value: Any) -> str:
-    """Return a short value in full; cutting a long one could leave half of a secret."""
-    return text if len(text := repr(value)) <= 100 else f"<{type(value).__name__}>"
+    text = repr(value)
+    # Other values are shown in full or not at all: cutting one could leave half of a secret.
+    is_plain = isinstance(value, int | bytes | Identity | None)
+    return text if is_plain or len(text) <= 100 else f"<{type(value).__name__}>"

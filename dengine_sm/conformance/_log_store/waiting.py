@@ -1,7 +1,7 @@
 """The check of STORE-10: a read sleeps while there is no record, and wakes when there is one.
 
 The limits are far from what a sound store needs, and each has several attempts, so that a busy
-host does not fail it.
+computer does not fail it.
 """
 
 from __future__ import annotations
@@ -10,19 +10,15 @@ import asyncio
 import time
 from collections.abc import Awaitable
 
-from dengine_sm.conformance._log_store.trial import (
-    Connection,
-    StoreTrial,
-    Violation,
-    require,
-    together,
-)
+from dengine_sm.conformance._harness.findings import require
+from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, together
+from dengine_sm.storage._model import MismatchError
 
 _LEAST_WAIT_S = 0.0009
 _POLL_S = 0.009
 """A read that takes so long has waited, however far the servers are."""
 _READS = 100
-"""To look at, once one of them was fast."""
+"""The check looks at this many reads, once one of them was fast."""
 _MOST_DELAY_S = 0.5
 _ATTEMPTS = 4
 
@@ -43,7 +39,7 @@ async def waiting(trial: StoreTrial) -> None:
                 break
         else:
             expected = f"the record within {_MOST_DELAY_S} s"
-            raise Violation(f"read when {what}", expected, f"after {delay_s:.1f} s")
+            raise MismatchError(f"read when {what}", expected, f"after {delay_s:.1f} s")
 
 
 async def _seconds(call: Awaitable[object]) -> float:
@@ -53,7 +49,7 @@ async def _seconds(call: Awaitable[object]) -> float:
 
 
 async def _idle(trial: StoreTrial, reader: Connection) -> None:
-    """Read again and again, as the follower of a node does."""
+    """Read again and again, as a node does."""
     round_trip_s = min([await _seconds(reader.call("read_manifest")) for _ in range(5)])
     reads_s: list[float] = []
     turns = 0
@@ -76,7 +72,7 @@ async def _idle(trial: StoreTrial, reader: Connection) -> None:
     share = (time.process_time() - cpu_s) / idle_s
     # A store that waits without asking its servers may be faster than a round trip.
     least_s = min(round_trip_s + _LEAST_WAIT_S, _POLL_S)
-    # A busy host slows most reads, and a sound store may wake for nothing now and then.
+    # A busy computer slows most reads, and a sound store may wake for nothing now and then.
     waits = sum(one < least_s for one in reads_s) < max(5, len(reads_s) / 8)
     observed = f"{len(reads_s)} reads in {idle_s:.1f} s, a busy loop"
     require("read of an idle log", waits, "that it waits for a record, or sleeps", observed)
@@ -90,7 +86,7 @@ async def _delay(
     trial: StoreTrial, reader: Connection, writer: Connection, pause_s: float | None
 ) -> float:
     """Return the time from the call of an append until the reader has its record."""
-    data, began_s = trial.random.randbytes(8), time.monotonic()
+    data, began_s = trial.rng.randbytes(8), time.monotonic()
 
     async def append() -> None:
         nonlocal began_s

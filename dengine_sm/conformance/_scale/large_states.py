@@ -21,7 +21,7 @@ REMEDY = "give Workload.grow, or Workload.is_bounded if the state cannot grow"
 PROBES = 12
 _MOST_FIELDS = 150
 _FIRST = 1000
-"""Added to numbers, which then differ from those of the workload and are equally long."""
+"""This offset makes the numbers differ from those of the workload, and makes them equally long."""
 
 
 @attrs.frozen
@@ -29,7 +29,7 @@ class Growth:
     """A way to add any number of items."""
 
     command: Callable[[int, str], bytes]
-    """As `Workload.grow`."""
+    """Returns the command for a number and a text, as `Workload.grow` does."""
     earlier: Sequence[bytes] = ()
     """Commands that must come first."""
     key: Callable[[int], bytes] | None = None
@@ -78,15 +78,15 @@ def _candidates(trial: Trial) -> list[Growth]:
 
 def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
     """Return what a dozen commands add to `len()` and to a snapshot's bytes; 0 if one fails."""
-    with Case(trial, ()) as outer:  # turns an error of `grow` into no growth, too
+    with Case(trial) as outer:  # turns an error of `grow` into no growth, too
         commands = growth.commands(2 * PROBES, text)
         # The first dozen may replace a value by a longer one, which is no growth.
         chunks = at_once([*growth.earlier, *commands[:PROBES]], commands[PROBES:])
         *first, second = Case(trial, trial.with_settings(chunks)).chunks
         driver, sizes = outer.open(), []
         for part in (first, [second]):
-            results = [result for chunk in part for result in driver.apply(chunk)]
-            driver.snapshot(directory := trial.directory() / "snapshot")
+            results = driver.apply_all(part)
+            _, directory = outer.snapshot(driver)
             size = sum(path.stat().st_size for path in directory.iterdir())
             sizes.append((driver.machine.len(), size))
         if all(result.succeeded for result in results):

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case, Chunks
-from dengine_sm.conformance._harness.driver import Driver
-from dengine_sm.conformance._harness.replicas import Replicas, expect_same
-from dengine_sm.conformance._harness.skips import partly_tested
+from dengine_sm.conformance._harness.driver import Driver, Reads
+from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._scale.large_states import REMEDY, Growth, other_growths
@@ -21,7 +20,7 @@ from dengine_sm.contract import ApplyResult, Entry
 from dengine_sm.entries import EntryBlock
 
 _USUAL = 100
-"""Entries in a chunk."""
+"""The usual number of entries in a chunk."""
 
 
 def _count(trial: Trial) -> int:
@@ -35,7 +34,7 @@ def _history(trial: Trial) -> Chunks:
     if growth := trial.growth:
         return at_once(growth.earlier, growth.commands(_count(trial)))
     if not trial.workload.is_bounded and not trial.logs_effects:
-        partly_tested(trial.properties, "a large state", REMEDY)
+        trial.partly_tested("a large state", REMEDY)
     return at_once(trial.rng.choices(trial.commands, k=_count(trial)))
 
 
@@ -53,23 +52,18 @@ def _many_chunks(case: Case) -> list[EntryBlock]:
     return _cut(case, 500, case.trial.if_fast(singles) if case.trial.has_engine else singles)
 
 
-def _item_reads(trial: Trial) -> dict[str, Callable[[Any], Any]]:
+def _item_reads(trial: Trial) -> Reads:
     """Return reads of the added items, which those of the workload do not know."""
     if trial.growth is None or trial.growth.key is None or trial.is_key_value:  # it has scans
         return {}
     step = 1 if trial.if_fast(5) == 5 else 37
     keys = map(trial.growth.key, range(0, _count(trial), step))
-    return {f"get({key!r})": partial(_get, key) for key in keys}
-
-
-def _get(key: bytes, machine: Any) -> Any:
-    return machine.get(key)
+    return {f"get({key!r})": methodcaller("get", key) for key in keys}
 
 
 def _state(trial: Trial, driver: Driver) -> dict[str, Any]:
     driver.note("a read")
-    reads = _item_reads(trial)
-    return driver.state() | {name: read(driver.machine) for name, read in reads.items()}
+    return driver.state(_item_reads(trial))
 
 
 def cut_a_long_log(trial: Trial) -> None:
@@ -81,7 +75,7 @@ def cut_a_long_log(trial: Trial) -> None:
             return
         state = _state(trial, usual)
         if trial.workload.model and not trial.logs_effects:
-            case.expect_state("a large state", usual, case.id_at(len(case.log)))
+            case.expect_state("a large state", usual, case.last_id)
             case.expect_results(case.log, results)
         if trial.growth and not trial.is_key_value and not trial.logs_effects:
             _expect_all_items(case, trial.growth, lengths, state)
@@ -89,18 +83,18 @@ def cut_a_long_log(trial: Trial) -> None:
         for name, chunks in (("one long chunk", case.chunks), ("many chunks", _many_chunks(case))):
             case.history = []
             driver = case.open()
-            observed = [result for chunk in chunks for result in driver.apply(chunk)]
+            observed = driver.apply_all(chunks)
             case.expect(f"number of results of {name}", len(results), len(observed))
             pairs = (pair for pair in zip(results, observed, strict=False) if pair[0] != pair[1])
             case.expect(f"result of an entry in {name}", *next(pairs, (None, None)))
             case.expect(f"last_applied() after {name}", usual.last_applied(), driver.last_applied())
-            expect_same(case, f"the state after {name}", state, _state(trial, driver))
+            case.expect_same(f"the state after {name}", state, _state(trial, driver))
 
 
 def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[int]]:
     """Return all results, and `len()` after each usual chunk of the long part."""
     chunks, first = _cut(case, _USUAL), len(case.chunks) - 1
-    results = [result for chunk in chunks[:first] for result in driver.apply(chunk)]
+    results = driver.apply_all(chunks[:first])
     lengths, rates = [], []
     for chunk in chunks[first:]:
         driver.note_chunk(chunk)
@@ -131,11 +125,11 @@ def _expect_all_items(
             return
     if lengths[-1] == lengths[-2] >= _USUAL // 4:  # a cache or a queue may have a capacity
         what = f"a state of more than {lengths[-1]} items, where len() stopped rising"
-        partly_tested(trial.properties, what, REMEDY)
+        trial.partly_tested(what, REMEDY)
 
 
 def _expect_whole_scan(case: Case, driver: Driver) -> None:
-    if not hasattr(driver.machine, "scan_prefix"):
+    if not driver.has_scan:
         return
     driver.note("scan_prefix(b'')")
     whole = driver.machine.scan_prefix(b"").entries
@@ -157,7 +151,7 @@ def renew_a_large_state(trial: Trial) -> None:
             _renew(trial, at_once(growth.earlier, commands), {})
 
 
-def _renew(trial: Trial, history: Chunks, reads: Mapping[str, Callable[[Any], Any]]) -> None:
+def _renew(trial: Trial, history: Chunks, reads: Reads) -> None:
     with trial.case(history) as case:
         replicas = Replicas(case, reads)
         for chunk in _cut(case, 500):
@@ -186,7 +180,7 @@ def kill_after_many_chunks(trial: Trial) -> None:
         case.history.append("the process is killed")
         driver = case.open(directory)
         case.expect("last_applied() of a large state", steady.last_applied(), driver.last_applied())
-        expect_same(case, "a large state", _state(trial, steady), _state(trial, driver))
+        case.expect_same("a large state", _state(trial, steady), _state(trial, driver))
 
 
 def _apply_and_flush(

@@ -1,0 +1,194 @@
+"""Compares a storage engine with a dict, for a node's preflight check and the conformance kit.
+
+Both call the engine directly, because a machine answers from its cache of recent rows.
+"""
+
+from __future__ import annotations
+
+import inspect
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
+from itertools import islice, zip_longest
+from typing import Any
+
+from dengine_sm.storage.engine import Engine, SharedReader, View
+
+Changes = Mapping[bytes, bytes | None]
+
+MOST_KEYS = 1024
+"""A machine passes at most this many keys to `get_many`."""
+_PART = (bytes, type(None))
+
+
+class MismatchError(Exception):
+    """Ends a check. The arguments are what it looked at, what it expected, and what it observed."""
+
+
+def expect_rows(read: str, expected: Iterable[Any], rows: Iterable[Any]) -> None:
+    """Raise `MismatchError` unless a read returned the expected rows, and nothing but `bytes`."""
+    for one, row in zip_longest(expected, rows):
+        _expect_row(read, one, row, is_strict=True)
+
+
+def _expect_row(read: str, expected: Any, row: Any, is_strict: bool) -> None:
+    """Compare a row or a single value."""
+    if isinstance(expected, tuple) and row:  # a database driver may have its own class for rows
+        row = tuple(row)
+    parts = row if isinstance(row, tuple) else (row,)
+    if expected != row or (is_strict and not all(isinstance(one, _PART) for one in parts)):
+        raise MismatchError(read, brief(expected), brief(row))
+
+
+def brief(value: object) -> str:
+    """Return a key, a value or a row in a few characters."""
+    if isinstance(value, tuple):
+        return f"({', '.join(map(brief, value))})"
+    if isinstance(value, bytes) and len(value) > 24:
+        return f"{value[:12]!r}...{value[-6:]!r} ({len(value)} bytes)"
+    return repr(value)[:100]
+
+
+class ModelledEngine:
+    """An engine, and the rows that it must have. A read that differs raises `MismatchError`.
+
+    Args:
+        create: constructs the engine, always on the same directory.
+        note: gets a line for each call, before the call is made.
+        is_strict: whether to demand more than equal rows: `bytes` and no other buffers, a list
+            from `get_many`, and an unchanged argument of `write`. The kit does; a node does not.
+    """
+
+    def __init__(
+        self,
+        create: Callable[[], Engine],
+        note: Callable[[str], None] = lambda line: None,
+        *,
+        is_strict: bool = True,
+    ) -> None:
+        self.engine = create()
+        self.rows: dict[bytes, bytes] = {}
+        self.note = note
+        self.rows_compared = 0
+        """Rises during a read, so that a watchdog can tell a slow engine from one that hangs."""
+        self._create, self._is_strict = create, is_strict
+        self._unclosed: dict[object, Any] = {}
+        """Maps this object and each `ModelledView` to its open engine or view, oldest first."""
+
+    def method(self, owner: object, name: str, arguments: str = "") -> Any:
+        """Note a call, and return the method of the engine, a view or a shared reader for it."""
+        self.note(f"{type(owner).__name__}.{name}({arguments})")
+        if inspect.iscoroutinefunction(method := getattr(owner, name)):
+            raise TypeError("expected def, observed async def")
+        return method
+
+    def expect(self, read: str, expected: Iterable[Any], rows: Iterable[Any]) -> None:
+        """Compare the rows or values of a read."""
+        for one, row in zip_longest(expected, rows):
+            self.rows_compared += 1
+            _expect_row(read, one, row, self._is_strict)
+
+    def open(self) -> None:
+        """Open the engine."""
+        self.method(self.engine, "open")()
+        self._unclosed[self] = self.engine
+
+    def release(self, model: object) -> None:
+        """Close the engine or view of a model, unless it is closed."""
+        if model in self._unclosed:
+            self.method(self._unclosed.pop(model), "close")()
+
+    def close(self) -> None:
+        """Close the views, and then the engine."""
+        for model in reversed([*self._unclosed]):
+            self.release(model)
+
+    def abandon(self) -> None:
+        """Close everything after a failure, and ignore further errors."""
+        while self._unclosed:
+            with suppress(Exception):
+                self._unclosed.popitem()[1].close()
+
+    def reopen(self) -> None:
+        """Close the engine, and open a new instance."""
+        self.close()
+        self.engine = self._create()
+        self.open()
+
+    def write(self, rows: Changes) -> None:
+        """Write to the engine, and then to the model."""
+        deleted = [key for key, value in rows.items() if value is None]
+        counts = f"{len(rows) - len(deleted)} puts, {len(deleted)} deletes"
+        longest, given = max(map(len, rows), default=0), dict(rows)
+        self.method(self.engine, "write", f"{counts}, keys of up to {longest} bytes")(given)
+        if self._is_strict and given != rows:  # a machine goes on to use them
+            raise MismatchError("the argument of Engine.write()", "unchanged", "changed")
+        self.rows.update(rows)  # type: ignore[arg-type]  # None is removed below
+        for key in deleted:
+            del self.rows[key]
+
+    def flush(self) -> None:
+        """Flush the engine."""
+        self.method(self.engine, "flush")()
+
+    def view(self, reader: SharedReader | None = None) -> ModelledView:
+        """Pin the present state, through the engine or through a shared reader."""
+        view = ModelledView(self, self.method(self.engine if reader is None else reader, "view")())
+        self._unclosed[view] = view.view
+        return view
+
+    def get(self, keys: Sequence[bytes]) -> None:
+        """Compare single rows."""
+        values = (self.method(self.engine, "get", brief(key))(key) for key in keys)
+        self.expect("a value of Engine.get()", map(self.rows.get, keys), values)
+
+    def get_many(self, keys: Sequence[bytes]) -> None:
+        """Compare rows that are read together."""
+        values = self.method(self.engine, "get_many", f"{len(keys)} keys")([*keys])
+        if self._is_strict and len(values) != len(keys):
+            raise MismatchError("length of Engine.get_many()", str(len(keys)), str(len(values)))
+        expected = [(key, self.rows.get(key)) for key in keys]
+        self.expect("a row of Engine.get_many()", expected, zip(keys, values, strict=True))
+
+    def compare(self, keys: Sequence[bytes]) -> None:
+        """Read some keys in every way, and scan all rows."""
+        self.get(keys)
+        self.get_many(keys[:MOST_KEYS])
+        with closing(self.view()) as view:
+            view.get(keys)
+            view.scan()
+
+
+class ModelledView:
+    """A view, and the rows that it must show."""
+
+    def __init__(self, engine: ModelledEngine, view: View) -> None:
+        self.view = view
+        self._engine = engine
+        self._rows, self._keys = dict(engine.rows), sorted(engine.rows)
+
+    def between(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]]:
+        """Return the rows that a scan must yield."""
+        end = None if stop is None else bisect_left(self._keys, stop)
+        return [(key, self._rows[key]) for key in self._keys[bisect_left(self._keys, start) : end]]
+
+    def scan(self, start: bytes = b"", stop: bytes | None = None) -> None:
+        """Compare a range."""
+        rows = self._engine.method(self.view, "scan", f"{brief(start)}, {brief(stop)}")(start, stop)
+        self._engine.expect("a row of View.scan()", self.between(start, stop), rows)
+
+    def begin_scan(self) -> Callable[[int | None], None]:
+        """Begin to scan all rows; return a function that compares the next ones, or the rest."""
+        expected = iter(self.between(b"", None))
+        rows = iter(self._engine.method(self.view, "scan", "b'', None")(b"", None))
+        read = "a row of a continued scan"
+        return lambda count: expect_rows(read, islice(expected, count), islice(rows, count))
+
+    def get(self, keys: Sequence[bytes]) -> None:
+        """Compare single rows."""
+        values = (self._engine.method(self.view, "get", brief(key))(key) for key in keys)
+        self._engine.expect("a value of View.get()", map(self._rows.get, keys), values)
+
+    def close(self) -> None:
+        """Close the view, unless it is closed."""
+        self._engine.release(self)
