@@ -55,7 +55,7 @@ class DeterminismChecks:
                 for entry in chunk:
                     model.apply(entry)
                 due = model.next_deadline()
-                if hasattr(driver.machine, "next_deadline") and due is not None:
+                if driver.has_deadlines and due is not None:
                     observed = driver.machine.next_deadline()
                     if observed is None or observed > due:
                         case.expect("next_deadline()", f"at most {due}", observed)

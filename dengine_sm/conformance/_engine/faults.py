@@ -19,7 +19,7 @@ from typing import Any
 
 from dengine_sm._base.platform import open_paths
 from dengine_sm._base.processes import held_resources
-from dengine_sm.conformance._engine.operations import expect_generation, generation, numbered
+from dengine_sm.conformance._engine.operations import generation, latest_generation, numbered
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
 from dengine_sm.conformance._harness.subject import Subject
@@ -34,19 +34,12 @@ _WATCHED = [b"row %05d" % number for number in (0, 1, 2, _ROWS - 1)]
 _SCANNED_ROWS, _SCANNED_ROW_BYTES = 30_000, 600
 
 
-def _stored_generation(engine: Engine, what: str) -> int:
-    with closing(engine.view()) as view:
-        return expect_generation(what, [*view.scan(b"", None)], _ROWS)
-
-
 def _kill_and_expect(case: Case, process: Process, directory: Path, durable: int) -> None:
     """Open what a killed process has left; expect one whole write, and not an outdated one."""
     process.kill()
     process.wait()
     with closing(case.open_engine(directory)) as engine:
-        number = _stored_generation(engine.engine, "a row of the engine after a restart")
-    if number < durable:
-        case.add("the engine's last write", f"at least number {durable}", str(number))
+        latest_generation(engine.engine, _ROWS, durable, "the engine after a restart")
 
 
 def kill_during_writes(trial: Trial) -> None:
@@ -66,7 +59,7 @@ def kill_during_writes(trial: Trial) -> None:
 def _write_for_ever(subject: Subject, directory: Path) -> Iterator[tuple[int, float]]:
     """Yield the number of a flushed write and its duration, then go on writing."""
     engine = subject.open_engine(directory).engine
-    first = _stored_generation(engine, "a row") + 1
+    first = latest_generation(engine, _ROWS, 0, "the engine after a restart") + 1
     writes = [generation(first + number, _ROWS) for number in range(3)]
     began_s = time.monotonic()
     engine.write(writes[0])

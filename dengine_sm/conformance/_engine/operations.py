@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -10,10 +9,12 @@ from contextlib import closing, suppress
 from random import Random
 
 from dengine_sm.conformance._engine.long_views import held_views
+from dengine_sm.conformance._harness.findings import require
+from dengine_sm.conformance._harness.observers import in_threads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
-from dengine_sm.storage.engine import Engine
+from dengine_sm.storage.engine import Engine, SharedReader, View
 
 _ALIKE = (
     *(b"a", b"A", b"a ", b"a  ", b" a", b"a\0", b"a\0\0", b"a\0b", b"a\0c", b"a\n", b"a\xff"),
@@ -118,22 +119,17 @@ def large_values(trial: Trial, engine: ModelledEngine) -> None:
 
 def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
     """Write while another thread tests that the first and the last row change together."""
-    ends, has_ended = [next(iter(rows)), list(rows)[-1]], threading.Event()
+    ends = [next(iter(rows)), list(rows)[-1]]
     whole = [[*map(of.get, ends)] for of in (engine.rows, rows)]
 
-    def watch() -> None:
+    def watch(has_ended: threading.Event) -> None:
         while not has_ended.wait(0.0005):
             with closing(engine.engine.view()) as view:
-                if [*map(view.get, ends)] not in whole:
-                    raise MismatchError("a view during a large write", "all or none", "a part")
+                is_whole = [*map(view.get, ends)] in whole
+            require("a view during a large write", is_whole, "all or none", "a part")
 
-    with ThreadPoolExecutor(1) as pool:
-        watching = pool.submit(watch)
-        try:
-            engine.write(rows)
-        finally:
-            has_ended.set()
-        watching.result()
+    with in_threads(watch):
+        engine.write(rows)
 
 
 def edges(trial: Trial, engine: ModelledEngine) -> None:
@@ -259,25 +255,33 @@ def generation(number: int, count: int) -> Changes:
     return {b"row %05d" % at: None if at % 8 == number % 2 else value for at in range(count)}
 
 
-def expect_generation(what: str, rows: Sequence[tuple[bytes, bytes]], count: int) -> int:
-    """Return the number of the write that some rows show; they must show exactly one."""
+def generation_of(view: View, count: int, what: str) -> int:
+    """Return the number of the write that a view shows; it must show exactly one."""
+    rows = [*view.scan(b"", None)]
     number = int(rows[0][1]) if rows else 0
     whole = generation(number, count).items() if number else ()
-    expect_rows(what, [(key, value) for key, value in whole if value is not None], rows)
+    expect_rows(f"a row of {what}", [row for row in whole if row[1] is not None], rows)
+    return number
+
+
+def latest_generation(source: Engine | SharedReader, count: int, least: int, what: str) -> int:
+    """Return the number of the write that a new view shows, which must be at least `least`."""
+    with closing(source.view()) as view:
+        number = generation_of(view, count, what)
+    require(what, number >= least, f"write {least} or a later one", f"write {number}")
     return number
 
 
 def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
     """Read and flush in threads while large writes change every row."""
-    count, has_ended, raw = 2500, threading.Event(), engine.engine
+    count, raw = 2500, engine.engine
     ends = (b"row %05d" % 2, b"row %05d" % (count - 1))
 
-    def scan() -> None:
+    def scan(has_ended: threading.Event) -> None:
         while not has_ended.wait(0.001):
-            with closing(raw.view()) as view:
-                expect_generation("a row of a scan during a write", [*view.scan(b"", None)], count)
+            latest_generation(raw, count, 0, "a scan during a write")
 
-    def get() -> None:
+    def get(has_ended: threading.Event) -> None:
         latest = b"0"
         while not has_ended.wait(0.0001):
             for key in ends:
@@ -288,20 +292,14 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
                 latest = value
 
     engine.write(generation(1, count))
-    interval_s = sys.getswitchinterval()
-    sys.setswitchinterval(1e-4)
-    with ThreadPoolExecutor(4) as pool:
-        calls = [pool.submit(read) for read in (scan, get, get)]
-        try:
-            for number in range(2, trial.effort(8, 40, 400)):
-                if any(call.done() for call in calls[:3]):
-                    break  # a reader has failed
-                if number % 4 == 0:
-                    calls.append(pool.submit(raw.flush))  # one thread is left for these
-                engine.write(generation(number, count))
-        finally:
-            has_ended.set()
-            sys.setswitchinterval(interval_s)
-        for call in calls:
-            call.result()
+    flushes = []
+    with ThreadPoolExecutor(1) as pool, in_threads(scan, get, get, switch_interval_s=1e-4) as reads:
+        for number in range(2, trial.effort(8, 40, 400)):
+            if any(read.done() for read in reads):
+                break  # a reader has failed
+            if number % 4 == 0:
+                flushes.append(pool.submit(raw.flush))
+            engine.write(generation(number, count))
+    for flush in flushes:
+        flush.result()
     _compare_twice(trial, engine, ends)

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 
 from dengine_sm._identity import IDENTITY_FILE
-from dengine_sm.conformance._engine.operations import expect_generation, generation
+from dengine_sm.conformance._engine.operations import generation, generation_of, latest_generation
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
@@ -48,15 +48,12 @@ def _reader(subject: Subject, directory: Path) -> closing[SharedReader]:
 
 
 def _shown_by(view: View) -> int:
-    return expect_generation("a row of a shared view", [*view.scan(b"", None)], _ROWS)
+    return generation_of(view, _ROWS, "a shared view")
 
 
 def _latest(source: Engine | SharedReader, least: int, what: str = "a new shared view") -> int:
     """Return the number of the write that a new view shows."""
-    with closing(source.view()) as view:
-        if (number := _shown_by(view)) < least:
-            raise MismatchError(what, f"write {least} or a later one", f"write {number}")
-    return number
+    return latest_generation(source, _ROWS, least, what)
 
 
 def _without_a_state(case: Case, directory: Path) -> None:

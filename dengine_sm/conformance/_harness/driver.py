@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import awaited
 from dengine_sm.contract import (
     ApplyResult,
@@ -17,6 +18,7 @@ from dengine_sm.contract import (
     LogId,
     SnapshotMetadata,
     StateMachine,
+    SupportsScan,
 )
 from dengine_sm.errors import StorageError
 from dengine_sm.kv import Range
@@ -49,7 +51,9 @@ class Driver:
     def __init__(self, machine: StateMachine, reads: Reads) -> None:
         self.machine: Any = machine
         self.reads = {"len()": lambda machine: machine.len(), **reads}
-        self.has_scan = hasattr(machine, "scan_prefix")
+        # A node uses `next_deadline` even without the rest of `SupportsDeadlines`.
+        self.has_deadlines = hasattr(machine, "next_deadline")
+        self.has_scan = offered(machine, SupportsScan) is not None
         if self.has_scan:
             self.reads["scan_prefix(b'')"] = lambda machine: machine.scan_prefix(b"").entries
         if hasattr(machine, "events"):
@@ -131,8 +135,7 @@ class Driver:
 
     def is_due(self, elapsed_ms: int) -> bool:
         """Tell whether an entry at this time makes something expire, besides its command."""
-        has_deadlines = hasattr(self.machine, "next_deadline")
-        due_ms = self.machine.next_deadline() if has_deadlines else None
+        due_ms = self.machine.next_deadline() if self.has_deadlines else None
         return due_ms is not None and due_ms <= elapsed_ms
 
     def state(self, more: Reads | None = None) -> dict[str, Any]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 import attrs
@@ -30,6 +32,23 @@ class Observation:
     """Describes the exception, if the read raised one."""
 
 
+@contextmanager
+def in_threads(
+    *loops: Callable[[threading.Event], None], switch_interval_s: float | None = None
+) -> Iterator[list[Future[None]]]:
+    """Run loops beside the block, each until its event is set; then raise any error of theirs."""
+    has_ended, usual_s = threading.Event(), sys.getswitchinterval()
+    with ThreadPoolExecutor(len(loops)) as pool:
+        sys.setswitchinterval(switch_interval_s or usual_s)
+        try:
+            yield (running := [pool.submit(loop, has_ended) for loop in loops])
+        finally:
+            has_ended.set()
+            sys.setswitchinterval(usual_s)
+    for loop in running:
+        loop.result()
+
+
 def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
     """Apply the log while threads read; return what they saw, without repetitions.
 
@@ -40,44 +59,26 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
     driver = case.open()
     reads = reads or driver.reads
     seen: list[Observation] = []
-    has_ended = threading.Event()
-    threads = [
-        threading.Thread(target=_read, args=(driver, reads, has_ended, seen))
-        for _ in range(_THREADS)
-    ]
-    interval_s = sys.getswitchinterval()
-    sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    try:
-        for thread in threads:
-            thread.start()
+
+    def read_until(has_ended: threading.Event) -> None:
+        latest: dict[str, Observation] = {}
+        while not has_ended.is_set():
+            for name, read in reads.items():
+                if (one := _observation(driver, name, read)) != latest.get(name):
+                    latest[name] = one
+                    seen.append(one)
+
+    with in_threads(*[read_until] * _THREADS, switch_interval_s=_SWITCH_INTERVAL_S):
         driver.apply_all(case.chunks)
-    finally:
-        has_ended.set()
-        for thread in threads:
-            thread.join()
-        sys.setswitchinterval(interval_s)
     case.history = [f"entries 1 to {len(case.log)} are applied, while threads read"]
     return seen
 
 
-def _read(
-    driver: Driver, reads: Reads, has_ended: threading.Event, seen: list[Observation]
-) -> None:
-    latest: dict[str, Observation] = {}
-    while not has_ended.is_set():
-        for name, read in reads.items():
-            before = after = LogId.ZERO
-            value, error = None, ""
-            try:
-                before = driver.last_applied()
-                value = read(driver.machine)
-                after = driver.last_applied()
-            except Exception as exc:
-                error = describe_error(exc)
-            observation = Observation(name, before, value, after, error)
-            if latest.get(name) != observation:
-                latest[name] = observation
-                seen.append(observation)
+def _observation(driver: Driver, name: str, read: Callable[[Any], Any]) -> Observation:
+    try:
+        return Observation(name, driver.last_applied(), read(driver.machine), driver.last_applied())
+    except Exception as exc:
+        return Observation(name, LogId.ZERO, None, LogId.ZERO, describe_error(exc))
 
 
 def matching_ends(case: Case, observation: Observation) -> list[int]:

@@ -12,6 +12,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._base.signatures import attribute
 from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._key_value.workload import READS
 from dengine_sm.conformance.workload import Workload
@@ -60,7 +61,7 @@ class Subject:
 
 def engine_of(machine: Any) -> Any:
     """Return the storage engine of a machine; None if it has none, or adapts an old store."""
-    engine = getattr(machine, "storage_engine", None)
+    engine = attribute(machine, "storage_engine")  # this property of `SupportsEngine` may raise
     return None if isinstance(engine, ExternalEngine) else engine
 
 

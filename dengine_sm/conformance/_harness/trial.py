@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
+from dengine_sm._base.signatures import offered
 from dengine_sm.conformance._fuzz.example_commands import Example, at_once, find_examples
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.case import Case, Chunks
@@ -30,7 +31,7 @@ from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._key_value.workload import key_value_workload
 from dengine_sm.conformance._scale.large_states import Growth, find_growth
 from dengine_sm.conformance.workload import Workload
-from dengine_sm.contract import Survives, destroy_method
+from dengine_sm.contract import SupportsEvaluation, SupportsSettings, Survives, destroy_method
 from dengine_sm.kv import Configure, KeyValueStateMachine, Limits, MemoryEngine, decode_command
 
 T = TypeVar("T")
@@ -91,10 +92,8 @@ class Trial(BaseTrial):
     @functools.cached_property
     def has_engine(self) -> bool:
         """Whether the machine has a storage engine to test; an application's default is none."""
-        with suppress(Exception):  # the machine may have no engine before its start
-            engine = engine_of(self.unstarted)
-            return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
-        return False
+        engine = engine_of(self.unstarted)
+        return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
 
     @property
     def is_only_an_engine(self) -> bool:
@@ -105,7 +104,7 @@ class Trial(BaseTrial):
     @property
     def logs_effects(self) -> bool:
         """Whether the machine evaluates commands, and logs what they change."""
-        return callable(getattr(self.unstarted, "open_evaluator", None))
+        return offered(self.unstarted, SupportsEvaluation) is not None
 
     def directory(self) -> Path:
         """Return a new, empty directory."""
@@ -257,8 +256,8 @@ class Trial(BaseTrial):
     def _settings(self) -> Chunks:
         """The command that a node commits first, if the machine asks for one."""
         with Case(self) as case:
-            machine = case.open().machine
-            command = machine.settings_command("") if hasattr(machine, "settings_command") else None
+            machine = offered(case.open().machine, SupportsSettings)
+            command = None if machine is None else machine.settings_command("")
             return [] if command is None else [[(command, 0)]]
         return []  # it does not start, which the check will say
 

@@ -10,8 +10,10 @@ import asyncio
 import time
 from collections.abc import Awaitable
 
+from dengine_sm._base.signatures import offered
 from dengine_sm.conformance._harness.findings import require
 from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, together
+from dengine_sm.log.contract import SupportsHurry
 from dengine_sm.storage._model import MismatchError
 
 _LEAST_WAIT_S = 0.0009
@@ -93,8 +95,8 @@ async def _delay(
         await asyncio.sleep(pause_s or 0)
         began_s = time.monotonic()
         await writer.append(data)
-        if writer is not reader and (hurry := getattr(reader.store, "hurry", None)):
-            hurry()
+        if writer is not reader and (polling := offered(reader.store, SupportsHurry)) is not None:
+            polling.hurry()
 
     async def read() -> None:
         deadline_s = time.monotonic() + trial.timeout_s
