@@ -35,7 +35,7 @@ from dengine_sm.conformance._application.arguments import (
     reusable_classes,
 )
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.effect_log import Reference
+from dengine_sm.conformance._harness.effect_log import EffectLog
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
 from dengine_sm.conformance._harness.trial import Trial, draw
 from dengine_sm.contract import Entry
@@ -126,7 +126,7 @@ class Search:
         state_dir, node_dir = self._trial.directory(), self._trial.directory()
         with _timer_failures() as failures, Case(self._trial) as case:
             run = CallSequence(self._invariants, failures)
-            with closing(Reference(case.open(state_dir), node_dir)) as reference:
+            with closing(EffectLog(case.open(state_dir), node_dir)) as reference:
                 run.perform(reference, steps(run.values))
         for finding in case.findings:  # the machine itself has raised
             run.note("the sequence", finding.expected, finding.observed)
@@ -212,7 +212,7 @@ class CallSequence:
         self._history: list[str] = []
         self._elapsed_ms = 1
 
-    def perform(self, reference: Reference, steps: Iterable[Step]) -> None:
+    def perform(self, reference: EffectLog, steps: Iterable[Step]) -> None:
         """Run steps, and look at the machine before the first and after each."""
         reference.evaluate(self._entry(b""))
         self._look(reference.machine(), -1, None)
@@ -237,7 +237,7 @@ class CallSequence:
     def _entry(self, data: bytes) -> Entry:
         return Entry(0, 1, _FIRST_TIME_MS + self._elapsed_ms, self._elapsed_ms, data)
 
-    def _call(self, reference: Reference, call: Operation[Any, Any, Any], kwargs: Arguments) -> Any:
+    def _call(self, reference: EffectLog, call: Operation[Any, Any, Any], kwargs: Arguments) -> Any:
         words = ", ".join(f"{name}={value!r}" for name, value in kwargs.items())
         self._history.append(shown(f"{call.name}({words})"))
         if call.is_read_only:
@@ -252,7 +252,7 @@ class CallSequence:
         return result
 
     def _command(
-        self, reference: Reference, call: Operation[Any, Any, Any], kwargs: Arguments
+        self, reference: EffectLog, call: Operation[Any, Any, Any], kwargs: Arguments
     ) -> tuple[Any, Exception | None]:
         try:
             data = call.to_bytes((), kwargs)
@@ -271,7 +271,7 @@ class CallSequence:
             return None, exc
 
     def _query(
-        self, reference: Reference, call: Operation[Any, Any, Any], kwargs: Arguments
+        self, reference: EffectLog, call: Operation[Any, Any, Any], kwargs: Arguments
     ) -> tuple[Any, Exception | None]:
         try:
             return reference.machine().run_query(call, (), kwargs), None

@@ -29,7 +29,7 @@ from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.effect_log import Reference
+from dengine_sm.conformance._harness.effect_log import EffectLog
 from dengine_sm.conformance._harness.findings import differ
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject
@@ -120,7 +120,7 @@ class MachineTests(Fixtures):
                     before.apply(chunk)
                     after.apply(chunk)
                 case.history.append(f"the upgrade to {newest.__name__}")
-                with closing(Reference(after, trial.directory())) as reference:
+                with closing(EffectLog(after, trial.directory())) as reference:
                     reference.evaluate(attrs.evolve(case.log[-1], data=b""))
                 after.state()
             _expect_pure_converters(case, before.machine.machine, newest, detector)

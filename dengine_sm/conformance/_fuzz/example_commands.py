@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from dengine_sm.conformance._fuzz.mutations import Field, fields_of
+from dengine_sm.conformance._fuzz.mutations import CommandField, fields_of
 from dengine_sm.conformance._harness.case import Case, Chunks
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class Example:
 
     earlier: Sequence[bytes]
     command: bytes
-    field: Field
+    field: CommandField
     is_accepted: bool
 
 
@@ -66,7 +66,7 @@ def find_examples(trial: Trial) -> list[Example]:
     return [example for _, example in sorted(ranked, key=lambda pair: pair[0])]
 
 
-def _labels(command: bytes, fields: Sequence[Field]) -> list[Any]:
+def _labels(command: bytes, fields: Sequence[CommandField]) -> list[Any]:
     """Return the parts of a command that may name its kind."""
     if not fields or fields[0].form in ("word", "raw"):
         return [command[:3] if command[:3].isalpha() else command[:1]]

@@ -78,7 +78,7 @@ FIXED: Sequence[bytes] = (
 
 
 @attrs.frozen
-class Field:
+class CommandField:
     """A place in a command that takes another value."""
 
     form: str
@@ -139,7 +139,7 @@ def truncations(command: bytes) -> list[bytes]:
     return [*(command[:end] for end in ends), command + b"\0", command + b" x", command * 2]
 
 
-def fields_of(command: bytes) -> list[Field]:
+def fields_of(command: bytes) -> list[CommandField]:
     """Return the fields of a command; an opcode may precede its JSON or CBOR."""
     brackets = [match.start() for match in re.finditer(rb"[{\[]", command[:_MOST_OFFSET])]
     for at in (0, *brackets[:1]):
@@ -153,23 +153,23 @@ def fields_of(command: bytes) -> list[Field]:
             ):
                 return list(_structured("cbor", command[:at], value))
     words = [
-        Field("word", (number,), word[0], command[: word.start()], command[word.end() :])
+        CommandField("word", (number,), word[0], command[: word.start()], command[word.end() :])
         for number, word in enumerate(_WORD.finditer(command))
     ][:_MOST_CHILDREN]
     if command.isascii() and command.decode().isprintable():
         return words
     return words + [
-        Field("raw", (at, size), command[at : at + size], command[:at], command[at + size :])
+        CommandField("raw", (at, size), command[at : at + size], command[:at], command[at + size :])
         for size in (8, 4, 2, 1)
         for at in range(min(len(command) - size + 1, _MOST_OFFSET))
     ]
 
 
-def _structured(form: str, opcode: bytes, whole: Any) -> Iterator[Field]:
+def _structured(form: str, opcode: bytes, whole: Any) -> Iterator[CommandField]:
     encode = _ENCODERS[form]
     for path, value, marked in _places(whole, ()):
         before, _, after = encode(marked).partition(encode(_MARK))
-        yield Field(form, (opcode, *path), value, opcode + before, after)
+        yield CommandField(form, (opcode, *path), value, opcode + before, after)
 
 
 def _places(value: Any, path: tuple[Any, ...]) -> Iterator[tuple[tuple[Any, ...], Any, Any]]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from dengine_sm.conformance._harness.driver import Driver
-from dengine_sm.conformance._harness.effect_log import Reference
+from dengine_sm.conformance._harness.effect_log import EffectLog
 from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.conformance.workload import Model
@@ -74,7 +74,7 @@ class Case:
         """Run the commands once, and take the entries that they cause as the log."""
         driver, new_model = self.open(), self.trial.workload.model
         model = new_model() if new_model else None
-        with closing(Reference(driver, self.trial.directory())) as reference:
+        with closing(EffectLog(driver, self.trial.directory())) as reference:
             for chunk in chunks:
                 start = len(reference.entries)
                 self.history.append("evaluate(commands)")

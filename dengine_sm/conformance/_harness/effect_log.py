@@ -13,7 +13,7 @@ from dengine_sm.contract import ApplyResult, Entry, Evaluator
 from dengine_sm.errors import CorruptionError
 
 
-class Reference:
+class EffectLog:
     """The `EvaluationHost` of a lone node, whose log is a list.
 
     Args:

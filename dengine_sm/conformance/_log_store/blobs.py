@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import expect, require
-from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, own, together
+from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, own, together
 from dengine_sm.errors import DEngineError
 from dengine_sm.storage._model import MismatchError
 
@@ -43,10 +43,10 @@ async def snapshots(trial: StoreTrial) -> None:
     expect("records after blobs and swaps", [], own(await connections[0].read_all()))
 
 
-async def _blobs(trial: StoreTrial, connections: Sequence[Connection]) -> None:
+async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     reader, first, second, third = connections
 
-    async def write(writer: Connection, *sizes: int) -> tuple[Any, bytes]:
+    async def write(writer: StoreClient, *sizes: int) -> tuple[Any, bytes]:
         chunks = [trial.rng.randbytes(size) for size in sizes]
         return await writer.write_blob(partial(chunks_of, chunks)), b"".join(chunks)
 
@@ -92,11 +92,11 @@ async def _blobs(trial: StoreTrial, connections: Sequence[Connection]) -> None:
         await compare("a blob that overtook another", *blob)
 
 
-async def _manifest(trial: StoreTrial, connections: Sequence[Connection]) -> None:
+async def _manifest(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     first, second, *_ = connections
     versions = [(await first.call("read_manifest"))[1]]
 
-    async def swap(connection: Connection, data: bytes, version: int) -> tuple[bytes, int]:
+    async def swap(connection: StoreClient, data: bytes, version: int) -> tuple[bytes, int]:
         await connection.call("swap_manifest", data, version)
         return (*await connection.call("read_manifest"),)
 

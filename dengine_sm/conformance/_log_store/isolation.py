@@ -8,7 +8,7 @@ from typing import Any
 from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._log_store.blobs import chunks_of
 from dengine_sm.conformance._log_store.records import Written, compare_records
-from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, place_of, random_name
+from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, place_of, random_name
 from dengine_sm.errors import DEngineError
 from dengine_sm.log.store import Member, Place
 from dengine_sm.storage._model import MismatchError
@@ -17,7 +17,7 @@ from dengine_sm.storage._model import MismatchError
 class _Log:
     """A log, and what it must have. Both logs use the same keys and names of nodes."""
 
-    def __init__(self, trial: StoreTrial, connection: Connection) -> None:
+    def __init__(self, trial: StoreTrial, connection: StoreClient) -> None:
         self.trial, self.connection, self.name = trial, connection, connection.name
         self.start, self.manifest, self.version = Place(), b"", 0
         self.written: Written = {}

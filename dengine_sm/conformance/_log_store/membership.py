@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from dengine_sm.conformance._harness.findings import expect, require
-from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, own, together
+from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, own, together
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError
 from dengine_sm.log.store import Identity, Member
 from dengine_sm.storage._model import MismatchError
@@ -63,7 +63,7 @@ async def members(trial: StoreTrial) -> None:
         position = connections[number].place.position
         return Member(_NODE_NAMES[number], address, position, 10**10 * (turn + 1))
 
-    async def agree(active: Sequence[Connection], turn: int) -> bool:
+    async def agree(active: Sequence[StoreClient], turn: int) -> bool:
         await together(one.read(one.place) for one in active)  # a node reads all the time
         expected = [member(number, turn) for number in range(len(active))]
         await together(one.call("announce", expected[n]) for n, one in enumerate(active))

@@ -11,7 +11,7 @@ from itertools import zip_longest
 
 from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._log_store.blobs import chunks_of
-from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, own, place_of, together
+from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, own, place_of, together
 from dengine_sm.errors import DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Place, Record
@@ -47,7 +47,7 @@ async def _cancelled(call: Awaitable[object], after_s: float) -> None:
 
 
 async def write_record(
-    writer: Connection, written: Written, data: bytes, kind: str = "log"
+    writer: StoreClient, written: Written, data: bytes, kind: str = "log"
 ) -> None:
     """Append with a new key, and note the record."""
     position, last = await writer.append(data, kind), writer.place.position
@@ -56,10 +56,10 @@ async def write_record(
     written[position] = kind, data
 
 
-async def _fill(writers: Sequence[Connection], written: Written, count: int) -> None:
+async def _fill(writers: Sequence[StoreClient], written: Written, count: int) -> None:
     """Append from all connections at once."""
 
-    async def write(writer: Connection, start: int) -> None:
+    async def write(writer: StoreClient, start: int) -> None:
         for number in range(start, start + count):
             await write_record(writer, written, f"{writer.label} {number}".encode())
 
@@ -75,7 +75,7 @@ def compare_records(what: str, written: Written, records: Sequence[Record]) -> N
             raise MismatchError(f"record {position} {what}", _described(one), _described(other))
 
 
-async def compare_trimmed(reader: Connection, written: Written, kept: Record, end: int) -> None:
+async def compare_trimmed(reader: StoreClient, written: Written, kept: Record, end: int) -> None:
     """Expect the records up to `end` that follow the position of a trim."""
     later = {at: one for at, one in written.items() if at > kept.position}
     observed = await reader.read_to(end, place_of(kept))
@@ -100,7 +100,7 @@ async def order(trial: StoreTrial) -> None:
     first, second, *writers = await trial.new_log(6)
     written: Written = {}
 
-    async def follow(reader: Connection, is_impatient: bool) -> list[Record]:
+    async def follow(reader: StoreClient, is_impatient: bool) -> list[Record]:
         seen: list[Record] = []
         while all(one.data != b"end" for one in seen):
             after = place_of(seen[-1]) if seen else Place()
@@ -148,7 +148,7 @@ async def idempotence(trial: StoreTrial) -> None:
     written: Written = {}
     calls: dict[int, tuple[int, str, bytes, Place]] = {}
 
-    async def repeat(when: str, connection: Connection, position: int) -> None:
+    async def repeat(when: str, connection: StoreClient, position: int) -> None:
         observed = await connection.call("append", *calls[position])
         expect(f"position from an append that is repeated {when}", position, observed)
 
@@ -209,7 +209,7 @@ async def durability(trial: StoreTrial) -> None:
 
 
 async def _restart_during_appends(
-    hook: Callable[[], object], writers: Sequence[Connection], written: Written
+    hook: Callable[[], object], writers: Sequence[StoreClient], written: Written
 ) -> None:
     async def restart(count: int) -> None:
         while len(written) < count:  # noqa: ASYNC110 - the others are then in the middle of a call
@@ -226,13 +226,13 @@ async def tail(trial: StoreTrial) -> None:
     reader, idle, *writers = await trial.new_log(5)
     highest, is_done = 0, False
 
-    async def ask(connection: Connection) -> None:
+    async def ask(connection: StoreClient) -> None:
         nonlocal highest
         least, observed = max(highest, reader.place.position), await connection.tail()
         require("tail", observed >= least, f"at least {least}, which a call had returned", observed)
         highest = max(highest, observed)
 
-    async def write(writer: Connection, asking: Connection, count: int) -> None:
+    async def write(writer: StoreClient, asking: StoreClient, count: int) -> None:
         nonlocal highest
         for _ in range(count):
             position = await writer.append(b"data")
@@ -284,7 +284,7 @@ async def places(trial: StoreTrial) -> None:
     compare_records("after appends at wrong places", written, await first.read_all())
 
 
-async def _refused(connection: Connection, place: Place, what: str) -> None:
+async def _refused(connection: StoreClient, place: Place, what: str) -> None:
     for method in "read", "tail":
         other = await connection.another()  # a store may stay broken after a loss
         try:
@@ -330,7 +330,7 @@ async def trimming(trial: StoreTrial) -> None:
         )
 
 
-async def is_trimmed(reader: Connection, after: Place, records: Sequence[Record]) -> bool:
+async def is_trimmed(reader: StoreClient, after: Place, records: Sequence[Record]) -> bool:
     """Tell whether the record after a place is trimmed; if not, it must be unchanged."""
     await reader.call("tail", after)
     try:

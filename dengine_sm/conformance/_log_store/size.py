@@ -15,7 +15,7 @@ from dengine_sm.conformance._log_store.records import (
     is_trimmed,
     write_record,
 )
-from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, place_of, together
+from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, place_of, together
 from dengine_sm.log.store import Place, Record
 
 _LEAST = 1300
@@ -51,7 +51,7 @@ async def size(trial: StoreTrial) -> None:
 
 
 async def _records(
-    trial: StoreTrial, first: Connection, reader: Connection, writers: list[Connection]
+    trial: StoreTrial, first: StoreClient, reader: StoreClient, writers: list[StoreClient]
 ) -> None:
     written: Written = {}
     effort = _Effort(trial, "records", first.store.max_bytes / 2)
@@ -63,7 +63,7 @@ async def _records(
         position = await first.call("append", *call)
         calls[position], written[position] = call, call[1:3]
 
-    async def write(writer: Connection) -> None:
+    async def write(writer: StoreClient) -> None:
         while effort.take():
             writer.place = reader.place
             await write_record(writer, written, b"%s %d" % (writer.label.encode(), len(written)))
@@ -100,7 +100,7 @@ async def _records(
     await reader.read_to(end, reader.place)
 
 
-async def _backlog(trial: StoreTrial, writer: Connection, reader: Connection) -> None:
+async def _backlog(trial: StoreTrial, writer: StoreClient, reader: StoreClient) -> None:
     """Read more bytes than fit into one answer of most servers."""
     store, start = writer.store, reader.place
     total = int(min((5 if trial.scale == 1 else 20) << 20, store.max_bytes / 4))
@@ -113,7 +113,7 @@ async def _backlog(trial: StoreTrial, writer: Connection, reader: Connection) ->
     await writer.call("trim", max(written))
 
 
-async def _blobs(trial: StoreTrial, writer: Connection, reader: Connection) -> None:
+async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) -> None:
     effort = _Effort(trial, "chunks", writer.store.max_bytes / 4)
     chunks: list[bytes] = []
 

@@ -102,15 +102,15 @@ class StoreTrial(BaseTrial):
         self.names.append(name or random_name())
         return self.names[-1]
 
-    def connection(self, name: str) -> Connection:
+    def connection(self, name: str) -> StoreClient:
         """Return a connection that is not open; it is closed after the check."""
         store = self.subject.create(name)
         check_store(store)
-        made = Connection(self, store, name, f"store{next(self._numbers)}")
+        made = StoreClient(self, store, name, f"store{next(self._numbers)}")
         self.cleanup.push_async_callback(made.close)
         return made
 
-    async def new_log(self, count: int, name: str = "") -> list[Connection]:
+    async def new_log(self, count: int, name: str = "") -> list[StoreClient]:
         """Make a scratch log by opening some connections at once; refuse one that is not new."""
         name = name or self.new_name()
         connections = [self.connection(name) for _ in range(count)]
@@ -129,7 +129,7 @@ class StoreTrial(BaseTrial):
         return self.rng.randrange(2, 2**63 - 1)
 
 
-class Connection:
+class StoreClient:
     """Calls a store as `SharedLog` does: again and again while it is unavailable."""
 
     def __init__(self, trial: StoreTrial, store: LogStore, name: str, label: str) -> None:
@@ -167,7 +167,7 @@ class Connection:
         what = f"{method}({', '.join(map(_brief, arguments))})"
         return await self._ask(what, partial(getattr(self.store, method), *arguments))
 
-    async def open(self, identity: str = "") -> Connection:
+    async def open(self, identity: str = "") -> StoreClient:
         """Open the store, and check its attributes."""
 
         async def attempt() -> Identity:
@@ -185,7 +185,7 @@ class Connection:
         """Close the store."""
         await self.call("close")
 
-    async def another(self) -> Connection:
+    async def another(self) -> StoreClient:
         """Open one more connection to this log."""
         return await self._trial.connection(self.name).open(self.identity.text)
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 
 from dengine_sm._base.signatures import offered
 from dengine_sm.conformance._harness.findings import require
-from dengine_sm.conformance._log_store.trial import Connection, StoreTrial, together
+from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, together
 from dengine_sm.log.contract import SupportsHurry
 from dengine_sm.storage._model import MismatchError
 
@@ -50,7 +50,7 @@ async def _seconds(call: Awaitable[object]) -> float:
     return time.monotonic() - began_s
 
 
-async def _idle(trial: StoreTrial, reader: Connection) -> None:
+async def _idle(trial: StoreTrial, reader: StoreClient) -> None:
     """Read again and again, as a node does."""
     round_trip_s = min([await _seconds(reader.call("read_manifest")) for _ in range(5)])
     reads_s: list[float] = []
@@ -85,7 +85,7 @@ async def _idle(trial: StoreTrial, reader: Connection) -> None:
 
 
 async def _delay(
-    trial: StoreTrial, reader: Connection, writer: Connection, pause_s: float | None
+    trial: StoreTrial, reader: StoreClient, writer: StoreClient, pause_s: float | None
 ) -> float:
     """Return the time from the call of an append until the reader has its record."""
     data, began_s = trial.rng.randbytes(8), time.monotonic()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._fuzz.mutations import Field
+from dengine_sm.conformance._fuzz.mutations import CommandField
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.kv import Put, encode_command
 
@@ -104,7 +104,7 @@ def _with_key(trial: Trial, growth: Growth) -> Growth:
     return growth
 
 
-def _takes_names(field: Field) -> bool:
+def _takes_names(field: CommandField) -> bool:
     if field.form == "raw":
         return len(field.value) > 1
     return type(field.value) in (str, bytes, int)
@@ -118,7 +118,7 @@ def _put(number: int, text: str) -> bytes:
     return encode_command(Put(_key(number), text.encode() or b"%d" % number * 25))
 
 
-def _renamed(field: Field, number: int, text: str) -> bytes:
+def _renamed(field: CommandField, number: int, text: str) -> bytes:
     is_number = isinstance(field.value, int) or (field.form == "word" and field.value.isdigit())
     if is_number or field.form == "raw":
         return field.holding(_FIRST + number)
