@@ -31,7 +31,7 @@ class Fixtures:
     """The fixtures that `StateMachineTests` and `MachineTests` share."""
 
     survives: ClassVar[Survives] = Survives.NOTHING
-    """What the stored state survives, as the backend declares it."""
+    """The worst event that the stored state survives, as the backend declares it."""
     workload: ClassVar[Workload | None] = None
     """Commands of a machine that is not key-value."""
 

@@ -1,4 +1,4 @@
-"""What the kit applies to a machine, and how it reads the state."""
+"""The commands that the kit applies to a machine, and the reads that show its state."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Workload:
     reads: Mapping[str, Callable[[Any], Any]]
     """Reads that show the whole state together. Each is one call, so one point in time."""
     model: Callable[[], Model] | None = None
-    """What the results are compared with; None: another machine, which gets single entries."""
+    """Gives the expected results. Without it, another machine does, which gets single entries."""
     describe: Callable[[bytes], str] = repr
     """Returns a command in readable words."""
     grow: Callable[[int, str], bytes] | None = None

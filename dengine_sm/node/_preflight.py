@@ -1,4 +1,4 @@
-"""Checks what a node is given: methods of machine and log, the engine, and a short run.
+"""Checks a node's plugins before it starts: their methods, the engine, and a short run.
 
 This takes milliseconds and finds gross mistakes; the conformance kit finds the others.
 """
@@ -70,7 +70,7 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
     """Check a state machine in temporary directories, and destroy the states that it made there.
 
     Args:
-        name: for the error.
+        name: the name that the error shows.
         create: constructs a machine on a directory.
         survives: what the machine's state is declared to survive.
 
@@ -143,9 +143,9 @@ def check_store(store: object, *, is_open: bool = False) -> None:
 
 def _store_findings(store: object, is_open: bool) -> list[str]:
     findings = _missing_in(store, LogStore)
-    for name, (expected, fits) in _STORE_ATTRIBUTES.items():
+    for name, (expected, is_valid) in _STORE_ATTRIBUTES.items():
         value = attribute(store, name)
-        if (is_open or name == "name") and not fits(value):
+        if (is_open or name == "name") and not is_valid(value):
             # Other values may show the store's options.
             shown = repr(value) if isinstance(value, int | float) else type(value).__name__
             problem = "missing" if value is None else f"expected {expected}, observed {shown}"
@@ -191,8 +191,8 @@ class _Run:
 
     Args:
         create: constructs a machine on a directory.
-        survives: as declared.
-        root: for the directories of this run.
+        survives: what the state is declared to survive.
+        root: the parent of the directories of this run.
         sample: a machine from `create`.
     """
 

@@ -62,6 +62,24 @@ def test_a_broken_engine_is_found(engine, trial_of):
         assert found & set(trial.findings)
 
 
+def test_a_finding_shows_the_write_before_many_reads_and_the_read_that_fails(trial_of):
+    trial, keys = trial_of(engines.DictEngine), [b"%d" % number for number in range(100)]
+
+    with trial.case() as case:
+        engine = case.open_engine()
+        engine.write({b"70": b"stored"})
+        engine.rows[b"70"] = b"modelled"
+        engine.get(keys)
+
+    (finding,) = trial.findings.values()
+    assert (finding.expected, finding.observed) == ("b'modelled'", "b'stored'")
+    assert finding.history == (
+        "DictEngine.open()",
+        "DictEngine.write(1 puts, 0 deletes, keys of up to 2 bytes)",
+        "DictEngine.get(b'70')",
+    )
+
+
 def test_the_base_of_the_broken_engines_is_sound(trial_of):
     trial = trial_of(engines.DictEngine)
 

@@ -7,6 +7,7 @@ import functools
 import json
 import threading
 import zlib
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -44,6 +45,7 @@ from dengine_sm.node._builder import backend_source
 from dengine_sm.node._preflight import check_machine
 from dengine_sm.server import NodeServer
 from dengine_sm.snapshots import checksum_of
+from dengine_sm.storage._model import MismatchError, ModelledEngine
 
 
 class Plain(BaseStateMachine):
@@ -310,6 +312,20 @@ def test_a_key_limit_behind_compression_is_found() -> None:
 
     with pytest.raises(PluginError, match=r"max_key_bytes.*too long for the index"):
         check_machine("mine", lambda at: KeyValueStateMachine(at, Compressing(at)), Survives.KILL)
+
+
+def test_a_node_accepts_other_buffers_that_the_kit_refuses(tmp_path) -> None:
+    class Buffers(JournalEngine):
+        def get_many(self, keys):
+            return [value and bytearray(value) for value in super().get_many(keys)]
+
+    check_machine("mine", lambda at: KeyValueStateMachine(at, Buffers(at)), Survives.KILL)
+
+    with closing(ModelledEngine(lambda: Buffers(tmp_path))) as engine:
+        engine.open()
+        engine.write({b"a": b"1"})
+        with pytest.raises(MismatchError, match="bytearray"):
+            engine.get_many([b"a"])
 
 
 class SharesWithAnArgument(OnDisk):

@@ -64,14 +64,14 @@ class Rerun:
         return self._bindings[row]
 
     def _adoption(self, rows: Rows) -> Changes:
-        """Return the changes that put the class in force."""
+        """Return the changes that make the schema of the class take effect."""
         overlay = Overlay(rows)
         if rows.get(layout.SCHEMA) not in self._adopted:
             migration.adopt(overlay, self._machine, self._machine.version)
             self._adopted.add(overlay.get(layout.SCHEMA))
         return overlay.changes
 
-    def _in_force(self, rows: Rows) -> Rows:
+    def _adopting(self, rows: Rows) -> Rows:
         return Patched(rows, self._adoption(rows))
 
     def _with_indexes(self, rows: Rows) -> Rows:
@@ -148,14 +148,14 @@ class Rerun:
             for at, command, recorded, expected in steps:
                 if expected is not None:
                     rows = Patched(state, so_far)
-                    before = self._in_force(rows)
+                    before = self._adopting(rows)
                     changed, observed = self._step(before, batch, at, command)
                     if self._evaluation.rows.has_missed_index:
                         before = self._with_indexes(before)
                         changed, observed = self._step(before, batch, at, command)
                     found = [] if expected == observed else [(expected, observed)]
                     if changed != recorded:
-                        then = self._in_force(Patched(rows, recorded))
+                        then = self._adopting(Patched(rows, recorded))
                         names = layout.read(rows, layout.SCHEMA)["fields"]
                         scopes = self._scope(then), self._scope(Patched(before, changed))
                         found += _differences(scopes, names, [*{*changed, *recorded}])

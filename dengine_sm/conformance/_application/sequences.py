@@ -70,8 +70,8 @@ class Search:
     """Runs random sequences, and adds what fails to the findings of a trial.
 
     Args:
-        trial: opens the machines.
-        machine: their class.
+        trial: the trial that opens the machines.
+        machine: the class of those machines.
         given: the user's strategies.
         invariants: if there are any, only they are judged, not the calls.
     """
@@ -94,7 +94,7 @@ class Search:
         }
         self._reusable = {name: reusable_classes(call, given) for name, call in self._calls.items()}
         self._outcomes: dict[str, Counter[str]] = defaultdict(Counter)
-        """For each method, how often it raised each error; the empty text counts successes."""
+        """Counts how often each method raised each error; the empty text counts successes."""
         self._accepted: dict[str, list[Arguments]] = defaultdict(list)
         """Drawn arguments that have succeeded: they build the state that other calls need."""
 
@@ -300,7 +300,7 @@ class CallSequence:
 
 
 class Values:
-    """What the calls of one sequence have returned and stored, oldest first."""
+    """The values that the calls of one sequence have returned and stored, oldest first."""
 
     def __init__(self) -> None:
         self._by_origin: dict[Origin, Any] = {}

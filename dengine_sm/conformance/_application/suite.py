@@ -44,7 +44,7 @@ PROMISES: Mapping[str, str] = {
     "UPGRADE": "an upgrade converts what earlier versions have stored",
     "HISTORIES": "changed code gives recorded calls their results and changes",
 }
-"""What `MachineTests` checks besides the contract, by its name in reports."""
+"""The promises that `MachineTests` checks besides the contract, by their names in reports."""
 
 
 class MachineTests(Fixtures):

@@ -31,7 +31,7 @@ _BLOCK = 4096
 
 
 class _Disk:
-    """What is durable below a directory: names and contents, by inode."""
+    """Tracks the durable names and contents below a directory, by inode."""
 
     def __init__(self, root: Path) -> None:
         self._root = root

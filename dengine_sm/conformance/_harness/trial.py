@@ -196,7 +196,7 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def growth(self) -> Growth | None:
-        """How to build a large state; None if no way is known."""
+        """A way to build a large state; None if the kit knows none."""
         return find_growth(self)
 
     def explore(
