@@ -54,6 +54,7 @@ P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 M_contra = TypeVar("M_contra", contravariant=True)
 
+CodecOf: TypeAlias = Callable[[Type], Codec]
 Answer: TypeAlias = tuple[bool, Any]
 """Whether a command succeeded, and its encoded result or error; for a local call, its result."""
 
@@ -98,15 +99,47 @@ class Operation(Generic[M_contra, P, R_co]):
             return self.run_in(scope, self.received(args, kwargs))
         return scope.run(self.function, args, kwargs, self.is_read_only)
 
+    def invoke(self, scope: Any, args: Sequence[Any], codec_of: CodecOf | None = None) -> Any:
+        """Run the method, and return its result: as an answer, or without `codec_of` as a copy."""
+        finish = self.copy_of if codec_of is None else partial(self.answer, codec_of=codec_of)
+        return scope.run(self.function, args, {}, self.is_read_only, finish)
+
+    def attempt(
+        self,
+        check: Callable[[BaseException], None],
+        run: Callable[..., Any],
+        *args: Any,
+        codec_of: CodecOf = call_codec,
+    ) -> Answer:
+        """Run the method, and turn an exception into an answer.
+
+        Commands, queries and timers all run through here, whichever interface has called them.
+
+        Args:
+            check: sees each exception first, and raises if it is not the method's own
+                failure, but that of the storage, say.
+            run: calls `invoke`.
+            *args: for `run`.
+            codec_of: encodes the fields of a rejection.
+        """
+        try:
+            return True, run(*args)
+        except BaseException as exc:
+            check(exc)
+            return False, answer_of(exc, self.function, codec_of)
+
     def run_in(self, scope: Any, args: Sequence[Any]) -> Any:
         """Run the method for a caller in this process, which gets what any other would."""
-        try:
-            return scope.run(self.function, args, {}, self.is_read_only, self.copy_of)
-        except Exception as exc:
-            if isinstance(exc, DEngineError) and not isinstance(exc, Rejected):
-                raise  # of the node or its storage
-            error = raised_here(exc, self.failure_of(exc))
-        raise error
+        caught: list[Any] = []
+
+        def keep(error: BaseException) -> None:
+            require_own(error)
+            caught.append(error)
+
+        succeeded, value = self.attempt(keep, self.invoke, scope, args)
+        if succeeded:
+            return value
+        raise raised_here(caught.pop(), self.error_in(value))
 
     def failure_of(self, exc: BaseException) -> DEngineError:
         """Return what a caller in another process gets for an exception of the method."""
@@ -222,9 +255,7 @@ class Operation(Generic[M_contra, P, R_co]):
         except TypeError as exc:
             raise TypeError(f"{self.name}: {self.arguments[at]}: {exc}") from None
 
-    def decode(
-        self, values: list[Any], codec_of: Callable[[Type], Codec] = call_codec
-    ) -> list[Any]:
+    def decode(self, values: list[Any], codec_of: CodecOf = call_codec) -> list[Any]:
         """Return the arguments of a call; raise TypeError if they do not fit."""
         if len(values) > len(self.types):
             raise TypeError(f"{self.name}: expected {len(self.types)} arguments")
@@ -233,7 +264,7 @@ class Operation(Generic[M_contra, P, R_co]):
         ]
         return [*self.bind(given, {})]
 
-    def answer(self, result: Any, codec_of: Callable[[Type], Codec] = call_codec) -> bytes | None:
+    def answer(self, result: Any, codec_of: CodecOf = call_codec) -> bytes | None:
         """Return a result as an answer, with the version that gave it; None for None."""
         if result is None and NoneType in self.result_type.classes:
             return None
@@ -261,6 +292,13 @@ class Query(Operation[M_contra, P, R_co]):
 # The decorators. Two statements, because pyright takes only those for aliases of the classes.
 command = Command
 query = Query
+
+
+def require_own(error: BaseException) -> None:
+    """Raise an error of the node or its storage again, and one such as `KeyboardInterrupt`."""
+    is_of_node = isinstance(error, DEngineError) and not isinstance(error, Rejected)
+    if is_of_node or not isinstance(error, Exception):
+        raise error
 
 
 def require(kind: type[Operation[Any, Any, Any]], call: object, machine: Any = None) -> None:

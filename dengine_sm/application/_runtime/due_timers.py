@@ -18,6 +18,7 @@ from dengine_sm.application._types.values import NewerDataError, NotInForceError
 if TYPE_CHECKING:
     from dengine_sm.application._runtime.executor import Evaluation
 
+_NEEDS_OTHER_CODE = NotInForceError, IndexNotReady, NewerDataError
 _RETRY_MS, _LONGEST_RETRY_MS = 1000, 60_000
 
 logger = logging.getLogger("dengine_sm.application")
@@ -77,25 +78,37 @@ class DueTimers:
         if signature not in self.readers:
             self.readers[signature] = ArgumentReader.of(cls, timers.signatures[signature], [])
         reader, operation = self.readers[signature], cls.operations.get(name)
-        try:
-            if reader is None or operation is None:
-                raise NewerDataError("this program lacks it, or has other parameters")
-            evaluation.run(operation, reader.decode(values), seed, operation.copy_of, timer[2])
-        except (NotInForceError, IndexNotReady, NewerDataError) as exc:
-            evaluation.needs_deploy |= not isinstance(exc, NewerDataError)
-            if name not in self._postponed:
-                self._postponed.add(name)
-                logger.warning("the scheduled command %s waits for a deploy: %s", name, exc)
-            pause_ms = min(_RETRY_MS + 5 * len(timers), _LONGEST_RETRY_MS)  # many may be waiting
-            timers[number] = 0, evaluation.elapsed_ms + pause_ms, timer[2]
-        except BaseException as exc:
-            assert operation is not None
-            evaluation.check_failure(exc, operation)
-            if isinstance(exc, KeyboardInterrupt):  # it hung, or Ctrl-C happened to meet it
+        if reader is None or operation is None:
+            self._postpone(number, timer, name, "this program lacks it, or has other parameters")
+            return
+
+        def check(error: BaseException) -> None:
+            if isinstance(error, _NEEDS_OTHER_CODE):
+                raise error
+            evaluation.check_failure(error, operation)
+            if isinstance(error, KeyboardInterrupt):  # it hung, or Ctrl-C happened to meet it
                 timers[number] = timer
                 self.park(number)
-                return
-            logger.warning("the scheduled command %s failed: %s", name, operation.failure_of(exc))
+
+        def run() -> None:
+            evaluation.run(operation, reader.decode(values), seed, None, timer[2])
+
+        try:
+            succeeded, answer = operation.attempt(check, run)
+        except _NEEDS_OTHER_CODE as exc:
+            evaluation.needs_deploy |= not isinstance(exc, NewerDataError)
+            self._postpone(number, timer, name, exc)
+            return
+        if not succeeded and number not in timers:
+            logger.warning("the scheduled command %s failed: %s", name, operation.error_in(answer))
+
+    def _postpone(self, number: int, timer: Scheduled, name: str, reason: object) -> None:
+        if name not in self._postponed:
+            self._postponed.add(name)
+            logger.warning("the scheduled command %s waits for a deploy: %s", name, reason)
+        timers = self._evaluation.scope.timers
+        pause_ms = min(_RETRY_MS + 5 * len(timers), _LONGEST_RETRY_MS)  # many may be waiting
+        timers[number] = 0, self._evaluation.elapsed_ms + pause_ms, timer[2]
 
     def park(self, number: int) -> None:
         """Keep a timer from running until its command is edited."""

@@ -28,7 +28,7 @@ from dengine_sm.application._model.decimals import run_in
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.operations import Answer as Answer
-from dengine_sm.application._model.operations import Operation
+from dengine_sm.application._model.operations import CodecOf, Operation
 from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks
 from dengine_sm.application._runtime import calls, maintenance, purge, users
@@ -40,7 +40,7 @@ from dengine_sm.application._runtime.sessions import Sessions
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin
 from dengine_sm.application._types.values import NotInForceError
-from dengine_sm.application.failures import answer_of, refusal
+from dengine_sm.application.failures import refusal
 from dengine_sm.kv._commands import (
     OpenSession,
     encode_command,
@@ -176,21 +176,23 @@ class Evaluation:
         if call.version != cls.version:
             old_calls = layout.read(self.rows, OLD_CALLS, {}) | {call.version: self.elapsed_ms}
             self.rows.update({OLD_CALLS: encode(old_calls)})
-        try:
+
+        def run() -> Any:
             args = self.arguments_of(call) if call.args is None else call.args
-            if call.is_local:
-                return True, run_in(
-                    call.context, self.run, operation, args, seed, operation.copy_of
-                )
-            finish = partial(operation.answer, codec_of=call.codec_of)
-            answer = True, run_in(call.context, self.run, operation, args, seed, finish)
+            codec_of = None if call.is_local else call.codec_of
+            return run_in(call.context, self.run, operation, args, seed, codec_of)
+
+        def check(error: BaseException) -> None:
+            if isinstance(error, NotInForceError):
+                raise error
+            self.check_failure(error, operation)
+
+        try:
+            answer = operation.attempt(check, run, codec_of=call.codec_of)
         except NotInForceError as exc:
             self.needs_deploy = True
             text = f"{call.name} writes {exc}, which takes force when all nodes have it"
             return False, refusal(text)
-        except BaseException as exc:
-            self.check_failure(exc, operation)
-            answer = False, answer_of(exc, operation.function, call.codec_of)
         if call.key:
             self.keys.remember(call, self.elapsed_ms, *answer)
         return answer
@@ -213,14 +215,14 @@ class Evaluation:
         operation: Operation[Any, Any, Any],
         args: Sequence[Any],
         seed: tuple[int, ...],
-        finish: Callable[[Any], Any],
+        codec_of: CodecOf | None,
         timer: bytes = b"",
     ) -> Any:
         """Run a command or timer under the watchdog, and note the run for the history."""
         scope, watchdog = self.scope, self.watchdog
         scope.seed, watchdog.running = seed, (operation.name, get_ident())
         try:
-            result = scope.run(operation.function, args, {}, False, finish)
+            result = operation.invoke(scope, args, codec_of)
         except BaseException as exc:
             self.runs.append((seed, timer, type(exc).__name__))
             raise

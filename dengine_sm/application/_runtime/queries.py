@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.signals import raise_interruption
@@ -16,20 +16,13 @@ from dengine_sm.application._model import decimals, schema, schema_agreement, wa
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
-from dengine_sm.application._model.operations import Operation, Query
+from dengine_sm.application._model.operations import Operation, Query, require_own
 from dengine_sm.application._model.scope import Scope, first_rows
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.read_set import ReadSet, Recording, has_changed
-from dengine_sm.application.failures import (
-    InvalidCallError,
-    Rejected,
-    SchemaError,
-    answer_of,
-    outdated,
-)
+from dengine_sm.application.failures import InvalidCallError, SchemaError, outdated
 from dengine_sm.contract import ApplyResult, Outcome
-from dengine_sm.errors import DEngineError
 from dengine_sm.storage._overlay import Overlay, Patched
 from dengine_sm.storage._rows import STATE, Rows
 from dengine_sm.storage.engine import View
@@ -216,16 +209,11 @@ class ReadableState:
         def run(scope: Scope) -> ApplyResult:
             call, args = calls.query_in(scope.binding.cls, data)
             query = scope.binding.cls.operations[call.name]
-            try:
-                finish = partial(query.answer, codec_of=call.codec_of)
-                answer = decimals.run_in(
-                    call.context, scope.run, query.function, args, {}, True, finish
-                )
-            except Exception as exc:
-                _raise_if_foreign(exc)
-                failure = answer_of(exc, query.function, call.codec_of)
-                return ApplyResult(0, Outcome.REJECTED, failure)
-            return ApplyResult(0, Outcome.APPLIED, answer)
+            invoke = partial(
+                decimals.run_in, call.context, query.invoke, scope, args, call.codec_of
+            )
+            succeeded, answer = query.attempt(_raise_if_foreign, invoke, codec_of=call.codec_of)
+            return ApplyResult(0, Outcome.APPLIED if succeeded else Outcome.REJECTED, answer)
 
         sent = calls.call_in(calls.decoded(data))
         return self.query(run, min(sent.version, self.newest.version) if sent else 0, read)
@@ -241,13 +229,10 @@ class ReadableState:
                 text = "expected a query that this version of the machine has"
                 raise InvalidCallError(text, code="INVALID_ARGUMENT")
             copies = call.received(args, kwargs)
-            try:
-                result: T = scope.run(query.function, copies, {}, True, query.copy_of)
-            except Exception as exc:
-                _raise_if_foreign(exc)
-                error = query.failure_of(exc)
-                raise error from error.__cause__
-            return result
+            succeeded, value = query.attempt(_raise_if_foreign, query.invoke, scope, copies)
+            if not succeeded:
+                raise query.error_in(value)
+            return cast("T", value)
 
         return self.query(run, call.version)
 
@@ -260,8 +245,8 @@ class PatchedView(Patched):
         self.close = view.close
 
 
-def _raise_if_foreign(error: Exception) -> None:
+def _raise_if_foreign(error: BaseException) -> None:
     """Raise an error that is not the query's own, but that of a signal or of the storage."""
-    raise_interruption(error)
-    if isinstance(error, DEngineError) and not isinstance(error, Rejected):
-        raise error
+    if isinstance(error, Exception):
+        raise_interruption(error)
+    require_own(error)
