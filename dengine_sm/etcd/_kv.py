@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from typing import Any
 
 from dengine_sm.api import encode_long
@@ -252,8 +253,14 @@ def _cut(entries: Sequence[KeyValue]) -> Iterator[list[Any]]:
 
 def _as_field(number: int, parts: list[bytes]) -> list[bytes]:
     """Put the tag and the length before an encoded message."""
-    head, size = bytearray([number << 3 | 2]), sum(map(len, parts))
-    while size > 0x7F:
-        head.append(size & 0x7F | 0x80)
+    return [field_head(number, sum(map(len, parts))), *parts]
+
+
+@lru_cache(4096)
+def field_head(number: int, size: int) -> bytes:
+    """Return the tag and the length that precede the bytes of a protobuf field."""
+    head = [number << 3 | 2]
+    while size >= 1 << 7:
+        head.append(size & 127 | 128)
         size >>= 7
-    return [bytes([*head, size]), *parts]
+    return bytes((*head, size))

@@ -127,7 +127,7 @@ class Etcd(Recipes, Auth):
     def Range(self, request: Any) -> Any:
         """Read keys; one key without options at once."""
         key, is_eventual = request.key, request.serializable
-        consistency = ReadConsistency.EVENTUAL if is_eventual else ReadConsistency.LINEARIZABLE
+        consistency = consistency_of(is_eventual)
         if key and len(request.ListFields()) == 1 + is_eventual:
             found = self._node.entry_at_once(key, consistency)
             if found is not None:

@@ -256,6 +256,7 @@ class SupportsOutage(Protocol):
         The node polls it on the event loop, so it must not block. While it is set, the node reports
         that it is cut off, and ends watches.
         """
+        ...
 
 
 class SupportsClusterId(Protocol):
@@ -264,6 +265,7 @@ class SupportsClusterId(Protocol):
     @property
     def cluster_id(self) -> int:
         """In `[1, 2**63)`, and equal on all nodes; known once the log is open."""
+        ...
 
 
 class SupportsHurry(Protocol):

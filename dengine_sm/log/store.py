@@ -224,3 +224,4 @@ class SupportsGroupTrim(Protocol):
     @property
     def trim_records(self) -> int:
         """The size of a group, so that `dengine-sm purge` can fill the last one."""
+        ...

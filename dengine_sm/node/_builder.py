@@ -99,13 +99,13 @@ class NodeBuilder:
         """Find and check the state machine alone."""
         machine, section = self._machine, self._config.state_machine
         if isinstance(machine, type) and issubclass(machine, Machine):
-            return self._hosted(machine.data_name, machine.dengine_sm_backends()[0])
+            return self._on_storage(machine.data_name, machine.dengine_sm_backends()[0])
         if isinstance(machine, type) and issubclass(machine, Part):
             raise ConfigError(f"{machine.__name__} is a Part: expected Machine among its bases")
         if isinstance(machine, str):
             backend = find(Backend, machine)
             if backend.on_engine is not None:
-                return self._hosted(machine, backend)
+                return self._on_storage(machine, backend)
             if section.storage:
                 raise ConfigError(
                     f"state_machine.storage: the backend {machine!r} is no Machine, and has a "
@@ -129,15 +129,15 @@ class NodeBuilder:
         survives = next((one for one in Survives if declared in (one, one.value)), Survives.NOTHING)
         return _checked(MachineSource(name, machine, survives))
 
-    def _hosted(self, name: str, guest: Backend) -> MachineSource:
+    def _on_storage(self, name: str, application: Backend) -> MachineSource:
         """Put a machine on the engine of the configured backend."""
-        section, on_engine = self._config.state_machine, guest.on_engine
+        section, on_engine = self._config.state_machine, application.on_engine
         assert on_engine is not None
         named = section.backend
         if named in _DEFAULT_STORAGE:
             named = ""
         elif (other := find(Backend, named)).on_engine is not None:  # such as its own entry point
-            if len({format_of(one.factory(Path())) for one in (guest, other)}) > 1:
+            if len({format_of(one.factory(Path())) for one in (application, other)}) > 1:
                 logger.warning("backend %r has no effect: the program has chosen %s", named, name)
             named = ""
         if named and section.storage not in ("", named):
@@ -160,7 +160,7 @@ class NodeBuilder:
             return on_engine(directory, engine, options)
 
         if storage in _DEFAULT_STORAGE:
-            return MachineSource(guest.name, create, survives)
+            return MachineSource(application.name, create, survives)
         source = MachineSource(f"{name}{ON}{storage}", create, survives)
         source.formats()  # raises what is wrong with the choice, before the plugin is blamed
         return _checked(source)

@@ -163,8 +163,8 @@ class NodeCore:
         if times := self.running().times:
             self.clock.observe(*times())  # a snapshot may come from another log
             applier.times = max(applier.times, times())  # a stored state replays no entry
-        for lane in self.proposer.lanes:
-            self._spawn(self.proposer.run(lane, self.running().upgrade_commands))
+        for queue in self.proposer.queues:
+            self._spawn(self.proposer.run(queue, self.running().upgrade_commands))
         self.proposer.resume()
         self.proposer.accept()
         await self._unless_failed(self._commit_settings())

@@ -23,13 +23,13 @@ _LARGE_BYTES = 64 << 10
 logger = logging.getLogger("dengine_sm.node")
 
 
-class _Lane:
+class _Queue:
     """Batches that are appended in order."""
 
     def __init__(self) -> None:
         self.waiting: deque[Batch] = deque()
         self.wake: asyncio.Future[None] | None = None
-        """What the lane waits for while it has no batch."""
+        """Wakes the task of this queue, which waits while there is no batch."""
         self.newest: Batch | None = None
         """The batch that further commands are added to; it is the last of those that wait."""
 
@@ -37,8 +37,8 @@ class _Lane:
 class Proposer:
     """Appends what is proposed, one batch at a time.
 
-    What is large waits in a lane of its own, so that small commands pass it. Within a lane, the
-    order is kept.
+    Large commands wait in a queue of their own, so that small commands pass them. Each queue keeps
+    its order.
 
     Args:
         log: open before `run`.
@@ -47,8 +47,8 @@ class Proposer:
     def __init__(self, log: CommitLog) -> None:
         self._log = log
         self._max_bytes = _MAX_BATCH_BYTES
-        self.lanes = (_Lane(), _Lane())
-        """For what is small, and for what is large."""
+        self.queues = (_Queue(), _Queue())
+        """The queue for small commands, and the one for large commands."""
         self._appended: set[Batch] = set()
         self._resumed = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -81,16 +81,16 @@ class Proposer:
         if running_loop() is not self._loop and self._refusal is None:
             require_loop(self._loop)
         size = len(command)
-        lane = self.lanes[size > _LARGE_BYTES]
-        batch = lane.newest
+        queue = self.queues[size > _LARGE_BYTES]
+        batch = queue.newest
         if batch is None or batch.size_bytes + size > self._max_bytes:
-            batch = self._begin_batch(lane)
+            batch = self._begin_batch(queue)
         caller: asyncio.Future[ApplyResult] = self._new_future()
         batch.commands.append(command)
         batch.callers.append(caller)
         batch.size_bytes += size
         if len(batch.commands) >= MAX_BATCH_COMMANDS:
-            lane.newest = None
+            queue.newest = None
         return caller
 
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
@@ -99,13 +99,13 @@ class Proposer:
             raise not_bytes(next(one for one in commands if type(one) is not bytes))
         if self._refusal is None:
             require_loop(self._loop)
-        lane = self.lanes[sum(map(len, commands)) > _LARGE_BYTES]
+        queue = self.queues[sum(map(len, commands)) > _LARGE_BYTES]
         futures = []
         start = 0
         while start < len(commands):
-            batch = lane.newest or self._begin_batch(lane)
+            batch = queue.newest or self._begin_batch(queue)
             if batch.commands and len(batch.commands) + len(commands) > MAX_BATCH_COMMANDS:
-                batch = self._begin_batch(lane)
+                batch = self._begin_batch(queue)
             stop, size = start, batch.size_bytes
             while stop < min(len(commands), start + MAX_BATCH_COMMANDS):
                 size += len(commands[stop])
@@ -116,48 +116,50 @@ class Proposer:
                 futures.append(batch.add_many(commands[start:stop]))
                 start = stop
             if start < len(commands):
-                lane.newest = None
+                queue.newest = None
         if len(futures) == 1:
             return await futures[0]
         return [result for part in await all_or_unknown(futures) for result in part]
 
-    def _begin_batch(self, lane: _Lane) -> Batch:
+    def _begin_batch(self, queue: _Queue) -> Batch:
         if self._refusal is not None:
             raise self._refusal.with_traceback(None)  # or it would keep every refused command
-        batch = lane.newest = Batch()
-        lane.waiting.append(batch)
-        if lane.wake is not None and not lane.wake.done():
-            lane.wake.set_result(None)
+        batch = queue.newest = Batch()
+        queue.waiting.append(batch)
+        if queue.wake is not None and not queue.wake.done():
+            queue.wake.set_result(None)
         return batch
 
     def _accepted(self) -> list[Batch]:
         """Return the batches without results."""
-        return [*self._appended, *(batch for lane in self.lanes for batch in lane.waiting)]
+        return [*self._appended, *(batch for queue in self.queues for batch in queue.waiting)]
 
-    async def run(self, lane: _Lane, upgrade: Callable[[list[bytes]], list[bytes]] | None) -> None:
+    async def run(
+        self, queue: _Queue, upgrade: Callable[[list[bytes]], list[bytes]] | None
+    ) -> None:
         """Append what waits, again and again; what comes meanwhile shares the next append.
 
         Args:
-            lane: one of `lanes`.
+            queue: one of `queues`.
             upgrade: the machine's `upgrade_commands`; it keeps their number, and enlarges none.
         """
         self._max_bytes = min(_MAX_BATCH_BYTES, self._log.max_append_bytes)
         loop = asyncio.get_running_loop()
         while True:
-            while lane.waiting:
+            while queue.waiting:
                 if not self._resumed.is_set():
                     await self._resumed.wait()
-                batch = lane.waiting.popleft()
-                if batch is lane.newest:
-                    lane.newest = None
+                batch = queue.waiting.popleft()
+                if batch is queue.newest:
+                    queue.newest = None
                 if upgrade is not None:
                     batch.commands = upgrade(batch.commands)
                 self._appended.add(batch)
                 await self._log.append(batch)
                 if self._appended or self.is_log_refusing:
                     self._note_failures(batch)
-            lane.wake = loop.create_future()
-            await lane.wake
+            queue.wake = loop.create_future()
+            await queue.wake
 
     def _note_failures(self, latest: Batch) -> None:
         """Forget failed batches; report when the log begins to refuse, and when that ends."""
@@ -188,8 +190,8 @@ class Proposer:
     def refuse(self, refusal: DEngineError) -> None:
         """Refuse new proposals; those that were accepted go on."""
         self._refusal = refusal
-        for lane in self.lanes:
-            lane.newest = None
+        for queue in self.queues:
+            queue.newest = None
 
     def resume(self) -> None:
         """Append what waits, and what comes."""
@@ -220,10 +222,10 @@ class Proposer:
         """Refuse new proposals, and end all that wait."""
         self.refuse(refusal)
         self._fail_appended(reason)
-        for lane in self.lanes:
-            for batch in lane.waiting:
+        for queue in self.queues:
+            for batch in queue.waiting:
                 batch.fail(refusal)
-            lane.waiting.clear()
+            queue.waiting.clear()
 
 
 async def all_or_unknown(futures: Sequence[asyncio.Future[T]]) -> list[T]:

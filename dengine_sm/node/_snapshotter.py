@@ -40,7 +40,7 @@ class Snapshotter:
     """Takes the snapshots of a node, and purges the log behind them (NODE-9).
 
     Args:
-        manager: has the state machine.
+        manager: owns the state machine.
         log: of the node.
         store: where snapshots are published.
         min_log_bytes: a snapshot is due when the log since the last one exceeds this, and the
@@ -71,14 +71,24 @@ class Snapshotter:
         self._min_log_bytes = min_log_bytes
         self._on_damage = on_damage
         self._was_due = False
-        """When the node started."""
+        """Whether a snapshot was due when the node started, and none was taken since."""
         self._files = offered(log, SupportsLocalFiles)
         self._writing = manager.snapshotting
         self._tasks: set[asyncio.Task[Any]] = set()
         self._waiting_for_mark: list[asyncio.Future[PublishedSnapshot | None]] = []
 
+    @property
+    def index(self) -> int:
+        """The index at which the newest snapshot ends; 0 if there is none."""
+        return self.newest.metadata.last_included.index if self.newest else 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the newest snapshot; 0 if there is none."""
+        return self.newest.size_bytes if self.newest else 0
+
     def open(self) -> None:
-        """Look at what is there."""
+        """Find the newest snapshot."""
         self.newest = next(iter(self._store.list()), None)
 
     async def run(self) -> None:
@@ -132,18 +142,16 @@ class Snapshotter:
                 self.newest = None
 
     def _is_due(self) -> bool:
-        index = self.newest.metadata.last_included.index if self.newest else 0
-        if index + 1 < self._log.first_index and not self._log.is_shared:
+        if self.index + 1 < self._log.first_index and not self._log.is_shared:
             return True  # snapshots were lost: only the state has what came before the log
-        size_bytes = self.newest.size_bytes if self.newest else 0
-        due_bytes = min(max(self._min_log_bytes, size_bytes), self._log.max_bytes / 3)
-        return self._log.bytes_since(index) > due_bytes or self._is_due_by_age(index)
+        due_bytes = min(max(self._min_log_bytes, self.size_bytes), self._log.max_bytes / 3)
+        return self._log.bytes_since(self.index) > due_bytes or self._is_due_by_age()
 
     def _limits(self) -> HistorySection:
         return HistorySection() if self._purges else self._history()
 
-    def _is_due_by_age(self, index: int) -> bool:
-        if self._log.last_log_id.index > index and (max_age_s := self._limits().max_age_s):
+    def _is_due_by_age(self) -> bool:
+        if self._log.last_log_id.index > self.index and (max_age_s := self._limits().max_age_s):
             with suppress(OSError):  # the directory changes with each snapshot
                 age_s = time.time() - self._store.directory.stat().st_mtime
                 return age_s > max_age_s / _PER_AGE
@@ -177,7 +185,7 @@ class Snapshotter:
 
     async def cover(self, index: int) -> None:
         """Take a snapshot unless one reaches an index; a failure is only logged."""
-        if index > (self.newest.metadata.last_included.index if self.newest else 0):
+        if index > self.index:
             try:
                 await self.take()
             except DEngineError as exc:
@@ -280,8 +288,7 @@ class Snapshotter:
 
     def _count_published(self, times_ms: Sequence[int]) -> int:
         """Return how many snapshots of a shared log are retained; sizes are estimates."""
-        size_bytes = self.newest.size_bytes if self.newest else 0
-        size_bytes += max(size_bytes, self._min_log_bytes)
+        size_bytes = self.size_bytes + max(self.size_bytes, self._min_log_bytes)
         ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
         return kept_count(
             self._limits(), ((age, size_bytes * n) for n, age in enumerate(ages_s, 1))

@@ -118,8 +118,8 @@ class StatusMethods:
         In memory it is an estimate. For a state that the node cannot measure, such as one on a
         server, it is the size of the newest snapshot.
         """
-        size, newest = self._core.manager.state_bytes(), self._core.snapshotter.newest
-        return size if size is not None else newest.size_bytes if newest else 0
+        size = self._core.manager.state_bytes()
+        return self._core.snapshotter.size_bytes if size is None else size
 
     async def describe_log(self) -> Mapping[str, Any] | None:
         """Return what a shared log knows of its servers and nodes; None for a log of one node."""
@@ -158,49 +158,41 @@ class StatusMethods:
         if self._core.proposer.is_log_refusing or not self._core.proposer.is_accepting:
             await self._core.proposer.propose(b"")
 
-    def _free_bytes(self) -> int:
-        with suppress(OSError):
-            return shutil.disk_usage(self._core.config.node.data_dir).free
-        return 0
-
     def statistics(self) -> NodeStatistics:
         """Return what was counted since the node was started."""
-        newest = self._core.snapshotter.newest
-        taken_at = 0.0
-        if newest is not None:
-            with suppress(OSError):
-                taken_at = newest.directory.stat().st_mtime
-        is_open = not self._core.stopped.is_set()
-        index = newest.metadata.last_included.index if newest else 0
-        timed = offered(self._core.log, SupportsSyncTimes)
+        core, taken_at, free_bytes = self._core, 0.0, 0
+        snapshotter, timed = core.snapshotter, offered(core.log, SupportsSyncTimes)
+        with suppress(OSError):
+            taken_at = newest.directory.stat().st_mtime if (newest := snapshotter.newest) else 0.0
+        with suppress(OSError):
+            free_bytes = shutil.disk_usage(core.directory.path).free
         return NodeStatistics(
-            commands=self._core.front.durations,
+            commands=core.front.durations,
             syncs=None if timed is None else timed.syncs,
-            pending=self._core.front.pending,
-            failed=self._core.front.failed,
-            replay_bytes=self._core.log.bytes_since(index) if is_open else 0,
-            snapshot_bytes=newest.size_bytes if newest else 0,
-            free_bytes=self._free_bytes(),
+            pending=core.front.pending,
+            failed=core.front.failed,
+            replay_bytes=0 if core.stopped.is_set() else core.log.bytes_since(snapshotter.index),
+            snapshot_bytes=snapshotter.size_bytes,
+            free_bytes=free_bytes,
             snapshot_time=taken_at,
         )
 
     def status(self) -> NodeStatus:
         """Return what the node knows of itself; answers also while it is stopped."""
-        newest = self._core.snapshotter.newest
-        is_open = not self._core.stopped.is_set()
+        core = self._core
+        newest, machine = core.snapshotter.newest, core.manager.machine
         status = NodeStatus(
-            name=self._core.config.node.name,
-            backend=self._core.source.name,
-            running=self._core.proposer.is_accepting,
-            last_applied=self._core.applier.applied,
-            commit_index=self._core.log.last_log_id.index,
-            first_index=self._core.log.first_index if is_open else 0,
+            name=core.config.node.name,
+            backend=core.source.name,
+            running=core.proposer.is_accepting,
+            last_applied=core.applier.applied,
+            commit_index=core.log.last_log_id.index,
+            first_index=0 if core.stopped.is_set() else core.log.first_index,
             snapshot=newest.metadata if newest else None,
-            failure=None if self._core.failure is None else str(self._core.failure),
-            last_log_id=self._core.log.last_log_id,
-            in_flight=self._core.front.pending,
-            outage=self.outage,
+            failure=None if core.failure is None else str(core.failure),
+            last_log_id=core.log.last_log_id,
+            in_flight=core.front.pending,
+            outage=core.outage,
         )
-        machine = self._core.manager.machine
         object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())
         return status

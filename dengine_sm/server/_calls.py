@@ -9,7 +9,6 @@ reads with `async for`, and answers with `await call.send(response)`.
 from __future__ import annotations
 
 import asyncio
-import functools
 import json
 import sys
 import zlib
@@ -34,6 +33,7 @@ from dengine_sm.errors import (
     RevisionError,
 )
 from dengine_sm.etcd._feed import Feed, Watcher
+from dengine_sm.etcd._kv import field_head
 from dengine_sm.etcd._services import consistency_of
 from dengine_sm.etcd._space import Space, adds_data
 from dengine_sm.kv import CompareAndSwap, Delete, Event, Put, decode_command, encode_command
@@ -494,7 +494,9 @@ def _pack_found(keys: list[bytes], values: Sequence[bytes | None]) -> bytes:
     found = []
     for key, value in zip(keys, values, strict=True):
         if value is not None:
-            found.append(_field(1, _head(1, len(key)) + key + _head(2, len(value)) + value))
+            found.append(
+                _field(1, field_head(1, len(key)) + key + field_head(2, len(value)) + value)
+            )
     return _field(3, b"".join(found))
 
 
@@ -517,17 +519,7 @@ def _pack_values(_: list[bytes], values: Sequence[bytes | None]) -> bytes:
 
 def _field(number: int, data: bytes) -> bytes:
     """Encode a field of bytes or of a message."""
-    return _head(number, len(data)) + data
-
-
-@functools.lru_cache(4096)
-def _head(number: int, size: int) -> bytes:
-    """Return the tag and the length that precede a field's bytes."""
-    head = [number << 3 | 2]
-    while size >= 1 << 7:
-        head.append(size & 127 | 128)
-        size >>= 7
-    return bytes((*head, size))
+    return field_head(number, len(data)) + data
 
 
 def _node_id(address: str) -> int:

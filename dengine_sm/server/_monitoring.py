@@ -46,7 +46,7 @@ ETCD_CHECKS = {
     "/readyz/linearizable_read": "/readyz",
 }
 """The paths of etcd's single health checks, and the pages that answer them."""
-_PATIENCE_S = 0.9
+_PROBE_S = 0.9
 """Kubernetes waits a second for a probe."""
 _PLAIN = {"content-type": "text/plain; charset=utf-8", "cache-control": "no-store"}
 _JSON = {"content-type": "application/json", "cache-control": "no-store"}
@@ -130,7 +130,7 @@ class Monitoring:
     async def _problem(self) -> str | None:
         """Return why the node is not ready."""
         try:
-            async with asyncio.timeout(_PATIENCE_S), self._node.unless_cut_off():
+            async with asyncio.timeout(_PROBE_S), self._node.unless_cut_off():
                 await self._node.wait_ready()
         except TimeoutError:
             return "commands are not committed now: the log does not answer"
@@ -140,7 +140,7 @@ class Monitoring:
 
     async def _shared_log(self) -> Mapping[str, Any] | None:
         try:
-            async with asyncio.timeout(_PATIENCE_S):
+            async with asyncio.timeout(_PROBE_S):
                 return await self._node.describe_log()
         except TimeoutError:
             return {"error": "the servers do not answer"}

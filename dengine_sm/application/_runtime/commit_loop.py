@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -127,10 +127,8 @@ class Evaluator:
             raise outdated(exc) from exc
 
     async def _commit_chore(self, chore: Chore) -> None:
-        try:
+        with _without_commands():
             await self._commit([], chore)
-        except ProposalOutcomeUnknown as exc:
-            raise _nothing_committed(exc) from exc  # no request was in that effect
 
     async def _commit(self, requests: Sequence[Call | bytes], chore: Chore = None) -> Sequence[Any]:
         # The first attempt asks for no write lease: without contention, a commit is one append.
@@ -186,10 +184,8 @@ class Evaluator:
         """Commit the timers that have filled a batch; return those that are left, if known."""
         if (backlog := self._evaluation.timers.backlog) is None:
             return None
-        try:
+        with _without_commands():
             return backlog if (await self._append_effect(effect)).succeeded else None
-        except ProposalOutcomeUnknown as exc:
-            raise _nothing_committed(exc) from exc
 
     def _outcome(self, index: int, request: Call | bytes, answer: Answer) -> Any:
         succeeded, value = answer
@@ -275,10 +271,8 @@ class Evaluator:
 
     async def _append(self, entry: bytes) -> ApplyResult:
         """Append an entry that commits no command."""
-        try:
+        with _without_commands():
             return await self._context.append(entry)
-        except ProposalOutcomeUnknown as exc:
-            raise _nothing_committed(exc) from exc
 
     async def _append_effect(self, effect: Effect) -> ApplyResult:
         """Append an effect. If the outcome is unknown, it is not evaluated again: it may land."""
@@ -289,8 +283,14 @@ class Evaluator:
         return await self._context.append(last)
 
 
-def _nothing_committed(cause: Exception) -> CommitLogError:
-    return CommitLogError(f"no command was committed, since the log did not answer: {cause}")
+@contextmanager
+def _without_commands() -> Iterator[None]:
+    """Report an unknown outcome as a failure: the entries of the block have no client's command."""
+    try:
+        yield
+    except ProposalOutcomeUnknown as exc:
+        text = f"no command was committed, since the log did not answer: {exc}"
+        raise CommitLogError(text) from exc
 
 
 def _report_parked(number: int, name: str) -> None:
