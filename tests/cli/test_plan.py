@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import tarfile
 from itertools import count
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -120,3 +122,18 @@ def test_a_periodic_command_can_be_removed(tmp_path, plan):
     code, output = plan(kept, tmp_path / "data")
 
     assert code == 0, output
+
+
+@pytest.mark.parametrize("case", ["machine-killed", "machine-nosnapshot-killed"])
+def test_logged_calls_are_replayed_with_the_class(case, tmp_path):
+    with tarfile.open(Path(__file__).parents[1] / "releases/data/6286cdb.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    place = ["--from", str(tmp_path / case / "data")]
+    words = [*place, "--machine", "releases.data.raffle:NewRaffle"]
+
+    planned, dumped = (CliRunner().invoke(main, [name, *words]) for name in ("plan", "dump"))
+
+    head, *lines = map(json.loads, dumped.stdout.splitlines())
+    assert planned.output.endswith("The deploy would work, and leave the schema as it is.\n")
+    assert len(lines) == sum(head["fields"].values()) > len(head["fields"])
+    assert "need the application's code" in CliRunner().invoke(main, ["dump", *place]).output
