@@ -4,7 +4,7 @@
     prefix "o" 0        the root; absent while the set is empty
     prefix "o" number   [entries, []] in a leaf, else [bounds, numbers of the children]
 
-A page is split when it grows, and deleted when it is empty; pages are never joined.
+A page is split when it grows, and deleted when it is empty; pages are never merged.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dengine_sm.errors import CorruptionError
 T = TypeVar("T")
 
 _PAGE_BYTES = 768
-"""A changed page is logged whole."""
+"""Pages are small, because a changed page is written to the log as a whole."""
 _LOADED_BYTES = _PAGE_BYTES * 3 // 4
 _LEAST_ENTRIES = 4
 _MOST_IN_ONE_BYTE = 255
@@ -31,11 +31,11 @@ _number = Struct(">q").pack
 
 _Page: TypeAlias = tuple[list[bytes], list[int]]
 _Step: TypeAlias = tuple[int, list[bytes], list[int], int]
-"""An inner page with its number, and which child was taken."""
+"""One step of a descent: the number, bounds and children of a page, and the child taken."""
 
 _CACHED_PAGES, _LONGEST_CACHED = 2048, 1024
 _pages: dict[bytes, _Page] = {}
-"""Pages by their rows, for all trees and threads; so a page is never changed in place."""
+"""Decoded pages by their rows. All trees and threads share them, so none may change in place."""
 
 
 def _cached(row: bytes, page: _Page) -> _Page:
@@ -47,13 +47,13 @@ def _cached(row: bytes, page: _Page) -> _Page:
 
 
 class Tree:
-    """Reads pages, and collects those that change.
+    """One B+ tree. It reads pages from rows, and collects the changed pages for the caller.
 
     Args:
-        prefix: of its rows.
+        prefix: the start of the keys of its rows.
         get: reads a row.
-        changes: gets the rows to write, and is read first.
-        fail: is told of a missing page.
+        changes: receives the rows to write; reads look here first.
+        fail: receives the error for a missing page, and returns the one to raise.
     """
 
     __slots__ = ("_changes", "_fail", "_get", "_prefix")
@@ -97,7 +97,7 @@ class Tree:
         return number
 
     def _descend(self, entry: bytes) -> tuple[list[_Step], int, bytes, list[bytes]]:
-        """Return the way to an entry's leaf, and the number, row and entries of that."""
+        """Return the path to an entry's leaf, and the leaf's number, row and entries."""
         path, number = [], _ROOT
         row, (entries, children) = self._page(number)
         while children:
@@ -138,7 +138,7 @@ class Tree:
             for number, run in enumerate(runs, count):
                 page = (entries[run][1:], children[run]) if children else (entries[run], [])
                 self._set(number, encode(page))
-            # The least entry below each page; that of an inner page's first child is no bound.
+            # Keep the least entry below each page. An inner page has no bound for its first child.
             entries = [entries[run.start] for run in runs]
             children, count = [*range(count, count + len(runs))], count + len(runs)
             self._set(_COUNT, encode(count))
@@ -189,9 +189,9 @@ class Tree:
             yield from self._leaves(child, start, stop, step)
 
     def skip(self, start: bytes, stop: bytes, most: int, reverse: bool) -> tuple[int, bytes | None]:
-        """Pass some of the entries that `walk` yields; return how many, and the next one.
+        """Skip up to `most` entries of a range; return how many were skipped, and the next one.
 
-        Only the leaves at the ends of that stretch are decoded.
+        Only the leaves at the ends of the skipped part are decoded.
         """
         passed, step, height = 0, -1 if reverse else 1, len(self._descend(start)[0])
         for number, is_inside in self._numbers(_ROOT, height, start, stop, step):

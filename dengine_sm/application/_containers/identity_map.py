@@ -1,8 +1,9 @@
 """Saves what a command changes in place, in values such as lists and pydantic models.
 
-A mutable value is decoded once for a call, and *lent* to it. When the outermost command ends, each
-lent value is encoded again, and stored if that gives another row. A flat value, whose parts cannot
-change, is encoded only if it no longer holds the same objects.
+The identity map decodes a mutable value once per call, and returns the same object for each later
+read. When the outermost command ends, the map is flushed: each tracked value is encoded again, and
+stored if its row differs. A flat value, whose parts cannot change, is encoded only if it no longer
+holds the same objects.
 """
 
 from __future__ import annotations
@@ -23,11 +24,14 @@ V = TypeVar("V")
 Slot: TypeAlias = tuple[bytes, Any]
 """The key of a field's row, and a place in the field."""
 
-_SWEPT, _WATCHED = 64, 32
+_SWEPT = 64
+"""A query evicts the values that it no longer uses each time it has loaded this many."""
+_WATCHED = 32
+"""How many values of a table stay watched for changes in place after an index was read."""
 
 
 class Tracked:
-    """A value, the row that it came from, and what stores it at a place."""
+    """A loaded value, the row that it came from, and the function that stores it at a place."""
 
     __slots__ = ("column", "contents", "row", "save", "value")
 
@@ -36,13 +40,13 @@ class Tracked:
     ) -> None:
         self.value, self.row, self.column, self.save = value, row, column, save
         self.contents = column.contents(value) if column.contents else None
-        """What a flat value held when it agreed with the row."""
+        """The objects that a flat value held when it was equal to its row."""
 
     def has_changed(self) -> bool:
         """Tell whether the value differs from its row, which may be of an earlier schema."""
         if (before := self.contents) is not None and (contents := self.column.contents):
             now = contents(self.value)
-            # By identity, since 1, True and 1.0 are equal and have different rows.
+            # Compare by identity, because 1, True and 1.0 are equal and have different rows.
             if len(now) == len(before) and all(map(is_, now, before)):
                 return False
         row = self.column.pack(self.value)
@@ -50,7 +54,7 @@ class Tracked:
 
 
 class _Call:
-    """An inner call: the loans that it has reached, and what they and its arguments held."""
+    """The savepoint of an inner call: the slots that it has reached, and their undo logs."""
 
     __slots__ = ("arguments", "objects", "reached")
 
@@ -60,17 +64,17 @@ class _Call:
 
 
 class IdentityMap:
-    """The values that one machine has lent, with savepoints like those of its rows."""
+    """The mutable values that one machine has loaded, with savepoints like those of its rows."""
 
     def __init__(self) -> None:
         self._held: dict[Slot, Tracked] = {}
         self._calls: list[_Call] = []
         self._indexed: dict[bytes, dict[Any, None]] = {}
-        """By field: the places whose values may have changed since its indexes were last read."""
+        """For each table, the places whose values may have changed since an index was read."""
         self._recent: list[Slot] | None = None
-        """In a query: the slots that were lent since the last `_sweep`."""
+        """The slots that a query has loaded since the last `_sweep`; None in a command."""
         self.checks: list[Callable[[], None]] = []
-        """Of the constraints, for the end of the outermost call."""
+        """The checks of unique indexes, which run when the outermost call ends."""
         self.queries = 0
         """How many of the running calls are queries."""
 
@@ -96,7 +100,7 @@ class IdentityMap:
         return tracked.value
 
     def _sweep(self, recent: list[Slot]) -> None:
-        """Forget the flat values that a query has let go of, so that a scan needs no memory."""
+        """Evict the flat values that a query no longer uses, so that a scan needs little memory."""
         held, references = self._held, _fewest_references()
         for slot in recent:
             tracked = held.get(slot)
@@ -105,7 +109,7 @@ class IdentityMap:
         recent.clear()
 
     def put(self, slot: Slot, tracked: Tracked) -> None:
-        """Note a value that was stored, and that the command still has."""
+        """Track a value that the command has stored, since it may still change it in place."""
         self._note(slot)
         self._held[slot] = tracked
 
@@ -120,16 +124,17 @@ class IdentityMap:
             self.take(slot)
 
     def note_indexed(self, field: bytes, place: Any) -> None:
-        """Note that a command has got a value that is in an index."""
+        """Note that a command holds a value of a table that has indexes."""
         if self._recent is None:
             places = self._indexed.setdefault(field, {})
             places.pop(place, None)
             places[place] = None
 
     def save_indexed(self, field: bytes) -> bool:
-        """Store what was changed in place, for a look into an index; return whether anything was.
+        """Store a table's changes in place before an index is read; return whether there were any.
 
-        A value is looked at again next time only if it is among the last that the command holds.
+        The next call checks a value again only if it is among the last `_WATCHED` that the command
+        still holds.
         """
         if self.queries or not (places := self._indexed.get(field)):
             return False
@@ -151,7 +156,7 @@ class IdentityMap:
         return has_saved
 
     def flush(self, *, for_query: bool = False) -> None:
-        """Store the values that have changed, check the constraints, and forget all."""
+        """Store the values that have changed, check the constraints, and empty the map."""
         held, self._held, self._indexed = self._held, {}, {}
         self._recent = [] if for_query else None
         try:
@@ -199,7 +204,7 @@ class IdentityMap:
                 outer.objects.setdefault(key, call.arguments.get(key, snapshot))
 
     def rollback(self, *, is_outermost: bool) -> None:
-        """End a call that has failed."""
+        """End a call that has failed, and undo its changes in place."""
         if is_outermost:
             self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
             return
@@ -212,13 +217,13 @@ class IdentityMap:
                     self.note_indexed(*slot)
         arguments = call.arguments.changed()
         call.objects.restore(call.objects.changed())
-        call.arguments.restore(call.arguments.changed())  # their snapshots are the earlier ones
-        if arguments:  # those outside the state stay as they were, such as a list of errors
+        call.arguments.restore(call.arguments.changed())  # last, since they were recorded first
+        if arguments:  # arguments outside the state keep their changes, such as a list of errors
             arguments.restore(arguments.keys() - self._objects())
 
 
 def _fewest_references() -> int:
-    """Return what `getrefcount` says of a value that only its loan has."""
+    """Return the reference count of a value that only the identity map holds."""
     unused = Tracked([], b"", PLAIN, PLAIN.replacing)
     return getrefcount(unused.value)
 
@@ -281,7 +286,7 @@ class TrackingList(StateList[V]):
             at += 1
 
     def _splice(self, start: int, stop: int, new: list[bytes], also: Changes | None = None) -> None:
-        """Let the loans follow the items that move."""
+        """Splice the rows, and move the tracked values along with their items."""
         length, first, *_ = self._header()
         super()._splice(start, stop, new, also)
         shift, growth = self._header()[1] - first, len(new) - (stop - start)

@@ -5,7 +5,7 @@
     00 "p" number               a part of an effect that is not complete
     01 name                     the node's own: a value, or the header of a container
     01 "#" name                 the highest integer key that a table has given out or deleted
-    01 "call " id               the parameters of a command, for the history; see `notes.py`
+    01 "call " id               the parameters of a command; see `commit_metadata.py`
     02 name                     a field: its value, or the header of its container
     03 generation "k" identity  an item of a dict or set: position, stamp, value
     03 generation "o" position  its place in the insertion order; or an item of a list

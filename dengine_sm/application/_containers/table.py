@@ -438,7 +438,7 @@ class Table(MappingContainer[K, V]):
         items: dict[bytes, list[bytes]] = {}
         for _, old, item in self._walk("", b"", END, False):
             new = _limited(order.key(self._keys.unpack(item[0])), "the key")
-            # Release 1602308 may have stored a key in two forms; then neither row is lost.
+            # Release 0.2.0 may have stored a key in two forms; then neither row is lost.
             if new in items and new == old:
                 items[new], item = item, items[new]
             while new in items:
@@ -475,7 +475,7 @@ class Table(MappingContainer[K, V]):
     def _convert(self, start: bytes, _stop: None, most: int) -> bytes | None:
         """Convert some values; return where to resume.
 
-        They are also entered into an index that is being built, as by a node of release 1602308.
+        They are also entered into an index that is being built, as by a node of release 0.2.0.
         """
         length, trees, unready = self._read_header()
         changes, column = Changes(), self._values

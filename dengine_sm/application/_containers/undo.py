@@ -1,4 +1,4 @@
-"""What mutable objects held at one moment, so that a rollback can restore them in place.
+"""An undo log of the contents of mutable objects, so that a rollback can restore them in place.
 
 Every name for an object then sees the rollback: an argument, another field, a part of a value.
 """
@@ -21,10 +21,10 @@ _ATOMS = frozenset([int, str, float, bool, bytes, type(None)])
 
 
 class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
-    """Each object with what it held, by its id."""
+    """Maps the id of each recorded object to the object and its earlier contents."""
 
     def record(self, values: Iterable[Any]) -> None:
-        """Add the objects within some values; one that is known keeps its earlier contents."""
+        """Record the objects within some values; a known object keeps its earlier record."""
         waiting = [*values]
         while waiting:
             value = waiting.pop()
@@ -42,7 +42,7 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
         return found
 
     def changed_beyond_caches(self) -> set[int]:
-        """Return the objects that have changed by more than a new attribute, as a cache is."""
+        """Return the ids of changed objects; a new attribute counts as a cache, not a change."""
         changed = self.changed()
         if not changed:
             return set()
@@ -63,7 +63,7 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
         return {*changed}
 
     def restore(self, keys: Iterable[int]) -> None:
-        """Give some objects their contents back."""
+        """Restore the recorded contents of the objects with these ids."""
         for value, contents in map(self.__getitem__, keys):
             if isinstance(value, list):
                 value[:] = contents

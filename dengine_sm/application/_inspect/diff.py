@@ -35,7 +35,7 @@ class Side(NamedTuple):
 
 
 def prefix_of(field: StoredField | None) -> bytes:
-    """Return how the keys of the rows of a field's items begin; nothing if it has none."""
+    """Return the key prefix of the rows of a field's items; it is empty if there are none."""
     if field is None or field.kind is None:
         return b""
     if field.kind == "list":
@@ -46,7 +46,7 @@ def prefix_of(field: StoredField | None) -> bytes:
 def differences(
     name: str, old: Side, new: Side, changes: Mapping[bytes, bytes | None]
 ) -> Iterator[Difference]:
-    """Yield what some changes do to a field."""
+    """Yield the items of a field that some changed rows add, replace or delete."""
     field, prefixes = new.field or old.field, (prefix_of(old.field), prefix_of(new.field))
     assert field is not None
     if field.kind is None:

@@ -1,4 +1,4 @@
-"""Describes commits as JSON's data, without the application's code, and with secrets masked."""
+"""Describes commits as JSON data, without the application's code, and with secrets masked."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Json: TypeAlias = dict[str, Any]
 Parameters: TypeAlias = list[tuple[str, Shape]]
 
 MOST_CHANGES = 20
-"""That are shown of one commit."""
+"""The most changes that are shown for one commit."""
 
 _SECRET_WORDS = re.compile(
     r"passw(or)?d|passphrase|passcode|secret|token|credential|authorization|cookie"
@@ -104,7 +104,7 @@ def _is_key(shape: Shape, data: Any, given: Any) -> bool:
 
 @attrs.define(eq=False)
 class _Step:
-    """A call, a timer or another cause of changes; see `notes.py` for its outcome."""
+    """A call, a timer or another cause of changes; `commit_metadata.py` describes `outcome`."""
 
     kind: str
     name: str
@@ -142,11 +142,11 @@ class History:
     """Describes the commits that match some filters, one after another.
 
     Args:
-        rows: those before the commit that is described.
-        commands: names, of which a commit has to call one.
-        field: the stored name of a field that it has to change.
-        key: of the item that it has to change, as a person types it.
-        has_upkeep: also describe commits that only do the node's own work.
+        rows: the state before the commit that is described.
+        commands: a commit has to call a command with one of these names.
+        field: the stored name of a field that a commit has to change.
+        key: the key of an item that a commit has to change, as a person types it.
+        has_upkeep: whether to describe commits that only do the node's maintenance.
     """
 
     def __init__(
@@ -172,7 +172,7 @@ class History:
         self._signatures: dict[bytes, tuple[int, str, Parameters]] = {}
 
     def check_field(self) -> None:
-        """Raise `ConfigError` unless the filters fit a field of some commit, or of the rows."""
+        """Raise `ConfigError` unless the filters match a field of some commit or of the rows."""
         self._fields_in(self._rows)
         if self._field is None:
             return
@@ -191,7 +191,7 @@ class History:
         return fields
 
     def describe(self, effect: Effect) -> Json | None:
-        """Return a commit, if it matches; none may be left out after the first."""
+        """Describe a commit if it matches. Callers must pass every commit, in order."""
         self._changes.clear()
         self._changes.update(effect.rows)
         # The first effect has the whole state.
@@ -297,7 +297,7 @@ class History:
                 continue
             sides = Side(before, old.get(name)), Side(after, new.get(name))
             is_mapping = name in old and name in new and new[name].kind in ("dict", "Table")
-            if is_mapping and writers.is_deploy:  # it stores the same items anew
+            if is_mapping and writers.is_deploy:  # a deploy stores the same items again
                 continue
             for one in differences(name, *sides, changes):
                 is_converted = one.before and one.after and one.before[0] != one.after[0]
@@ -356,7 +356,7 @@ class _Writers:
 
 
 def _other(command: Any, outcome: Any) -> _Step:
-    """Describe a command that is no call, without its data: that of `SetUsers` has hashes."""
+    """Describe a command that is not a call. Omit its data, which may hold password hashes."""
     if command.startswith(calls.ORDER):
         kind, action, ids = decode_prefix(command[len(calls.ORDER) :])
         return _Step("operator", f"{kind} {action}", outcome, detail=" ".join(ids))
@@ -365,7 +365,7 @@ def _other(command: Any, outcome: Any) -> _Step:
     if command.startswith(TASK_REPORT):
         return _Step("upkeep", "task report", outcome)
     match calls.decoded(command):
-        case [14]:  # is refused, with the present users as its answer
+        case [14]:  # the node refuses it, with the present users as its answer
             return _Step("upkeep", "read users", None)
         case [14, *_]:
             return _Step("operator", "set users", outcome)
@@ -375,7 +375,7 @@ def _other(command: Any, outcome: Any) -> _Step:
 
 
 def _edits(before: Rows, after: Rows) -> dict[str, str]:
-    """Return what a deploy does to each field that it concerns, and to the version."""
+    """Return a verb for each field that a deploy changes, and for a new version."""
     old, new = (layout.read(rows, SCHEMA, {"version": 0, "fields": {}}) for rows in (before, after))
     edits = {f"version {new['version']}": "starts"} if old["version"] != new["version"] else {}
     for name in sorted({*old["fields"], *new["fields"]}):

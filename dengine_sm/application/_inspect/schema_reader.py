@@ -30,7 +30,7 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 MASK = "**********"
-"""What pydantic shows of a secret."""
+"""The text that replaces a secret, as in pydantic."""
 
 _SCALARS = {cls.__name__: codec.decode for cls, codec in SCALARS.items()}
 
@@ -44,7 +44,7 @@ def json_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
     Args:
         shape: the shape of the value.
         data: decoded CBOR.
-        reveals: secrets are not masked.
+        reveals: whether to show secrets unmasked.
     """
     shape, data = shape.resolve(data)
     if data is None:
@@ -74,7 +74,7 @@ def scalar_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
         return "|".join(map(str, data or [0]))
     if kind == "literal":
         return data["e"].partition(".")[2] if type(data) is dict else data
-    if type(data) is list:  # of a subclass of `str`
+    if type(data) is list:  # a subclass of `str` stores its text in a list
         return data[0]
     # A shape has only the name of the class, and a subclass of `SecretStr` may have any.
     return data if reveals or not data or kind.endswith("Url") else MASK
@@ -115,7 +115,7 @@ def _record(shape: RecordShape, data: dict[str, Any], reveals: bool) -> Any:
 
 
 class _Packed(layout.Column):
-    """Leaves a value as it is stored: its stamp, then CBOR."""
+    """A column that returns a value as it is stored: its stamp, then CBOR."""
 
     def _unpack(self, row: bytes) -> bytes:
         return row
@@ -128,10 +128,10 @@ class StoredField:
     """A field of a state.
 
     Args:
-        rows: of the whole state.
-        name: the stored one.
-        entry: of the field in the schema.
-        version: of the schema.
+        rows: the rows of the whole state.
+        name: the stored name of the field.
+        entry: the field's entry in the schema.
+        version: the version of the schema.
     """
 
     def __init__(self, rows: Rows, name: str, entry: dict[str, Any], version: int) -> None:
@@ -140,14 +140,14 @@ class StoredField:
         """`Table`, `dict`, `set` or `list`; None for a single value."""
         *keys, self.shape = map(parse_shape, entry["types"])
         self.key_shape: Shape | None = keys[0] if keys else None
-        """That of a list is `int`; a set and a single value have none."""
+        """The shape of the keys: `int` for a list, and None for a set or a single value."""
         self._rows, self._key = Overlay(rows), layout.field_key(name)
         self._stamps = {entry["stamp"]: (version, self.shape)} | {
             stamp: (since, parse_shape(shape)) for stamp, (since, shape) in entry["earlier"].items()
         }
         arguments = self._rows, self._key, _PACKED
         self.container: Any = None
-        """Reads the rows; its keys and values stay packed. That of a set is a dict."""
+        """The container that reads the rows, without decoding them. A set is read as a dict."""
         if self.kind == "list":
             self.container, self.key_shape = StateList(*arguments), ScalarShape("int", "int")
         elif self.kind:
@@ -167,7 +167,7 @@ class StoredField:
     def items(self) -> Iterator[tuple[Any, Shape, Any]]:
         """Yield the data of each key, with the shape and the data of its value.
 
-        A shape other than `shape` has the same fields, of which the data may lack some.
+        A shape other than `shape` has the same fields, but some may be missing from the data.
 
         Raises:
             ConfigError: a value is not converted yet, which only the application's code can do.
@@ -195,7 +195,7 @@ class StoredField:
 
 
 def version_in(rows: Rows) -> int | None:
-    """Return the version in force; None before the first deploy."""
+    """Return the active version; None before the first deploy."""
     version: int | None = layout.read(rows, layout.SCHEMA, {}).get("version")
     return version
 

@@ -1,4 +1,4 @@
-"""A stored field as rows and columns, whose values are those of SQL: numbers, text and bytes."""
+"""Presents a stored field as rows and columns of SQL values: numbers, text and bytes."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from dengine_sm.application._types.shapes import (
 from dengine_sm.application._types.widening import widened
 
 Cell: TypeAlias = Callable[[Any], Any]
-"""Turns stored data other than None into the value of a column."""
+"""A function that turns stored data other than None into the value of a column."""
 
 _MOST_COLUMNS = 2000
-"""What a default build of SQLite opens."""
+"""The most columns that a default build of SQLite allows."""
 _EXACT_DURATION = timedelta(days=36_500)
-"""A float keeps the microseconds of shorter ones."""
+"""A float of seconds is exact to the microsecond for durations below this one."""
 _CLASSES = {"int": int, "bool": int, "float": float, "timedelta": float, "bytes": bytes}
 
 
@@ -40,13 +40,13 @@ class Flat:
 
     name: str
     columns: Sequence[tuple[str, type]]
-    """The name of each, and the usual class of its values."""
+    """The name of each column, and the usual class of its values."""
     rows: Iterable[Sequence[Any]]
     size: int | None
 
 
 def flattened(field: schema_reader.StoredField, notes: list[str], *, reveals: bool) -> Flat:
-    """Return a field with a column for each field of its records; `notes` gets any exception."""
+    """Return a field with a column for each field of its records; `notes` receives warnings."""
     shape, key_shape = field.shape, field.key_shape
     head = [("key", _class_of(key_shape))] if key_shape else []
     fields, extra = {}, {}
@@ -115,7 +115,7 @@ def _cell(shape: Shape, reveals: bool) -> Cell:
 
 
 def _scalar(value: Any) -> Any:
-    """Return a value as SQLite has it; as the text of a dump, if that would change it."""
+    """Return a value for SQLite, or its text in a dump if SQLite cannot hold it exactly."""
     if isinstance(value, int):
         return int(value) if -(1 << 63) <= value < 1 << 63 else dumps(value)
     if isinstance(value, bytes) or (isinstance(value, float) and not isnan(value)):

@@ -1,6 +1,6 @@
 """Replaces the stored schema by that of a class, and converts values in the background.
 
-`adopt` checks no row of a dict or table, and leaves new indexes to be built: see `rehearsal.py`.
+`adopt` checks no row of a dict or table, and leaves new indexes to be built: see `dry_run.py`.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Outline:
         self.kept: dict[str, set[str]] = {}
         """Those whose entries stay as they are."""
         self.resorted: dict[str, set[str]] = {}
-        """Unique ones that only get another order. Release 1602308 may have let duplicates in."""
+        """Unique ones that only get another order. Release 0.2.0 may have let duplicates in."""
         self.rekeyed: set[str] = set()
         self.warnings: list[str] = []
         for key, name, field in fields_by_stored_name(cls):
@@ -138,7 +138,7 @@ class Outline:
     ) -> dict[str, bool]:
         had, wanted = old["indexes"], schema.indexes_of(field)
         if field.inherits_indexes:
-            # Release 1602308 lost these in a conversion, so the rows may no longer fit them.
+            # Release 0.2.0 lost these in a conversion, so the rows may no longer fit them.
             for index in (
                 () if is_converted or "inherited" in old else sorted(wanted.keys() - had.keys())
             ):
@@ -187,7 +187,7 @@ def _has_other_enums(old: dict[str, Any], new: dict[str, Any], index: str) -> bo
 def _sorts_otherwise(old: dict[str, Any], new: dict[str, Any], index: str) -> bool:
     """Tell whether the sort keys of an index, or for no name those of the keys, are stale."""
     before = _tuples(old, index)
-    # Release 1602308 left them as they were when a named tuple gained a field.
+    # Release 0.2.0 left them as they were when a named tuple gained a field.
     was_left = before is not None and before.has_fills() and "is_resorted" not in old
     return was_left or before != _tuples(new, index) or _has_other_enums(old, new, index)
 

@@ -38,7 +38,7 @@ Schema: TypeAlias = dict[str, Any]
 REMEMBERED = 32
 """How many deploys a rollback can go back."""
 BY_VALUE = "Table with enums sorted by value"
-"""Release 1602308 refuses such a container; it would sort the members by name."""
+"""Release 0.2.0 refuses such a container; it would sort the members by name."""
 
 
 def described(field: Field) -> dict[str, Any]:

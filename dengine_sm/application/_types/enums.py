@@ -2,7 +2,7 @@
 
 A member is stored by its name, but sorts as its value. A table keeps the values that its sort keys
 were made with, so all code makes the same ones, and an edit of a value rebuilds them. A table
-without them, as release 1602308 left it, sorts all members by name.
+without them, as release 0.2.0 left it, sorts all members by name.
 """
 
 from __future__ import annotations

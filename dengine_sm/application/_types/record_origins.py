@@ -1,7 +1,7 @@
-"""Remembers, during a command, the data that each record came from, if its class lacks fields.
+"""Remembers the data that each record with unknown fields was decoded from, during a command.
 
-So a record keeps these fields wherever the command puts it. Its encoded form names the origin by a
-number, which `keeping.py` replaces before anything is stored.
+A record thus keeps these fields wherever the command puts it. Its encoded form names the origin by
+a number, which `unknown_fields.py` replaces before anything is stored.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._types.scalars import Codec
 
 ORIGIN = "@"
-"""Key of that number in the data of a record."""
+"""The key of the origin's number in the data of a record."""
 
 
 class Origins:
-    """Those of one command."""
+    """The origins of the records that one command has decoded."""
 
     def __init__(self) -> None:
         self.data: list[dict[str, Any]] = []
         self._numbers: dict[bytes, int] = {}
         """Equal data has one number, so that an unchanged record encodes as its copy does."""
         self._records: dict[int, tuple[object, int, object]] = {}
-        """By their ids, which stay theirs while they are held here."""
+        """The records by their ids. Holding a record here keeps its id from being reused."""
 
     def note(self, record: object, data: dict[str, Any], unknown: object) -> None:
-        """Remember what a record was decoded from."""
+        """Remember the data that a record was decoded from."""
         number = data.get(ORIGIN)
         if number is None:
             number = self._numbers.setdefault(encode(data), len(self.data))
@@ -35,7 +35,7 @@ class Origins:
         self._records[id(record)] = record, number, unknown
 
     def mark_of(self, record: object, unknown: object) -> dict[str, int]:
-        """Return what names a record's origin in its data; nothing for a new record."""
+        """Return the item that names a record's origin in its data; a new record has none."""
         found = self._records.get(id(record))
         return {ORIGIN: found[1]} if found and found[2] == unknown else {}
 
@@ -44,12 +44,12 @@ ORIGINS: ContextVar[Origins | None] = ContextVar("origins", default=None)
 
 
 def traced(codec: Codec, unknown: object) -> Codec:
-    """Return the codec of a record that notes and names origins.
+    """Wrap the codec of a record, so that decoding notes its origin and encoding names it.
 
     Args:
-        codec: of the record.
-        unknown: the types of the fields that it lacks. Newer code may have split its class in two,
-            and a record that moves to a place with other such fields counts as new.
+        codec: the codec to wrap.
+        unknown: the types of the unknown fields. Newer code may have split the class in two, so a
+            record that moves to a place with other unknown fields counts as new.
     """
 
     def decode(data: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Sort keys: bytes that compare as their values do, and of which none begins with another.
+"""Sort keys: bytes that compare as their values do. No sort key is a prefix of another.
 
 They are stored, so they depend on the value alone. Kinds sort in this order: None, numbers, text,
 bytes, datetimes, dates, times, durations, UUIDs, enum members (by name; see `enums.py`), tuples.
@@ -20,7 +20,7 @@ from dengine_sm.application._types.scalars import EPOCH
 
 SORTABLE = (NoneType, int, float, Decimal, str, bytes, date, time, timedelta, UUID, Enum, tuple)
 TUPLE = b"\x50"
-"""Begins a tuple; the keys of its items follow, and a zero byte."""
+"""The first byte of a tuple; the keys of its items follow, and a zero byte."""
 
 _MICROSECOND = timedelta(microseconds=1)
 _INVERTED = bytes(range(255, -1, -1))
@@ -32,7 +32,7 @@ _LEAF = re.compile(
     re.DOTALL,
 )
 _WRAPPERS = b"\x30\x31\x32\x33\x40"
-"""Another sort key follows each."""
+"""The first bytes that are followed by another sort key."""
 _FIRST_BYTES: tuple[tuple[Any, bytes], ...] = (
     (int | float | Decimal, b"\x11\x12\x13\x14\x15\x16"),
     *((str, b"\x20"), (bytes, b"\x21"), (datetime, b"\x30"), (date, b"\x31")),
@@ -40,12 +40,12 @@ _FIRST_BYTES: tuple[tuple[Any, bytes], ...] = (
 )
 
 Parsed: TypeAlias = "bytes | list[Parsed]"
-"""A sort key; that of a tuple as a list of its items."""
+"""A parsed sort key: bytes, or for a tuple a list of its items."""
 
 
 @attrs.frozen
 class Member:
-    """Stands for a member of an enum or a flag where its class is not at hand."""
+    """A member of an enum or a flag, for code that does not have its class."""
 
     names: str | tuple[Any, ...]
     of: str = ""
@@ -53,7 +53,7 @@ class Member:
 
     @classmethod
     def for_(cls, member: Enum, of: str) -> Member:
-        """Return what stands for a member."""
+        """Return the stand-in for a member, given the stored name of its class."""
         return cls(_names_in(member) if isinstance(member, Flag) else member.name, of)
 
 
@@ -103,13 +103,13 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
 
 
 def first_bytes(cls: type) -> bytes:
-    """Return how the sort keys of the values that can be compared with those of a class begin."""
+    """Return the possible first bytes of the sort keys that are comparable with a class."""
     found = next((first for base, first in _FIRST_BYTES if issubclass(cls, base)), b"")
     return found + b"\x40" * issubclass(cls, Enum)
 
 
 def joined(parsed: Parsed) -> bytes:
-    """Undo `parse`."""
+    """Return the bytes of a parsed sort key."""
     return parsed if isinstance(parsed, bytes) else TUPLE + b"".join(map(joined, parsed)) + b"\0"
 
 

@@ -1,7 +1,7 @@
 """Sort keys of stored data, for code whose types are not the stored ones.
 
-Older code has to maintain an index on a field that it lacks, and a named tuple sorts by its stored
-fields, whichever the class has.
+Older code has to maintain an index on a field that it does not know. A named tuple sorts by its
+stored fields, even if the class has other ones.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from dengine_sm.application._types.widening import widened
 
 _SCALARS = {cls.__name__: codec for cls, codec in SCALARS.items()}
 _DEEPEST = 10
-"""Sortable types are less deep."""
+"""The depth at which a search stops; no sortable type is nested this deeply."""
 SEVERAL = ("list of any", "set of any", "frozenset of any")
-"""An index on such a field has an entry for each item."""
+"""The kinds of fields for which an index has one entry per item."""
 
 
 def key_of(value: Any, values: SortValues) -> bytes:
-    """Return the sort key of what `sortable_at` has returned."""
+    """Return the sort key of a result of `sortable_at`."""
     return sort_key(_by_value(value, values) if values else value)
 
 
@@ -43,7 +43,7 @@ def _by_value(value: Any, values: SortValues) -> Any:
 
 
 def sortable_at(shape: Shape, data: Any, path: Sequence[str] = ()) -> Any:
-    """Return what sorts as a part of a stored value does; None if the value has no such part."""
+    """Return a sortable value for the part of some data at a path; None if it is missing."""
     shape, data = shape.resolve(data)
     if shape.kind == "JSON":
         data = data["j"] if type(data) is dict else data
@@ -89,7 +89,7 @@ class Tuples:
 
     parts: tuple[Tuples | None, ...]
     names: tuple[str, ...] = ()
-    """Empty for a plain tuple."""
+    """The stored names of the fields; a plain tuple has none."""
     is_open: bool = False
     fills: dict[str, Parsed] = attrs.field(factory=dict, eq=False)
     """The sort keys of the defaults of fields that were added."""
@@ -99,7 +99,7 @@ class Tuples:
 
     @classmethod
     def at(cls, shape: Shape, paths: Sequence[Sequence[str]], values: SortValues) -> Tuples | None:
-        """Return those in the sort keys of some fields; for no path, of the values themselves."""
+        """Return the tuples in the sort keys of some fields, or without paths of whole values."""
         parts = tuple(cls._among([*shapes_at(shape, path)], values) for path in paths or [()])
         return cls(parts) if len(parts) > 1 and any(parts) else parts[0]
 
@@ -119,10 +119,10 @@ class Tuples:
         return found[0] if len({*found}) == 1 else cls(tuple(found), is_ambiguous=True)
 
     def refit(self, key: Parsed, source: Tuples | None) -> Parsed:
-        """Return a sort key of another form in this one.
+        """Convert a sort key whose named tuples have other fields to this form.
 
         Args:
-            key: parsed.
+            key: the parsed sort key.
             source: its form; None if it was this one, before fields were added.
         """
         if isinstance(key, bytes) or self.is_ambiguous or (source and source.is_ambiguous):
@@ -134,7 +134,7 @@ class Tuples:
         for at, (name, item) in enumerate(zip(names, key, strict=True)):
             if name in self.names:
                 items[name] = self._part(self.names.index(name), at, item, source)
-            elif source and item != source.fills.get(name):  # not in force: no key has it
+            elif source and item != source.fills.get(name):  # pending, so no key has it
                 items[name] = item
         ordered = [items.pop(name) for name in self.names if name in items]
         return [*ordered, *items.values()]
@@ -153,7 +153,7 @@ class Tuples:
             yield from part.all()
 
     def has_fills(self) -> bool:
-        """Tell whether sort keys may have been shorter."""
+        """Tell whether a tuple has gained fields, so that older sort keys may be shorter."""
         return any(one.fills for one in self.all())
 
 

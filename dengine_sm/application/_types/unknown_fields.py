@@ -1,7 +1,8 @@
-"""Keeps the record fields that older code lacks when it rewrites a value, as SQL's UPDATE does.
+"""Preserves the record fields that older code does not know when it rewrites a value.
 
-A record that was read keeps its own. One that was built anew gets those of the record in its place.
-All of this works on CBOR's data, by a shape that `Merge.is_pending` has marked.
+A record that the command has read keeps its own unknown fields. A newly built record gets those of
+the record that it replaces, as under SQL's UPDATE. The functions here work on decoded CBOR, with a
+shape that a pending merge has marked.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def kept(shape: Shape, new: Any, old: Any) -> Any:
 
     Raises:
         NewerDataError: it is not known which new item replaces an old one that has such fields.
-        NotInForceError: a new record lacks a field that is about to be dropped, and has no default.
+        NotInForceError: a new record omits a field that is about to be dropped and has no default.
     """
     if new is None:
         return None
@@ -70,14 +71,18 @@ def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None)
 
 
 def kept_items(shape: Shape, new: list[Any], old: list[Any]) -> list[Any]:
-    """Return the items of a list, where a place tells nothing unless its item is as it was."""
+    """Do what `kept` does for the items of a list or set.
+
+    Items can move, so a new record replaces the old one at its position only if their known
+    fields are equal.
+    """
     items, is_unsure = [kept(shape, one, None) for one in new], False
     lost = Counter(found for one in old for found in _unknown_in(shape, one))
     lost -= Counter(found for one in items for found in _unknown_in(shape, one))
     for at, one in enumerate(new) if lost else ():
         if not _has_new_record(shape, one):
             continue
-        # Not the values of an item that has only moved.
+        # The old item may only have moved; then its unknown fields are not among the lost ones.
         own = Counter(_unknown_in(shape, old[at])) if at < len(old) else None
         if own is not None and own <= lost and _known(shape, one) == _known(shape, old[at]):
             items[at], lost = kept(shape, one, old[at]), lost - own
@@ -108,7 +113,7 @@ def _has_new_record(shape: Shape, data: Any) -> bool:
 
 
 def _known(shape: Shape, data: Any) -> Any:
-    """Return what is equal for data that this code cannot tell apart."""
+    """Return the known parts of some data, for comparing it without its unknown fields."""
     parts = [(place, _known(one, inner)) for place, one, inner in shape.children(data)]
     if shape.kind in ("set of any", "frozenset of any"):
         return sorted(parts, key=repr)

@@ -1,7 +1,7 @@
 """The types that a machine can store, and how each may change.
 
-A `Type` is made from an annotation when its class is defined. Its `shape` describes it as plain
-data, which the schema stores. Rows are encoded by the *stored* shape, which remembers what older
+A `Type` is made from an annotation when its class is defined. Its shape describes it without
+code, and the schema stores that. Rows are encoded by the *stored* shape, which remembers what older
 rows lack: values for record fields that came later, and the union member that has no tag.
 """
 

@@ -1,4 +1,4 @@
-"""The data of calls and answers, between programs whose types differ by compatible edits."""
+"""Adapts calls and answers between programs whose types differ by compatible edits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
 
 
 def fitted(type_: Type, data: Any) -> Any:
-    """Return an answer of newer code as far as a type can hold it."""
+    """Reduce an answer from newer code to the parts that a type can hold."""
     name, inner = member_in(data, None)
     only = type_.members.get(type_.only or "") if isinstance(type_, OneOf) else type_
     if only is not None and name == only.name:  # the type has become a union, or a larger one
@@ -59,12 +59,12 @@ def _defaults_of(type_: Structure) -> dict[str, Any]:
 
 
 def without_zones(type_: Type, data: Any) -> Any:
-    """Return an argument's data without the names of time zones, as release 1602308 had it."""
+    """Return an argument's data without the names of time zones, as release 0.2.0 had it."""
     return without_zone(data) if type_.kind == "datetime" else _mapped(type_, data, without_zones)
 
 
 def without_defaults(type_: Type, data: Any) -> Any:
-    """Return an argument's data without names of zones, and record fields with their defaults."""
+    """Return an argument's data without zone names and without fields that have their default."""
     if type_.kind == "datetime":
         return without_zone(data)
     if isinstance(type_, Structure) and type(data) is dict:
@@ -76,12 +76,13 @@ def without_defaults(type_: Type, data: Any) -> Any:
 
 
 def canonical(type_: Type, data: Any, tags: list[str]) -> Any:
-    """Return what compatible edits of a type leave unchanged in a value's data.
+    """Return a form of a value's data that compatible edits of its type do not change.
 
     Args:
-        type_: of the value.
-        data: from `without_defaults`.
-        tags: gets the names of the members of unions, which a type may not have been before.
+        type_: the type of the value.
+        data: a result of `without_defaults`.
+        tags: receives the tags of union members. They are kept apart, because the type may not
+            have been a union before.
     """
     if isinstance(type_, OneOf):
         name, inner = member_in(data, type_.only)
