@@ -14,7 +14,13 @@ from operator import is_
 from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
-from dengine_sm.application._containers.containers import COPIES, Changes, StateDict, StateList
+from dengine_sm.application._containers.containers import (
+    COPIES,
+    Changes,
+    Container,
+    StateDict,
+    StateList,
+)
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.undo import UndoLog
 
@@ -228,17 +234,27 @@ def _fewest_references() -> int:
     return getrefcount(unused.value)
 
 
-class TrackingDict(StateDict[K, V]):
+class _Tracking(Container):
+    """A container whose values are loaded through an identity map."""
+
+    __slots__ = ()
+    identity_map: IdentityMap
+
+    def clear(self) -> None:
+        """Remove everything, in constant time."""
+        super().clear()
+        self.identity_map.take_all(self._key)
+
+
+class TrackingDict(_Tracking, StateDict[K, V]):
     """A dict of mutable values."""
 
     __slots__ = ("identity_map",)
-    identity_map: IdentityMap
 
     def _save(self, item: bytes, value: V) -> None:
         old = self._present(self._rows.get(item))
-        self._rows.update(
-            {item: old[:8] + self._values.replacing(self._values.pack(value), old[8:])}
-        )
+        row = self._values.replacing(self._values.pack(value), old[8:])
+        self._rows.update({item: old[:8] + row})
 
     def _value(self, item: bytes, row: bytes) -> V:
         value: V = self.identity_map.load((self._key, item), row[8:], self._values, self._save)
@@ -255,17 +271,11 @@ class TrackingDict(StateDict[K, V]):
         super().__delitem__(key)
         self.identity_map.take((self._key, item))
 
-    def clear(self) -> None:
-        """Remove everything."""
-        super().clear()
-        self.identity_map.take_all(self._key)
 
-
-class TrackingList(StateList[V]):
+class TrackingList(_Tracking, StateList[V]):
     """A list of mutable values; a loop sees changes, as one over Python's own list does."""
 
     __slots__ = ("identity_map",)
-    identity_map: IdentityMap
 
     def _save(self, position: int, value: V) -> None:
         header, column = self._header(), self._values
@@ -330,11 +340,6 @@ class TrackingList(StateList[V]):
     def __imul__(self, count: int) -> TrackingList[V]:
         self[:] = self[:] * count
         return self
-
-    def clear(self) -> None:
-        """Remove everything."""
-        super().clear()
-        self.identity_map.take_all(self._key)
 
 
 COPIES[TrackingDict], COPIES[TrackingList] = COPIES[StateDict], COPIES[StateList]
