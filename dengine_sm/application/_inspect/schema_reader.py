@@ -46,11 +46,12 @@ def json_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
         data: decoded CBOR.
         reveals: whether to show secrets unmasked.
     """
-    shape, data = shape.resolve(data)
     if data is None:
         return None
-    if shape.kind == "JSON":
-        return data["j"] if type(data) is dict else data
+    if isinstance(shape, ScalarShape):
+        if shape.kind == "JSON":
+            return data["j"] if type(data) is dict else data
+        return stored_json_of(scalar_in(shape, data, reveals=reveals))
     if isinstance(shape, RecordShape):
         return _record(shape, data, reveals)
     if isinstance(shape, CollectionShape):
@@ -61,7 +62,7 @@ def json_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
             keys = (shape.parts[0].resolve(key)[1] for key, _ in data)
             return object_or_pairs([items[at : at + 2] for at in range(0, len(items), 2)], keys)
         return sorted(items, key=_order) if shape.name in ("set", "frozenset") else items
-    return stored_json_of(scalar_in(shape, data, reveals=reveals))
+    return json_in(*shape.resolve(data), reveals=reveals)  # a union
 
 
 def scalar_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import attrs
 
@@ -18,11 +18,14 @@ from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, version_of
 from dengine_sm.application._types import enums
-from dengine_sm.application._types.shapes import RecordShape, StoredShape, parse_shape
+from dengine_sm.application._types.shapes import RecordShape, Shape, parse_shape
 from dengine_sm.application._types.values import Merge, Scalar, Type, call_codec
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
+
+Shapes: TypeAlias = tuple[Shape, Shape]
+"""The stored shape of a type, and the result of merging the class's type with it."""
 
 
 @attrs.frozen
@@ -79,9 +82,12 @@ class Binding:
             stored, entry = self.stored["fields"].get(field.stored_as), own[field.stored_as]
             self.keys[name] = field_key(field.stored_as)
             self.pending[name] = "" if stored else f"the field {name}"
-            self.columns[name] = self._columns(name, stored or entry, entry)
+            stored = stored or entry
+            pairs = zip(stored["types"], entry["types"], strict=True)
+            shapes = [(parse_shape(old), parse_shape(new)) for old, new in pairs]
+            self.columns[name] = self._columns(name, shapes, entry)
             if field.container is Table:
-                self._orders[name] = _orders_of(field, stored or entry, entry, merge.enums)
+                self._orders[name] = _orders_of(field, stored, shapes, merge.enums)
             elif field.container in (dict, set):
                 self._lookups[name] = _lookup_of(field.types[0])
 
@@ -89,9 +95,9 @@ class Binding:
         """Name the fields that newer code has added or extended."""
         return [*dict.fromkeys(text.partition(": ")[0] for text in self.unknown)]
 
-    def _columns(self, name: str, stored: dict[str, Any], own: dict[str, Any]) -> list[Column]:
+    def _columns(self, name: str, shapes: Sequence[Shapes], own: dict[str, Any]) -> list[Column]:
         field, limits = self.cls.fields[name], self.limits
-        *keys, values = zip(field.types, stored["types"], own["types"], strict=True)
+        *keys, values = zip(field.types, shapes, strict=True)
         if field.container is set:
             return [self._column(*values, 0, limits.max_key_bytes), layout.PLAIN]
         column = self._column(*values, own["stamp"], limits.max_value_bytes)
@@ -100,16 +106,14 @@ class Binding:
             column.earlier[stamp] = partial(self._decode_earlier, name, version, decode)
         return [*(self._column(*key, 0, limits.max_key_bytes) for key in keys), column]
 
-    def _column(
-        self, type_: Type, stored: StoredShape, own: StoredShape, stamp: int, max_bytes: int | None
-    ) -> Column:
-        shape = parse_shape(own)
-        is_marked = any(isinstance(one, RecordShape) and one.unknown for one in shape.reachable())
+    def _column(self, type_: Type, shapes: Shapes, stamp: int, max_bytes: int | None) -> Column:
+        stored, own = shapes
+        is_marked = any(isinstance(one, RecordShape) and one.unknown for one in own.reachable())
         self.lacks_fields |= is_marked
         cache = None if isinstance(type_, Scalar) or type_.is_mutable or is_marked else self._cache
-        column = Column(type_.codec(own), stamp, cache, max_bytes)
-        column.stored, column.is_behind = parse_shape(stored), bool(self.unknown)
-        column.marked = shape if is_marked else None
+        column = Column(type_.codec_for(own), stamp, cache, max_bytes)
+        column.stored, column.is_behind = stored, bool(self.unknown)
+        column.marked = own if is_marked else None
         column.contents = type_.contents
         return column
 
@@ -148,13 +152,10 @@ def _lookup_of(key: Type) -> tuple[bool, list[Any]]:
 
 
 def _orders_of(
-    field: Field, stored: dict[str, Any], own: dict[str, Any], names: Mapping[type, str]
+    field: Field, stored: dict[str, Any], shapes: Sequence[Shapes], names: Mapping[type, str]
 ) -> tuple[dict[str, Order], dict[str, Order]]:
     """Return the orders that the class may read, and by their stored names the indexes in force."""
-    keys, values = (
-        [*map(parse_shape, pair)] for pair in zip(stored["types"], own["types"], strict=True)
-    )
-    by_value = stored.get("enums", {})
+    (keys, values), by_value = shapes, stored.get("enums", {})
     orders = {
         name: one.between(values if name else keys, by_value, names)
         for name, one in field.orders.items()

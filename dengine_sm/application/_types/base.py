@@ -20,6 +20,7 @@ from dengine_sm.application._types.shapes import (
     StoredShape,
     UnionShape,
     closure,
+    cycles_in,
     parse_shape,
     serialize_shape,
 )
@@ -117,7 +118,7 @@ class Type:
     @cached_property
     def is_recursive(self) -> bool:
         """Whether the type, or a part of it, contains itself."""
-        return bool(self.shape()["kind"] == "recursive")
+        return bool(cycles_in(self.graph({})))
 
     @cached_property
     def contents(self) -> Contents | None:
@@ -133,8 +134,12 @@ class Type:
 
     def codec(self, stored: StoredShape) -> Codec:
         """Return the codec for the type's own shape, or for one that `merged` returned."""
-        codec = self.graph_codec(parse_shape(stored), {})
-        return _limited(codec) if stored["kind"] == "recursive" else codec
+        return self.codec_for(parse_shape(stored))
+
+    def codec_for(self, shape: Shape) -> Codec:
+        """Do what `codec` does, given the nodes of the shape."""
+        codec = self.graph_codec(shape, {})
+        return _limited(codec) if cycles_in(shape) else codec
 
     def merged(self, stored: StoredShape, place: str, merge: Merge) -> StoredShape:
         """Return a shape for both stored and new values, or add to the merge's problems."""

@@ -260,19 +260,27 @@ def parse_shape(stored: StoredShape) -> Shape:
     return parse(stored["root"] if targets else stored)
 
 
-def serialize_shape(root: Shape) -> StoredShape:
-    """Return the stored form of a shape. The order of its keys is a part of the format."""
+def cycles_in(root: Shape) -> dict[Shape, int]:
+    """Return the nodes that close a cycle, numbered in the order of a depth-first search."""
     is_open: dict[Shape, bool] = {}
     numbers: dict[Shape, int] = {}
 
-    def find_cycles(shape: Shape) -> None:
+    def search(shape: Shape) -> None:
         if shape not in is_open:
             is_open[shape] = True
             for part in shape.inner():
-                find_cycles(part)
+                search(part)
             is_open[shape] = False
         elif is_open[shape]:
             numbers.setdefault(shape, len(numbers))
+
+    search(root)
+    return numbers
+
+
+def serialize_shape(root: Shape) -> StoredShape:
+    """Return the stored form of a shape. The order of its keys is a part of the format."""
+    numbers = cycles_in(root)
 
     def write(shape: Shape, *, is_definition: bool = False) -> StoredShape:
         if shape in numbers and not is_definition:
@@ -283,7 +291,6 @@ def serialize_shape(root: Shape) -> StoredShape:
                 stored[key] = _converted(type(shape), key, value, write)
         return {**stored, **shape.other}
 
-    find_cycles(root)
     if not numbers:
         return write(root)
     definitions = [write(shape, is_definition=True) for shape in numbers]

@@ -79,9 +79,8 @@ class Structure(Type):
         """Return the data of a default. A factory runs once, so all steps of a deploy agree."""
         if name not in self._defaults:
             field = self.attributes[name]
-            self._defaults.setdefault(
-                name, field.codec(field.shape()).encode(self.default_of(name))
-            )
+            data = field.codec_for(field.graph({})).encode(self.default_of(name))
+            self._defaults.setdefault(name, data)
         return self._defaults[name]
 
     def is_required(self, name: str) -> bool:

@@ -206,7 +206,7 @@ def _literal_name(choice: Any) -> str:
 @lru_cache(4096)
 def call_codec(type_: Type) -> Codec:
     """Return the codec of an argument or result, for which nothing is stored."""
-    return type_.codec(type_.shape())
+    return type_.codec_for(type_.graph({}))
 
 
 class EarlierCodecs(Protocol):
