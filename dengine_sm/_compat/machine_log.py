@@ -117,7 +117,9 @@ class Replay(Evaluation):
 
     def _hear(self, node: str, version: int, oldest: int = 0) -> None:
         """Go to the newest version that all live nodes have."""
-        nodes = schema_agreement.hear(self.rows, node, self.elapsed_ms, {version: b""}, oldest)
+        nodes = schema_agreement.record_heartbeat(
+            self.rows, node, self.elapsed_ms, {version: b""}, oldest
+        )
         common = min(max(one[1]) for one in nodes.values())
         if common > self._version():
             self.create(common)

@@ -1,7 +1,11 @@
 """`connect`: a `Machine` for the threads and processes of a service.
 
-query     Connection ─▶ LocalReader, in the caller's thread
-command   Connection ─▶ Lane ─▶ the host, from the caller's thread
-else      Connection ─▶ Bridge ─▶ Link ─▶ the node in this process, or a Client ─▶ host or server
-                        (background thread, where `Hosting` competes for the directory)
+One process hosts the node of a directory, and the others send it their commands:
+
+    query              Connection ─▶ LocalReader, in the caller's thread
+    blocking command   Connection ─▶ Dispatcher ─▶ CommandClient ─▶ the hosting process
+    anything else      Connection ─▶ Router ─▶ the node in this process, or a Client
+
+The `Router` runs in a background thread. So does `Hosting`, which carries out what
+`election.decide` says about who hosts and deploys.
 """

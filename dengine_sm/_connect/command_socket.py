@@ -3,7 +3,7 @@
     request   size of the command, the command
     answer    size of the value, an outcome from `_Answer`, the value
 
-A lane carries one command at a time. It only tries once: after any trouble, the `Link` takes the
+A lane carries one command at a time. It only tries once: after any trouble, the `Router` takes the
 command over, and a session keeps it from running twice.
 """
 
@@ -33,7 +33,7 @@ class _Answer(IntEnum):
     APPLIED, REJECTED, NOT_RUN, UNKNOWN = range(4)
 
 
-class LaneError(Exception):
+class CommandSocketError(Exception):
     """A command has no result."""
 
     def __init__(self, reason: str = "", *, is_known: bool) -> None:
@@ -41,7 +41,7 @@ class LaneError(Exception):
         """Whether it has certainly not run."""
 
 
-class Lane:
+class CommandClient:
     """A caller's end; it connects when it is used."""
 
     def __init__(self, path: str, timeout_s: float) -> None:
@@ -68,12 +68,12 @@ class Lane:
             connection.close()
 
     def send(self, command: bytes) -> ApplyResult:
-        """Run a command, after `connect`; raise `LaneError` if there is no result."""
+        """Run a command, after `connect`; raise `CommandSocketError` if there is no result."""
         # Taken, so that no later command gets the answer to one that was interrupted.
         connection, self._socket, is_sent = self._socket, None, False
         if connection is None or len(command) > MOST_BYTES:
             self._socket = connection
-            raise LaneError(is_known=True)
+            raise CommandSocketError(is_known=True)
         try:
             connection.sendall(_SIZE.pack(len(command)) + command, _NO_SIGNAL)
             is_sent = True
@@ -85,10 +85,12 @@ class Lane:
             if not isinstance(exc, OSError):
                 raise
             raise_interruption(exc)
-            raise LaneError("the node has stopped", is_known=not is_sent) from exc
+            raise CommandSocketError("the node has stopped", is_known=not is_sent) from exc
         self._socket = connection
         if outcome > _Answer.REJECTED:
-            raise LaneError(value.decode(errors="replace"), is_known=outcome == _Answer.NOT_RUN)
+            raise CommandSocketError(
+                value.decode(errors="replace"), is_known=outcome == _Answer.NOT_RUN
+            )
         return ApplyResult(0, Outcome.REJECTED if outcome else Outcome.APPLIED, value or None)
 
 
@@ -102,7 +104,7 @@ def _read(connection: socket.socket, begun: bytes, size: int) -> bytes:
     return b"".join(parts)
 
 
-class LaneEnd(asyncio.Protocol):
+class CommandServer(asyncio.Protocol):
     """The host's end.
 
     Args:

@@ -16,7 +16,7 @@ import attrs
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.points_in_time import At, moment
 from dengine_sm._base.threads import in_daemon
-from dengine_sm._connect.forwarded import Forwarded, NotLocalError
+from dengine_sm._connect.forwarded import ForwardedQuery, NotLocalError
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory, Where, resolve
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
@@ -34,7 +34,7 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.dispatcher import Bridge
+    from dengine_sm._connect.dispatcher import Dispatcher
     from dengine_sm._connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
@@ -189,8 +189,8 @@ class _Base(Generic[M]):
     def __init__(self, machine: type[M], opener: Opener, timeout_s: float) -> None:
         self._machine, self._opener, self._timeout_s = machine, opener, timeout_s
 
-    def _bridge(self) -> Bridge:
-        return self._opener.bridge()
+    def _dispatcher(self) -> Dispatcher:
+        return self._opener.dispatcher()
 
     def _fields(self, call: Command[Any, Any, Any], args: Any, kwargs: Any) -> list[Any]:
         call = own_method(Command, call, self._machine)
@@ -207,9 +207,9 @@ class _Base(Generic[M]):
         return lambda state: self._result(call, _answer(state, query, None))
 
     def _forwarded(
-        self, call: Query[Any, Any, Any], query: bytes, misfit: Exception | None
-    ) -> Forwarded:
-        return Forwarded(query, partial(self._result, call), misfit)
+        self, call: Query[Any, Any, Any], query: bytes, schema_error: Exception | None
+    ) -> ForwardedQuery:
+        return ForwardedQuery(query, partial(self._result, call), schema_error)
 
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
         return cast("R", result_of(call, result, self._machine.versions))
@@ -236,23 +236,23 @@ class Connection(_Base[M]):
         if self._opener.leave():
             self.close()
 
-    def _bridge(self) -> Bridge:
+    def _dispatcher(self) -> Dispatcher:
         _refuse_own_thread()
-        return self._opener.bridge()
+        return self._opener.dispatcher()
 
     def _local(self) -> LocalReader:
-        bridge = self._bridge()
-        if (hosting := bridge.link.hosting) is None or bridge.local is None:
+        dispatcher = self._dispatcher()
+        if (hosting := dispatcher.router.hosting) is None or dispatcher.local is None:
             raise NotLocalError
         if not hosting.has_looked.is_set():
-            bridge.run(hosting.has_looked.wait(), self._timeout_s)
-        return bridge.local
+            dispatcher.run(hosting.has_looked.wait(), self._timeout_s)
+        return dispatcher.local
 
     def open(self) -> None:
         """Wait until there is a node to call. From now on, this process may host it."""
-        bridge = self._bridge()
-        bridge.run(bridge.link.wait_ready(), None)
-        _check_newer_code(bridge)
+        dispatcher = self._dispatcher()
+        dispatcher.run(dispatcher.router.wait_ready(), None)
+        _check_newer_code(dispatcher)
 
     def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
@@ -265,7 +265,7 @@ class Connection(_Base[M]):
 
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         fields, is_task = self._fields(call, args, kwargs), CURRENT.get(None) is not None
-        result = self._bridge().execute(fields, key, decimals.suffix(), is_task=is_task)
+        result = self._dispatcher().execute(fields, key, decimals.suffix(), is_task=is_task)
         return self._result(call, result)
 
     def once(self, key: str) -> Keyed[M]:
@@ -277,12 +277,14 @@ class Connection(_Base[M]):
         try:
             return self._local().run(self._local_query(call, args, kwargs))
         except NotLocalError as exc:
-            misfit = exc.misfit
+            schema_error = exc.schema_error
         call = own_method(Query, call, self._machine)
-        query, bridge = call.to_bytes(args, kwargs), self._bridge()
+        query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
         return self._result(
             call,
-            bridge.run(bridge.link.query(self._forwarded(call, query, misfit)), self._timeout_s),
+            dispatcher.run(
+                dispatcher.router.query(self._forwarded(call, query, schema_error)), self._timeout_s
+            ),
         )
 
     def watch(
@@ -299,17 +301,17 @@ class Connection(_Base[M]):
                     yield self._result(call, result)
                 commit.result()
         except NotLocalError as exc:
-            misfit = exc.misfit
+            schema_error = exc.schema_error
         else:
             raise _closed()
-        bridge = self._bridge()
-        results = bridge.link.watch(self._forwarded(call, watch.query, misfit))
+        dispatcher = self._dispatcher()
+        results = dispatcher.router.watch(self._forwarded(call, watch.query, schema_error))
         try:
             while True:
-                if watch.is_new(result := bridge.run(_next(results), None)):
+                if watch.is_new(result := dispatcher.run(_next(results), None)):
                     yield self._result(call, result)
         finally:
-            bridge.forget(results.aclose())
+            dispatcher.forget(results.aclose())
 
 
 class AsyncConnection(_Base[M]):
@@ -333,18 +335,18 @@ class AsyncConnection(_Base[M]):
 
     async def open(self) -> None:
         """Wait until there is a node to call. From now on, this process may host it."""
-        bridge = self._bridge()
-        await bridge.run_async(bridge.link.wait_ready(), None)
-        if bridge.link.hosting and bridge.link.hosting.is_newer:
-            await in_daemon(partial(_check_newer_code, bridge), "dengine_sm check")
+        dispatcher = self._dispatcher()
+        await dispatcher.run_async(dispatcher.router.wait_ready(), None)
+        if dispatcher.router.hosting and dispatcher.router.hosting.is_newer:
+            await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
 
     async def _local(self) -> LocalReader:
-        bridge = self._bridge()
-        if (hosting := bridge.link.hosting) is None or bridge.local is None:
+        dispatcher = self._dispatcher()
+        if (hosting := dispatcher.router.hosting) is None or dispatcher.local is None:
             raise NotLocalError
         if not hosting.has_looked.is_set():
-            await bridge.run_async(hosting.has_looked.wait(), self._timeout_s)
-        return bridge.local
+            await dispatcher.run_async(hosting.has_looked.wait(), self._timeout_s)
+        return dispatcher.local
 
     async def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
@@ -356,9 +358,9 @@ class AsyncConnection(_Base[M]):
 
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         fields, is_task = self._fields(call, args, kwargs), CURRENT.get(None) is not None
-        bridge = self._bridge()
-        work = bridge.link.execute(fields, key, decimals.suffix(), is_task=is_task)
-        return self._result(call, await bridge.run_async(work, self._timeout_s, writes=True))
+        dispatcher = self._dispatcher()
+        work = dispatcher.router.execute(fields, key, decimals.suffix(), is_task=is_task)
+        return self._result(call, await dispatcher.run_async(work, self._timeout_s, writes=True))
 
     def once(self, key: str) -> AsyncKeyed[M]:
         """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
@@ -370,11 +372,11 @@ class AsyncConnection(_Base[M]):
             local = await self._local()
             return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
         except NotLocalError as exc:
-            misfit = exc.misfit
+            schema_error = exc.schema_error
         call = own_method(Query, call, self._machine)
-        query, bridge = call.to_bytes(args, kwargs), self._bridge()
-        work = bridge.link.query(self._forwarded(call, query, misfit))
-        return self._result(call, await bridge.run_async(work, self._timeout_s))
+        query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
+        work = dispatcher.router.query(self._forwarded(call, query, schema_error))
+        return self._result(call, await dispatcher.run_async(work, self._timeout_s))
 
     async def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -390,17 +392,17 @@ class AsyncConnection(_Base[M]):
                     yield self._result(call, result)
                 await asyncio.wrap_future(commit)
         except NotLocalError as exc:
-            misfit = exc.misfit
+            schema_error = exc.schema_error
         else:
             raise _closed()
-        bridge = self._bridge()
-        results = bridge.link.watch(self._forwarded(call, watch.query, misfit))
+        dispatcher = self._dispatcher()
+        results = dispatcher.router.watch(self._forwarded(call, watch.query, schema_error))
         try:
             while True:
-                if watch.is_new(result := await bridge.run_async(_next(results), None)):
+                if watch.is_new(result := await dispatcher.run_async(_next(results), None)):
                     yield self._result(call, result)
         finally:
-            bridge.forget(results.aclose())
+            dispatcher.forget(results.aclose())
 
 
 class Keyed(Generic[M]):
@@ -480,14 +482,18 @@ def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyRe
         raise InvalidCallError(str(exc), code="INVALID_ARGUMENT") from exc
 
 
-def _check_newer_code(bridge: Bridge) -> None:
+def _check_newer_code(dispatcher: Dispatcher) -> None:
     """Raise what would keep this process from taking over; it tries only with a command."""
-    if bridge.local is not None and bridge.link.hosting and bridge.link.hosting.is_newer:
+    if (
+        dispatcher.local is not None
+        and dispatcher.router.hosting
+        and dispatcher.router.hosting.is_newer
+    ):
         try:
-            bridge.local.run(lambda state: state.query(id, math.inf))
+            dispatcher.local.run(lambda state: state.query(id, math.inf))
         except NotLocalError as exc:
-            if exc.misfit is not None:
-                raise exc.misfit from exc.misfit.__cause__
+            if exc.schema_error is not None:
+                raise exc.schema_error from exc.schema_error.__cause__
 
 
 def _closed() -> ClientError:

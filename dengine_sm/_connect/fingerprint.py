@@ -26,7 +26,7 @@ _METHODS = "<methods>"
 
 
 @attrs.frozen
-class Code:
+class CodeFingerprint:
     """What a process would run as the host."""
 
     data_name: str
@@ -44,14 +44,14 @@ class Code:
     is_deployed: bool = False
     """Of a host: its schema is in force, so that other code may be unable to start."""
 
-    def is_edit_of(self, other: Code) -> bool:
+    def is_edit_of(self, other: CodeFingerprint) -> bool:
         """Tell whether the two would run calls differently."""
         # Only modules that both have loaded count: a script imports less than the service.
         return self.version != other.version or any(
             other.modules.get(name, own) != own for name, own in self.modules.items()
         )
 
-    def is_newer_than(self, other: Code) -> bool:
+    def is_newer_than(self, other: CodeFingerprint) -> bool:
         """Tell whether this is a later version, or differs and was loaded later."""
         if self.gives_way != other.gives_way:
             return self.gives_way < other.gives_way and self.is_edit_of(other)
@@ -64,7 +64,7 @@ class Code:
         differs = self.is_edit_of(other) or self.settings not in ("", other.settings)
         return differs and self.loaded_ns > other.loaded_ns
 
-    def supersedes(self, other: Code) -> bool:
+    def supersedes(self, other: CodeFingerprint) -> bool:
         """Tell whether this should host in place of the other."""
         # Never true both ways, or two processes would take the node from each other forever.
         if not self.has_commanded:
@@ -74,7 +74,7 @@ class Code:
             return fits or self.is_newer_than(other)
         return self.is_newer_than(other)
 
-    def _extends(self, other: Code) -> bool:
+    def _extends(self, other: CodeFingerprint) -> bool:
         """Tell whether this is the same code with methods added or overridden."""
         own, others = ({*one.modules.get(_METHODS, "").split()} for one in (self, other))
         shared = self.modules.keys() & other.modules.keys()
@@ -90,7 +90,7 @@ def has_file(machine: type[Machine]) -> bool:
     return os.path.isfile(machine.defined_at.rpartition(":")[0])
 
 
-def code_of(machine: type[Machine], directory: Directory) -> Code:
+def fingerprint_of(machine: type[Machine], directory: Directory) -> CodeFingerprint:
     """Read the machine's package, and the loaded modules that are not installed libraries."""
     package = machine.__module__.partition(".")[0]
     standard = sysconfig.get_path("stdlib") + os.sep
@@ -115,7 +115,9 @@ def code_of(machine: type[Machine], directory: Directory) -> Code:
     # The token is left out of the configuration's repr.
     settings = repr((directory.config, directory.config.server.root_token)).encode()
     digest = _digest(settings) if directory.is_configured else ""
-    return Code(machine.data_name, machine.version, boot_time_ns(), modules, digest, 0, False)
+    return CodeFingerprint(
+        machine.data_name, machine.version, boot_time_ns(), modules, digest, 0, False
+    )
 
 
 def _classes_of(machine: type[Machine]) -> Iterator[str]:

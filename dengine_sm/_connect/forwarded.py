@@ -12,18 +12,18 @@ from dengine_sm.contract import ApplyResult
 class NotLocalError(Exception):
     """The host has to answer."""
 
-    def __init__(self, misfit: Exception | None = None) -> None:
-        self.misfit = misfit
+    def __init__(self, schema_error: Exception | None = None) -> None:
+        self.schema_error = schema_error
         """Why this process's code cannot read the state, if that is the reason."""
 
 
 @attrs.frozen
-class Forwarded:
+class ForwardedQuery:
     """A query for the node."""
 
     data: bytes
     decode: Callable[[ApplyResult], object]
-    misfit: Exception | None
+    schema_error: Exception | None
     """Why this process's code cannot read the state, if it has tried."""
 
     def is_readable(self, result: ApplyResult) -> bool:

@@ -1,9 +1,9 @@
 """Hosts the node of a directory, or stands by while another process does.
 
 The directory's lock decides. Each standby stays connected to the host's `peers` socket, and tries
-to take the lock when that connection ends. On it, every line is a `Code` as JSON: the host sends
-its own, and a standby whose code supersedes it answers with that; one that has only queried never
-does. The host passes the answer on to all standbys, and steps down.
+to take the lock when that connection ends. On that socket, every line is a `CodeFingerprint` as
+JSON. The host sends its own, and a standby that challenges the host answers with its own. The host
+passes the answer on to all standbys, and steps down.
 
 Only the lock keeps two nodes apart. The messages decide who tries first, so a lost one costs time
 and never data: if older code wins the lock, the newer process meets it and asks again.
@@ -26,9 +26,9 @@ import attrs
 
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
-from dengine_sm._connect.command_socket import MOST_BYTES, LaneEnd
-from dengine_sm._connect.fingerprint import CLASS, REASONS, Code
-from dengine_sm._connect.membership import Presence
+from dengine_sm._connect.command_socket import MOST_BYTES, CommandServer
+from dengine_sm._connect.fingerprint import CLASS, REASONS, CodeFingerprint
+from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 from dengine_sm.config import ServerSection, StateMachineSection
@@ -70,7 +70,7 @@ class Hosting:
     """
 
     def __init__(
-        self, machine: type[Machine], directory: Directory, code: Code, *, may_host: bool
+        self, machine: type[Machine], directory: Directory, code: CodeFingerprint, *, may_host: bool
     ) -> None:
         self._machine, self.directory, self._code = machine, directory, code
         self._may_host = may_host
@@ -89,8 +89,8 @@ class Hosting:
         """Set, and replaced, when there is a host or a failure."""
         self.has_looked = asyncio.Event()
         """Set once this process hosts, has failed to, or has found that another one does."""
-        self.presence = Presence(machine, directory.socket.parent)
-        self.declarations = self.presence.declarations
+        self.membership = Membership(machine, directory.socket.parent)
+        self.declarations = self.membership.declarations
         self._1602308_until_s = 0.0
         """Until when a displaced host of that release may not have come back as a standby."""
         self._had_data = False
@@ -110,7 +110,7 @@ class Hosting:
         try:
             await self._compete()
         finally:
-            self.presence.leave()
+            self.membership.leave()
 
     async def _compete(self) -> None:
         while not self._closing.is_set():
@@ -145,14 +145,14 @@ class Hosting:
 
     def want_deploy(self) -> bool:
         """Tell whether a process with this code has sent a command, or none has other code."""
-        return self.presence.is_commanded() or not self._has_other_code()
+        return self.membership.is_commanded() or not self._has_other_code()
 
     def _has_other_code(self) -> bool:
         # Processes of release 1602308 keep no file, and their code is not known.
         has_1602308 = time.monotonic() < self._1602308_until_s or len(self._peers) > max(
-            0, self.presence.count() - 1
+            0, self.membership.count() - 1
         )
-        return has_1602308 or self.presence.has_other_code()
+        return has_1602308 or self.membership.has_other_code()
 
     def give_way(self, reason: str) -> None:
         """Count as the oldest code, and hand the node over; see `Processes.give_way`."""
@@ -171,7 +171,7 @@ class Hosting:
 
     def note_command(self) -> None:
         """Note that this process does more than read, which lets it take over from older code."""
-        self.presence.note_command()
+        self.membership.note_command()
         if not self._code.has_commanded:
             self._claim(attrs.evolve(self._code, has_commanded=True))
 
@@ -186,7 +186,7 @@ class Hosting:
             self._gives_way, self._insists, code = "", True, attrs.evolve(code, gives_way=0)
         return self._claim(code)
 
-    def _claim(self, code: Code) -> bool:
+    def _claim(self, code: CodeFingerprint) -> bool:
         self._code = code
         if not self.has_other_host or not (self.is_edited or code.supersedes(self._host_code)):
             return False
@@ -249,12 +249,12 @@ class Hosting:
         self.obstacle = "the host has stopped, and no process has taken over"
         return True
 
-    def _meet(self, host: Code, writer: asyncio.StreamWriter) -> None:
+    def _meet(self, host: CodeFingerprint, writer: asyncio.StreamWriter) -> None:
         if host.data_name != self._code.data_name:
             raise ConfigError(
                 f"{self.directory.path}: holds {host.data_name}, not {self._code.data_name}"
             )
-        self.presence.enter()
+        self.membership.enter()
         self.directory.keep_history()
         self._host_code, self._had_data = host, True
         self._1602308_until_s = 0.0 if CLASS in host.modules else math.inf
@@ -305,7 +305,7 @@ class Hosting:
         logger.warning("%s: its sockets were replaced; the node starts again", self.directory.path)
 
     def _socket_paths(self) -> tuple[Path, Path, Path]:
-        return self.directory.socket, self.directory.lanes_socket, self.directory.peers_socket
+        return self.directory.socket, self.directory.command_socket, self.directory.peers_socket
 
     def _sockets(self) -> list[tuple[int, int]]:
         try:
@@ -339,9 +339,9 @@ class Hosting:
         with storage_errors(sockets[0].parent, "create a socket"):
             sockets[0].parent.mkdir(mode=0o700, exist_ok=True)
             sockets[0].parent.chmod(0o700)
-            self.presence.enter()
+            self.membership.enter()
             self.directory.keep_history()
-            self.presence.count()
+            self.membership.count()
             for socket in sockets:
                 socket.unlink(missing_ok=True)
                 stack.callback(_remove_while_running, node, socket.unlink)
@@ -352,7 +352,7 @@ class Hosting:
                 node.announce("")  # other hosts cannot reach the private socket
             # Peers last: a standby that is greeted sends calls at once.
             protocols: list[Callable[[], asyncio.Protocol]] = [
-                partial(LaneEnd, node, lanes),
+                partial(CommandServer, node, lanes),
                 self._new_peer,
             ]
             for socket, protocol in zip(sockets[1:], protocols, strict=True):
@@ -425,13 +425,15 @@ def _remove_while_running(node: Node, remove: Callable[[], None]) -> None:
             remove()
 
 
-def _send(writer: asyncio.StreamWriter, code: Code) -> None:
+def _send(writer: asyncio.StreamWriter, code: CodeFingerprint) -> None:
     writer.write(json.dumps(attrs.asdict(code)).encode() + b"\n")
 
 
-async def _receive(reader: asyncio.StreamReader) -> Code | None:
+async def _receive(reader: asyncio.StreamReader) -> CodeFingerprint | None:
     """Return the next message; None at the end of the connection."""
     with suppress(OSError, ValueError):
         fields = json.loads(await reader.readline())
-        return Code(**{name: fields[name] for name in attrs.fields_dict(Code) if name in fields})
+        return CodeFingerprint(
+            **{name: fields[name] for name in attrs.fields_dict(CodeFingerprint) if name in fields}
+        )
     return None

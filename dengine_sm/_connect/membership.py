@@ -31,7 +31,7 @@ class _File(io.FileIO):
         return -1 if self.closed else super().fileno()
 
 
-class Presence:
+class Membership:
     """One connection's file.
 
     Args:

@@ -16,12 +16,12 @@ from weakref import WeakSet
 from dengine_sm._base.forks import drop_inherited
 from dengine_sm._base.greenlets import is_patched
 from dengine_sm._base.platform import never_finalize
-from dengine_sm._connect.fingerprint import code_of, has_file
+from dengine_sm._connect.fingerprint import fingerprint_of, has_file
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 
 if TYPE_CHECKING:
-    from dengine_sm._connect.dispatcher import Bridge
+    from dengine_sm._connect.dispatcher import Dispatcher
     from dengine_sm._connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
@@ -34,7 +34,7 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class Opener:
-    """Has the bridge of one connection in this process; for any thread.
+    """Has the dispatcher of one connection in this process; for any thread.
 
     Args:
         machine: what the node runs.
@@ -53,30 +53,30 @@ class Opener:
         self._machine, self._directory, self._new_client = machine, directory, new_client
         self._local_queries = local_queries
         # Now, because the files may be edited before the first call.
-        self._code = None if directory is None else code_of(machine, directory)
+        self._code = None if directory is None else fingerprint_of(machine, directory)
         self._may_host, self._has_greenlet_host = True, False
-        self._bridge: Bridge | None = None
+        self._dispatcher: Dispatcher | None = None
         self._reader: LocalReader | None = None
-        self._closing: set[Bridge] = set()
+        self._closing: set[Dispatcher] = set()
         self._blocks, self._pid = 0, os.getpid()
         self._lock = threading.RLock()
         for other in [*_openers()]:  # before this one opens anything that would be dropped
             other._notice_fork()
         _openers().add(self)
 
-    def bridge(self) -> Bridge:
-        """Return the bridge; open one if there is none."""
+    def dispatcher(self) -> Dispatcher:
+        """Return the dispatcher; open one if there is none."""
         self._notice_fork()
-        if (bridge := self._bridge) is not None:
-            return bridge
+        if (dispatcher := self._dispatcher) is not None:
+            return dispatcher
         with self._lock:
-            if self._bridge is None:  # another thread may have opened it meanwhile
-                self._bridge = self._open()
+            if self._dispatcher is None:  # another thread may have opened it meanwhile
+                self._dispatcher = self._open()
                 _close_at_exit(self.close)
-            return self._bridge
+            return self._dispatcher
 
     def reader(self) -> LocalReader:
-        """Return what a read-only connection has in place of a bridge."""
+        """Return what a read-only connection has in place of a dispatcher."""
         self._notice_fork()
         with self._lock:
             if self._reader is None:
@@ -94,11 +94,11 @@ class Opener:
                     drop_inherited()
                     _disown_all()
 
-    def _open(self) -> Bridge:
-        from dengine_sm._connect.dispatcher import Bridge
+    def _open(self) -> Dispatcher:
+        from dengine_sm._connect.dispatcher import Dispatcher
         from dengine_sm._connect.host import Hosting
         from dengine_sm._connect.local_reads import LocalReader
-        from dengine_sm._connect.router import Link
+        from dengine_sm._connect.router import Router
 
         hosting = local = None
         if self._directory and self._code:
@@ -117,7 +117,7 @@ class Opener:
                     is_forced=bool(self._local_queries),
                     may_share=self._directory.path not in _INHERITED,
                 )
-        return Bridge(Link(self._new_client(), hosting), local)
+        return Dispatcher(Router(self._new_client(), hosting), local)
 
     def _close_earlier_cells(self) -> None:
         """Close what earlier runs of a notebook's cell have left open; a call opens one again."""
@@ -151,48 +151,50 @@ class Opener:
             return not self._blocks
 
     def close(self) -> None:
-        """Close the bridge, if there is one, and wait for that."""
+        """Close the dispatcher, if there is one, and wait for that."""
         self._notice_fork()
         with self._lock:
             reader, self._reader = self._reader, None
             if reader is not None:
                 reader.close()
-            bridge, self._bridge = self._bridge, None
-            if bridge is None:
+            dispatcher, self._dispatcher = self._dispatcher, None
+            if dispatcher is None:
                 return
             atexit.unregister(self.close)
-            self._closing.add(bridge)  # a fork before it has closed must still disown it
+            self._closing.add(dispatcher)  # a fork before it has closed must still disown it
         # Outside the lock: closing waits for tasks, which may use this connection themselves.
-        if bridge.local is not None and threading.get_ident() in bridge.local.running:
+        if dispatcher.local is not None and threading.get_ident() in dispatcher.local.running:
             # In a signal handler: the node stops only when the interrupted query has ended.
-            threading.Thread(target=self._finish, args=[bridge], name="dengine_sm close").start()
+            threading.Thread(
+                target=self._finish, args=[dispatcher], name="dengine_sm close"
+            ).start()
         else:
-            self._finish(bridge)
+            self._finish(dispatcher)
 
-    def _finish(self, bridge: Bridge) -> None:
+    def _finish(self, dispatcher: Dispatcher) -> None:
         try:
-            bridge.close()
+            dispatcher.close()
         finally:
-            self._closing.discard(bridge)
+            self._closing.discard(dispatcher)
 
     def prepare_fork(self) -> None:
         """Close the shared reader, so that the child can open the storage."""
-        if (bridge := self._bridge) and bridge.local and bridge.local.shared:
-            bridge.local.release()
+        if (dispatcher := self._dispatcher) and dispatcher.local and dispatcher.local.shared:
+            dispatcher.local.release()
 
     def disown(self) -> None:
-        """In a forked child, leave the parent's bridge alone."""
-        for bridge in filter(None, (self._bridge, *self._closing)):
-            never_finalize(bridge)  # a storage library would close the parent's database
-            if (hosting := bridge.link.hosting) is None:
+        """In a forked child, leave the parent's dispatcher alone."""
+        for dispatcher in filter(None, (self._dispatcher, *self._closing)):
+            never_finalize(dispatcher)  # a storage library would close the parent's database
+            if (hosting := dispatcher.router.hosting) is None:
                 continue
-            if hosting.has_plugin_open or (bridge.local and bridge.local.has_plugin_open):
+            if hosting.has_plugin_open or (dispatcher.local and dispatcher.local.has_plugin_open):
                 self._may_host = False
                 _INHERITED.add(hosting.directory.path)
             if hosting.node is not None:
                 self._has_greenlet_host = is_patched()
         # A new lock: a thread that the child does not have may have held the old one.
-        self._bridge, self._closing, self._lock = None, set(), threading.RLock()
+        self._dispatcher, self._closing, self._lock = None, set(), threading.RLock()
         self._reader, self._pid = None, os.getpid()
 
 

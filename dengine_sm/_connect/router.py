@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.retries import Backoff
-from dengine_sm._connect.forwarded import Forwarded
+from dengine_sm._connect.forwarded import ForwardedQuery
 from dengine_sm._connect.host import Hosting
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
@@ -41,7 +41,7 @@ _OTHER_CODE = partial(ClientError, "the host runs other code", code="UNAVAILABLE
 logger = logging.getLogger("dengine_sm.connect")
 
 
-class Link:
+class Router:
     """Lives in the background thread. Every failure of a call is a `ClientError`.
 
     Args:
@@ -89,7 +89,7 @@ class Link:
 
         while True:
             try:
-                return await self._persist(ask)
+                return await self._retry(ask)
             except ClientError:
                 if self._is_closing or not (self.hosting and self.hosting.is_starting):
                     raise
@@ -97,7 +97,7 @@ class Link:
     def is_direct(self) -> bool:
         """Tell whether a command could go to the host without more ado; for any thread."""
         hosting = self.hosting
-        if hosting is None or not hosting.presence.has_commanded or hosting.is_pending:
+        if hosting is None or not hosting.membership.has_commanded or hosting.is_pending:
             return False
         return hosting.has_other_host or hosting.node is not None
 
@@ -110,7 +110,7 @@ class Link:
             except ProposalOutcomeUnknown as exc:
                 raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
 
-        return await self._persist(open_one)
+        return await self._retry(open_one)
 
     async def resend(self, command: bytes) -> ApplyResult:
         """Return the result of a command that may have run; it has a session or a key."""
@@ -118,7 +118,7 @@ class Link:
         def send(node: Node | None) -> Awaitable[ApplyResult]:
             return send_keyed(self._client, command) if node is None else _submit(node, command)
 
-        return await self._persist(send, is_known=False)
+        return await self._retry(send, is_known=False)
 
     async def execute(
         self, fields: list[Any], key: str, suffix: bytes, *, is_task: bool
@@ -146,9 +146,9 @@ class Link:
             except ProposalOutcomeUnknown as exc:  # of opening a session
                 raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
 
-        return await self._persist(send, may_repeat=bool(key))
+        return await self._retry(send, may_repeat=bool(key))
 
-    async def query(self, query: Forwarded) -> ApplyResult:
+    async def query(self, query: ForwardedQuery) -> ApplyResult:
         """Have the node run a query."""
 
         async def ask(node: Node | None) -> ApplyResult:
@@ -159,16 +159,16 @@ class Link:
             except DEngineError as exc:
                 raise _as_from_server(exc, writes=False) from exc
 
-        return await self._persist(ask)
+        return await self._retry(ask)
 
     async def _forward(
-        self, ask: Callable[[], Awaitable[ApplyResult]], query: Forwarded
+        self, ask: Callable[[], Awaitable[ApplyResult]], query: ForwardedQuery
     ) -> ApplyResult:
         """Send a query to the host; only one that the host lacks is a reason to take over."""
         if (hosting := self.hosting) is None:
             return await ask()
-        if query.misfit and hosting.is_newer:  # older code is served; newer code is told
-            raise query.misfit
+        if query.schema_error and hosting.is_newer:  # older code is served; newer code is told
+            raise query.schema_error
         if hosting.insist(only_if_newer=True):
             raise _OTHER_CODE()
         try:
@@ -180,7 +180,7 @@ class Link:
             raise
         if hosting.is_newer and not query.is_readable(result) and hosting.insist():
             raise _OTHER_CODE()
-        if not (self._has_warned or hosting.presence.has_commanded) and hosting.is_edited:
+        if not (self._has_warned or hosting.membership.has_commanded) and hosting.is_edited:
             self._has_warned = True
             logger.warning(
                 "%s: the host runs this process's queries, and has other code; to run them here, "
@@ -189,7 +189,7 @@ class Link:
             )
         return result
 
-    async def watch(self, query: Forwarded) -> AsyncGenerator[ApplyResult]:
+    async def watch(self, query: ForwardedQuery) -> AsyncGenerator[ApplyResult]:
         """Yield the results of a query; through the socket, to follow the node to another host."""
         results = None
 
@@ -198,7 +198,7 @@ class Link:
             results = watch_query(self._client.servers, query.data, apply_result)
             return await self._forward(results.__anext__, query)
 
-        first = await self._persist(begin)
+        first = await self._retry(begin)
         assert results is not None
         self._watches.add(results)
         try:
@@ -210,7 +210,7 @@ class Link:
             self._watches.discard(results)
             await results.aclose()
 
-    async def _persist(
+    async def _retry(
         self,
         attempt: Callable[[Node | None], Awaitable[T]],
         *,

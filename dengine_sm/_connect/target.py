@@ -66,7 +66,7 @@ class Directory:
         return socket_of(self.path)
 
     @property
-    def lanes_socket(self) -> Path:
+    def command_socket(self) -> Path:
         """Where the host takes the commands of blocking callers."""
         return self.path / _PRIVATE / "lanes"
 

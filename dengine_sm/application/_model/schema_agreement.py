@@ -17,7 +17,9 @@ _SILENT_MS = 3 * ANNOUNCE_MS
 """After this time, a silent node no longer holds up a new schema."""
 
 
-def hear(rows: Overlay, node: str, elapsed_ms: int, *offer: Any) -> dict[str, list[Any]]:
+def record_heartbeat(
+    rows: Overlay, node: str, elapsed_ms: int, *offer: Any
+) -> dict[str, list[Any]]:
     """Note what a node offers, and forget those that are silent while others are not.
 
     Returns:
@@ -45,7 +47,7 @@ def offer_of(newest: MachineClass) -> dict[int, bytes]:
 def announce(rows: Overlay, own: dict[int, bytes], node: str, elapsed_ms: int) -> None:
     """Offer a program's schema; a node without a name is alone."""
     if node:
-        hear(rows, node, elapsed_ms, own)
+        record_heartbeat(rows, node, elapsed_ms, own)
     elif rows.get(NODES):
         rows.update({NODES: None})  # of the cluster that a backup came from
 
