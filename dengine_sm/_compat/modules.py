@@ -34,7 +34,8 @@ _MOVES = {
     ("_compat.", "kv."): "puts",
     ("_connect.", "_connect."): (
         "bridge>dispatcher code>fingerprint hosting>host lanes>command_socket link>router "
-        "local>local_reads presence>membership tailed>follower_view where>target"
+        "local>local_reads presence>membership tailed>follower_view where>target "
+        "forwarded>router"
     ),
     ("application.", "application."): "internal machine",
     ("application.", "application._containers."): (

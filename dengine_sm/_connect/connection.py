@@ -16,7 +16,7 @@ import attrs
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.points_in_time import At, moment
 from dengine_sm._base.threads import in_daemon
-from dengine_sm._connect.forwarded import ForwardedQuery, NotLocalError
+from dengine_sm._connect.errors import NotLocalError
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory, Where, resolve
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
@@ -206,11 +206,6 @@ class _Base(Generic[M]):
         query = call.to_bytes(args, kwargs)
         return lambda state: self._result(call, _answer(state, query, None))
 
-    def _forwarded(
-        self, call: Query[Any, Any, Any], query: bytes, schema_error: Exception | None
-    ) -> ForwardedQuery:
-        return ForwardedQuery(query, partial(self._result, call), schema_error)
-
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
         return cast("R", result_of(call, result, self._machine.versions))
 
@@ -283,7 +278,8 @@ class Connection(_Base[M]):
         return self._result(
             call,
             dispatcher.run(
-                dispatcher.router.query(self._forwarded(call, query, schema_error)), self._timeout_s
+                dispatcher.router.query(query, partial(self._result, call), schema_error),
+                self._timeout_s,
             ),
         )
 
@@ -305,7 +301,7 @@ class Connection(_Base[M]):
         else:
             raise _closed()
         dispatcher = self._dispatcher()
-        results = dispatcher.router.watch(self._forwarded(call, watch.query, schema_error))
+        results = dispatcher.router.watch(watch.query, partial(self._result, call), schema_error)
         try:
             while True:
                 if watch.is_new(result := dispatcher.run(_next(results), None)):
@@ -375,7 +371,7 @@ class AsyncConnection(_Base[M]):
             schema_error = exc.schema_error
         call = own_method(Query, call, self._machine)
         query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
-        work = dispatcher.router.query(self._forwarded(call, query, schema_error))
+        work = dispatcher.router.query(query, partial(self._result, call), schema_error)
         return self._result(call, await dispatcher.run_async(work, self._timeout_s))
 
     async def watch(
@@ -396,7 +392,7 @@ class AsyncConnection(_Base[M]):
         else:
             raise _closed()
         dispatcher = self._dispatcher()
-        results = dispatcher.router.watch(self._forwarded(call, watch.query, schema_error))
+        results = dispatcher.router.watch(watch.query, partial(self._result, call), schema_error)
         try:
             while True:
                 if watch.is_new(result := await dispatcher.run_async(_next(results), None)):

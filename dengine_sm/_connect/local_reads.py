@@ -25,8 +25,8 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
+from dengine_sm._connect.errors import NotLocalError
 from dengine_sm._connect.follower_view import TailedState
-from dengine_sm._connect.forwarded import NotLocalError
 from dengine_sm._connect.replica import PastReplica, Replica, TooLargeError
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine

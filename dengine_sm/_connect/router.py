@@ -7,11 +7,10 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.retries import Backoff
-from dengine_sm._connect.forwarded import ForwardedQuery
 from dengine_sm._connect.host import Hosting
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
@@ -32,6 +31,8 @@ from dengine_sm.server._calls import InvalidRequestError, run_query
 from dengine_sm.server._server import refusal_for
 
 T = TypeVar("T")
+Decode: TypeAlias = Callable[[ApplyResult], object]
+"""Converts a result to the caller's type; raises `TypeError` if the two are not compatible."""
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.2
 FINISH_S = 5.0
@@ -148,27 +149,35 @@ class Router:
 
         return await self._retry(send, may_repeat=bool(key))
 
-    async def query(self, query: ForwardedQuery) -> ApplyResult:
+    async def query(
+        self, query: bytes, decode: Decode, schema_error: Exception | None
+    ) -> ApplyResult:
         """Have the node run a query."""
 
         async def ask(node: Node | None) -> ApplyResult:
             if node is None:
-                return await self._forward(partial(query_encoded, self._client, query.data), query)
+                return await self._forward(
+                    partial(query_encoded, self._client, query), query, decode, schema_error
+                )
             try:
-                return await run_query(node, query.data)
+                return await run_query(node, query)
             except DEngineError as exc:
                 raise _as_from_server(exc, writes=False) from exc
 
         return await self._retry(ask)
 
     async def _forward(
-        self, ask: Callable[[], Awaitable[ApplyResult]], query: ForwardedQuery
+        self,
+        ask: Callable[[], Awaitable[ApplyResult]],
+        query: bytes,
+        decode: Decode,
+        schema_error: Exception | None,
     ) -> ApplyResult:
         """Send a query to the host; only one that the host lacks is a reason to take over."""
         if (hosting := self.hosting) is None:
             return await ask()
-        if query.schema_error and hosting.is_newer:  # older code is served; newer code is told
-            raise query.schema_error
+        if schema_error and hosting.is_newer:  # older code is served; newer code is told
+            raise schema_error
         if hosting.insist(only_if_newer=True):
             raise _OTHER_CODE()
         try:
@@ -178,7 +187,7 @@ class Router:
             if is_lacking and hosting.is_edited and hosting.insist():
                 raise _OTHER_CODE() from exc
             raise
-        if hosting.is_newer and not query.is_readable(result) and hosting.insist():
+        if hosting.is_newer and not _is_readable(result, decode) and hosting.insist():
             raise _OTHER_CODE()
         if not (self._has_warned or hosting.membership.has_commanded) and hosting.is_edited:
             self._has_warned = True
@@ -189,14 +198,16 @@ class Router:
             )
         return result
 
-    async def watch(self, query: ForwardedQuery) -> AsyncGenerator[ApplyResult]:
+    async def watch(
+        self, query: bytes, decode: Decode, schema_error: Exception | None
+    ) -> AsyncGenerator[ApplyResult]:
         """Yield the results of a query; through the socket, to follow the node to another host."""
         results = None
 
         async def begin(_: Node | None) -> ApplyResult:
             nonlocal results
-            results = watch_query(self._client.servers, query.data, apply_result)
-            return await self._forward(results.__anext__, query)
+            results = watch_query(self._client.servers, query, apply_result)
+            return await self._forward(results.__anext__, query, decode, schema_error)
 
         first = await self._retry(begin)
         assert results is not None
@@ -247,6 +258,15 @@ class Router:
         if hosting.failure is not None and is_known:
             raise hosting.failure.with_traceback(None)
         raise ClientError(str(hosting.failure or hosting.obstacle), code="UNAVAILABLE")
+
+
+def _is_readable(result: ApplyResult, decode: Decode) -> bool:
+    try:
+        if result.succeeded:
+            decode(result)
+    except TypeError:
+        return False
+    return True
 
 
 async def _submit(node: Node, command: bytes) -> ApplyResult:
