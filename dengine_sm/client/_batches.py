@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
 from dengine_sm._base.loop_guard import settle
+from dengine_sm.errors import ClientError
 
 Q = TypeVar("Q", bound=bytes)
 A = TypeVar("A")
@@ -77,7 +78,7 @@ class Batcher(Generic[Q, A]):
         try:
             answers = await self._send([item for items, _ in batch for item in items])
         except Exception as exc:
-            if len(batch) > 1 and getattr(exc, "code", "") in self._of_one_caller:
+            if len(batch) > 1 and isinstance(exc, ClientError) and exc.code in self._of_one_caller:
                 for caller in batch:
                     self._start([caller])
                 return

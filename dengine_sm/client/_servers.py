@@ -42,11 +42,12 @@ _OF_ONE_SERVER = {Status.FAILED_PRECONDITION, Status.UNAVAILABLE, Status.DEADLIN
 """Statuses after which another server may do better."""
 _NO_LEADER = "etcdserver: no leader"
 """etcd's services say so when the log is out of reach, and no command was committed."""
+_CUT_OFF = (_NO_LEADER, "this node is cut off from the log")
+"""The status messages that etcd's protocol and ours define for a node without its log."""
 
 
-def _is_cut_off(error: ClientError) -> bool:
-    """Tell whether the node is up, and has refused because it cannot reach its log."""
-    return str(error).endswith((_NO_LEADER, "this node is cut off from the log"))
+class NodeCutOffError(ClientError):
+    """A node is up, but has refused a call because it cannot reach its log."""
 
 
 def new_backoff(longest_s: float = _LONGEST_PAUSE_S) -> Backoff:
@@ -58,7 +59,8 @@ async def pause_after(error: ClientError, backoff: Backoff) -> None:
     """Give servers time to come back; raise the error if another try would not help."""
     if error.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         raise error
-    await backoff.pause(1.0 if _is_cut_off(error) else math.inf)  # refusing costs the node little
+    # A refusal costs the node little, so the client asks again soon.
+    await backoff.pause(1.0 if isinstance(error, NodeCutOffError) else math.inf)
 
 
 async def until_answered(
@@ -207,7 +209,7 @@ class Servers:
                 error = self._failed(index, exc, writes)
                 if exc.status not in _OF_ONE_SERVER or not error.outcome_known:
                     break
-                if len(order) == count > 1 and _is_cut_off(error):
+                if len(order) == count > 1 and isinstance(error, NodeCutOffError):
                     order.append(index)
         raise error
 
@@ -269,7 +271,8 @@ class Servers:
         is_known = not writes or isinstance(error, NotSentError) or error.status in NOTHING_DONE
         is_known = is_known or error.message == _NO_LEADER
         doubt = "" if is_known else "; the write may or may not have happened"
-        result = ClientError(
+        kind = NodeCutOffError if is_known and error.message in _CUT_OFF else ClientError
+        result = kind(
             f"server {self.targets[index]!r}: {error}{doubt}",
             code=error.status.name,
             outcome_known=is_known,

@@ -10,7 +10,7 @@ from typing import Any, Generic, Self, TypeVar
 from dengine_sm._base.retries import Backoff
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application.failures import as_wrong_call
-from dengine_sm.client._servers import Servers, _is_cut_off, new_backoff, pause_after
+from dengine_sm.client._servers import NodeCutOffError, Servers, new_backoff, pause_after
 from dengine_sm.errors import ClientError, RevisionError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Event, KeyValue
@@ -76,7 +76,7 @@ def watch_query(
                 if exc.code == "INVALID_ARGUMENT":
                     raise as_wrong_call(exc) from exc.__cause__
                 has_asked_all = backoff.failures + 1 >= len(servers.targets)
-                may_recover = _is_cut_off(exc) and backoff.left_s() > 0
+                may_recover = isinstance(exc, NodeCutOffError) and backoff.left_s() > 0
                 if last is None and has_asked_all and not may_recover:
                     raise
                 await pause_after(exc, backoff)
