@@ -1,10 +1,10 @@
-"""The short way for commands: a blocking caller writes to the host's socket from its own thread.
+"""A fast transport for commands: a blocking caller writes to the host's socket from its own thread.
 
     request   size of the command, the command
     answer    size of the value, an outcome from `_Answer`, the value
 
-A lane carries one command at a time. It only tries once: after any trouble, the `Router` takes the
-command over, and a session keeps it from running twice.
+A connection carries one command at a time, and makes one attempt. Numbering commands and resending
+them is the job of the caller's `Session`.
 """
 
 from __future__ import annotations
@@ -17,49 +17,28 @@ from typing import cast
 
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.contract import ApplyResult, Outcome
-from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError
+from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
 from dengine_sm.rpc import _unix
 
 MOST_BYTES = 256 << 20
-"""Of a message on the private sockets: as much as a client takes."""
+"""The largest message on the private sockets; a `Client` accepts the same size."""
 _SIZE, _HEAD = Struct(">I"), Struct(">IB")
 _CHUNK_BYTES = 1 << 16
 _NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
-"""A program may have asked to die of SIGPIPE."""
+"""Suppresses SIGPIPE, in case the program dies of it. Not every platform has this flag."""
 
 
 class _Answer(IntEnum):
     APPLIED, REJECTED, NOT_RUN, UNKNOWN = range(4)
 
 
-class CommandSocketError(Exception):
-    """A command has no result."""
-
-    def __init__(self, reason: str = "", *, is_known: bool) -> None:
-        self.reason, self.is_known = reason, is_known
-        """Whether it has certainly not run."""
-
-
 class CommandClient:
-    """A caller's end; it connects when it is used."""
+    """A caller's end of the socket; it connects when it is used."""
 
     def __init__(self, path: str, timeout_s: float) -> None:
         self._path, self._timeout_s = path, timeout_s
         self._socket: socket.socket | None = None
-        self.session = self.sequence = 0
-
-    def connect(self) -> bool:
-        """Return False if there is no host, or one of an earlier release."""
-        if self._socket is None:
-            try:
-                connection = _unix.connect(self._path)
-            except OSError as exc:
-                raise_interruption(exc)
-                return False
-            connection.settimeout(self._timeout_s)
-            self._socket = connection
-        return True
 
     def close(self) -> None:
         """Disconnect."""
@@ -67,31 +46,43 @@ class CommandClient:
         if connection is not None:
             connection.close()
 
-    def send(self, command: bytes) -> ApplyResult:
-        """Run a command, after `connect`; raise `CommandSocketError` if there is no result."""
-        # Taken, so that no later command gets the answer to one that was interrupted.
+    def send(self, command: bytes) -> ApplyResult | None:
+        """Run a command; return None if it has certainly not run.
+
+        That includes the cases that there is no host, or one of 0.2.0, which has no such socket.
+
+        Raises:
+            ProposalOutcomeUnknown: the command was sent, and no result has arrived.
+        """
+        if len(command) > MOST_BYTES:
+            return None
+        # The socket is put back only after the answer. If a signal interrupts this command, the
+        # next one connects again, and so cannot receive this command's answer.
         connection, self._socket, is_sent = self._socket, None, False
-        if connection is None or len(command) > MOST_BYTES:
-            self._socket = connection
-            raise CommandSocketError(is_known=True)
         try:
+            if connection is None:
+                connection = _unix.connect(self._path)
+                connection.settimeout(self._timeout_s)
             connection.sendall(_SIZE.pack(len(command)) + command, _NO_SIGNAL)
             is_sent = True
             data = _read(connection, b"", _HEAD.size)
             size, outcome = _HEAD.unpack_from(data)
             value = _read(connection, data, _HEAD.size + size)[_HEAD.size :]
         except BaseException as exc:
-            connection.close()
+            if connection is not None:
+                connection.close()
             if not isinstance(exc, OSError):
                 raise
             raise_interruption(exc)
-            raise CommandSocketError("the node has stopped", is_known=not is_sent) from exc
+            if is_sent:
+                raise ProposalOutcomeUnknown("the node has stopped") from exc
+            return None
         self._socket = connection
-        if outcome > _Answer.REJECTED:
-            raise CommandSocketError(
-                value.decode(errors="replace"), is_known=outcome == _Answer.NOT_RUN
-            )
-        return ApplyResult(0, Outcome.REJECTED if outcome else Outcome.APPLIED, value or None)
+        if outcome <= _Answer.REJECTED:
+            return ApplyResult(0, Outcome.REJECTED if outcome else Outcome.APPLIED, value or None)
+        if outcome == _Answer.NOT_RUN:
+            return None
+        raise ProposalOutcomeUnknown(value.decode(errors="replace"))
 
 
 def _read(connection: socket.socket, begun: bytes, size: int) -> bytes:
@@ -105,22 +96,22 @@ def _read(connection: socket.socket, begun: bytes, size: int) -> bytes:
 
 
 class CommandServer(asyncio.Protocol):
-    """The host's end.
+    """The host's end of one connection.
 
     Args:
         node: runs the commands.
-        ends: has it while it is connected.
+        transports: the open connections, which the host closes when it stops.
     """
 
-    def __init__(self, node: Node, ends: set[asyncio.Transport]) -> None:
-        self._node, self._ends, self._data = node, ends, bytearray()
+    def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
+        self._node, self._transports, self._data = node, transports, bytearray()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._ends.add(self._transport)
+        self._transports.add(self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._ends.discard(self._transport)
+        self._transports.discard(self._transport)
 
     def data_received(self, data: bytes) -> None:
         self._data += data

@@ -260,7 +260,7 @@ class Connection(_Base[M]):
 
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         fields, is_task = self._fields(call, args, kwargs), CURRENT.get(None) is not None
-        result = self._dispatcher().execute(fields, key, decimals.suffix(), is_task=is_task)
+        result = self._dispatcher().execute(fields, key, decimals.suffix(), is_task)
         return self._result(call, result)
 
     def once(self, key: str) -> Keyed[M]:
@@ -355,7 +355,7 @@ class AsyncConnection(_Base[M]):
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         fields, is_task = self._fields(call, args, kwargs), CURRENT.get(None) is not None
         dispatcher = self._dispatcher()
-        work = dispatcher.router.execute(fields, key, decimals.suffix(), is_task=is_task)
+        work = dispatcher.router.execute(fields, key, decimals.suffix(), is_task)
         return self._result(call, await dispatcher.run_async(work, self._timeout_s, writes=True))
 
     def once(self, key: str) -> AsyncKeyed[M]:

@@ -1,26 +1,28 @@
-"""An open connection: its background thread, and its ways to the node."""
+"""An open connection: its background thread, and the choice of a transport for each command."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.loop_thread import LoopThread, too_late
-from dengine_sm._connect.command_socket import CommandClient, CommandSocketError
+from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm._connect.local_reads import LocalReader
-from dengine_sm._connect.router import FINISH_S, Router
+from dengine_sm._connect.router import FINISH_S, Router, failure
+from dengine_sm.client._client import send_keyed
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import ClientError
-from dengine_sm.kv._results import SESSION_UNKNOWN
+from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 
-_LANES = 32
-"""Each has a socket and a session; further callers at the same time share the router."""
+_SOCKETS = 32
+"""So many blocking callers at a time use the command socket; further ones go through the router."""
 
 
 class Dispatcher(LoopThread):
-    """A router with its thread, from opening to closing.
+    """Runs a router in a background thread, and sends blocking commands past it where it can.
 
     Args:
         router: not started.
@@ -29,76 +31,68 @@ class Dispatcher(LoopThread):
 
     def __init__(self, router: Router, local: LocalReader | None) -> None:
         super().__init__("the connection was closed")
-        self.router, self.local = router, local
-        path = router.hosting and str(router.hosting.directory.command_socket)
-        self._lanes = [CommandClient(path, router.timeout_s) for _ in range(_LANES)] if path else []
-        self._idle = [*self._lanes]
+        self.router, self.hosting, self.local = router, router.hosting, local
+        path = self.hosting and str(self.hosting.directory.command_socket)
+        self._sockets = [CommandClient(path, router.timeout_s) for _ in range(_SOCKETS) if path]
+        self._idle = [*self._sockets]
         self._is_closing = False
         self.start()
         self.call_soon(router.start)
 
-    def execute(self, fields: list[Any], key: str, suffix: bytes, *, is_task: bool) -> ApplyResult:
-        """Do what `Router.execute` does, for a caller that blocks; through a lane if possible."""
+    def execute(self, fields: list[Any], key: str, suffix: bytes, is_task: bool) -> ApplyResult:
+        """Do what `Router.execute` does, for a caller that blocks."""
         router, began_s = self.router, time.monotonic()
         try:
-            lane = self._idle.pop()
+            socket = self._idle.pop()
         except IndexError:
-            lane = None
+            socket = None
         try:
-            if lane and not (is_task or self._is_closing) and router.is_direct() and lane.connect():
-                try:
-                    return self._through(lane, fields, key, suffix, began_s)
-                except CommandSocketError:
-                    pass
-            work = router.execute(fields, key, suffix, is_task=is_task)
+            if socket and not (is_task or self._is_closing) and router.is_direct():
+                result = self._try_socket(socket, fields, key, suffix, began_s)
+                if result is not None:
+                    return result
+            work = router.execute(fields, key, suffix, is_task)
             return self.run(work, router.timeout_s, True, began_s)
         finally:
-            if lane is not None:
-                self._idle.append(lane)
+            if socket is not None:
+                self._idle.append(socket)
 
-    def _through(
-        self, lane: CommandClient, fields: list[Any], key: str, suffix: bytes, began_s: float
-    ) -> ApplyResult:
-        """Raise `CommandSocketError` only if the command has not run."""
-        router = self.router
-        once: list[Any] = [key] if key else []
-        # No connection to this process's own node can break, so it needs no session.
-        if not key and not (router.hosting and router.hosting.node):
-            lane.session = lane.session or self.run(router.open_session(), router.timeout_s)
-            lane.sequence += 1
-            once = [lane.session, lane.sequence]
-        command = encode([*fields, *once]) + suffix
+    def _try_socket(
+        self, socket: CommandClient, fields: list[Any], key: str, suffix: bytes, began_s: float
+    ) -> ApplyResult | None:
+        """Run a command over the command socket; return None if it has certainly not run."""
+        # A connection to this process's own node cannot break, so it needs no session.
+        if not (key or (self.hosting and self.hosting.node)):
+            return self.router.sessions.execute_blocking(
+                lambda *session: encode([*fields, *session]) + suffix,
+                socket.send,
+                partial(self._resend, began_s),
+            )
+        command = encode([*fields, key] if key else fields) + suffix
         try:
-            result = lane.send(command)
-        except CommandSocketError as exc:
-            if exc.is_known:
-                raise
-            if time.monotonic() - began_s >= router.timeout_s:
-                raise too_late(router.timeout_s, True) from None
-            return self._resend(command if once else None, began_s, exc)
-        if result.value == SESSION_UNKNOWN:  # it was idle for an hour, or others have displaced it
-            lane.session = 0
-            raise CommandSocketError(is_known=True)
-        return result
+            return socket.send(command)
+        except ProposalOutcomeUnknown as exc:
+            if key:
+                return self._resend(began_s, partial(send_keyed, self.router.client, command))
+            self._require_time(began_s)
+            raise failure(str(exc), "UNAVAILABLE", is_known=False) from exc
 
-    def _resend(
-        self, command: bytes | None, began_s: float, cause: CommandSocketError
-    ) -> ApplyResult:
-        reason = "its session has expired" if command else cause.reason
+    def _resend(self, began_s: float, send: Callable[[], Awaitable[ApplyResult]]) -> ApplyResult:
+        """Have the router send a command again whose answer was lost."""
+        self._require_time(began_s)
         try:
-            if command is not None:
-                result = self.run(self.router.resend(command), self.router.timeout_s, True, began_s)
-                if result.value != SESSION_UNKNOWN:
-                    return result
+            return self.run(self.router.resend(send), self.router.timeout_s, True, began_s)
         except ClientError as exc:
-            if not exc.outcome_known:
-                raise
-            reason = "the connection was closed"
-        text = f"{reason}; the command may or may not have run"
-        raise ClientError(text, code="UNAVAILABLE", outcome_known=False)
+            if exc.outcome_known:  # the thread has stopped, and knows nothing of the first attempt
+                raise failure("the connection was closed", "UNAVAILABLE", is_known=False) from exc
+            raise
+
+    def _require_time(self, began_s: float) -> None:
+        if time.monotonic() - began_s >= self.router.timeout_s:
+            raise too_late(self.router.timeout_s, True) from None
 
     def _is_busy(self) -> bool:
-        return len(self._idle) < len(self._lanes) or bool(self.local and self.local.running)
+        return len(self._idle) < len(self._sockets) or bool(self.local and self.local.running)
 
     def close(self) -> None:
         """Let the calls under way finish; then close the router, and end the thread."""
@@ -111,5 +105,5 @@ class Dispatcher(LoopThread):
             self.run(self.router.close())
         finally:
             self.stop(asyncio.sleep(0))
-            for lane in self._lanes:
-                lane.close()
+            for socket in self._sockets:
+                socket.close()

@@ -17,10 +17,9 @@ from dengine_sm.client import Client
 from dengine_sm.client._client import (
     SERVICE,
     apply_result,
-    execute_encoded,
     query_encoded,
-    reserve_session,
     send_keyed,
+    sessions_of,
 )
 from dengine_sm.client._servers import NOTHING_DONE
 from dengine_sm.client.watch import watch_query
@@ -52,7 +51,7 @@ class Router:
 
     def __init__(self, client: Client, hosting: Hosting | None) -> None:
         self.hosting = hosting
-        self._client = client
+        self.client, self.sessions = client, sessions_of(client)
         self.timeout_s = client.servers.timeout_s
         self._calls = 0
         self._is_closing = self._has_warned = False
@@ -61,7 +60,7 @@ class Router:
 
     def start(self) -> None:
         """Allow calls, and begin to compete for the directory."""
-        self._client.servers.open()
+        self.client.servers.open()
         if self.hosting is not None:
             self._hosting_task = asyncio.create_task(self.hosting.run())
 
@@ -75,7 +74,7 @@ class Router:
             for watch in [*self._watches]:  # or the loop's end closes their parts all at once
                 with suppress(RuntimeError):  # a caller waits in it, and is cancelled later
                     await watch.aclose()
-            await self._client.__aexit__()
+            await self.client.__aexit__()
         finally:
             if self.hosting is not None and self._hosting_task is not None:
                 self.hosting.close()
@@ -86,7 +85,7 @@ class Router:
 
         async def ask(node: Node | None) -> None:
             if self.hosting is None:
-                await self._client.status()
+                await self.client.status()
 
         while True:
             try:
@@ -102,27 +101,12 @@ class Router:
             return False
         return hosting.has_other_host or hosting.node is not None
 
-    async def open_session(self) -> int:
-        """Return the id of a new session."""
-
-        async def open_one(_: Node | None) -> int:
-            try:
-                return await reserve_session(self._client)
-            except ProposalOutcomeUnknown as exc:
-                raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
-
-        return await self._retry(open_one)
-
-    async def resend(self, command: bytes) -> ApplyResult:
-        """Return the result of a command that may have run; it has a session or a key."""
-
-        def send(node: Node | None) -> Awaitable[ApplyResult]:
-            return send_keyed(self._client, command) if node is None else _submit(node, command)
-
-        return await self._retry(send, is_known=False)
+    async def resend(self, send: Callable[[], Awaitable[ApplyResult]]) -> ApplyResult:
+        """Return the result of a command that may have run, and that `send` can safely repeat."""
+        return await self._retry(lambda _: send(), is_known=False)
 
     async def execute(
-        self, fields: list[Any], key: str, suffix: bytes, *, is_task: bool
+        self, fields: list[Any], key: str, suffix: bytes, is_task: bool
     ) -> ApplyResult:
         """Run a command once, given the fields of its call, its key if any, and what follows."""
         hosting = self.hosting
@@ -139,12 +123,10 @@ class Router:
             if hosting is not None and not is_task and hosting.insist():
                 raise _OTHER_CODE()
             if key:
-                return await send_keyed(self._client, encode(call) + suffix)
+                return await send_keyed(self.client, encode(call) + suffix)
             try:
-                return await execute_encoded(
-                    self._client, lambda *session: encode([*call, *session]) + suffix
-                )
-            except ProposalOutcomeUnknown as exc:  # of opening a session
+                return await self.sessions.execute(lambda *once: encode([*call, *once]) + suffix)
+            except ProposalOutcomeUnknown as exc:  # no session was opened, so nothing was sent
                 raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
 
         return await self._retry(send, may_repeat=bool(key))
@@ -157,7 +139,7 @@ class Router:
         async def ask(node: Node | None) -> ApplyResult:
             if node is None:
                 return await self._forward(
-                    partial(query_encoded, self._client, query), query, decode, schema_error
+                    partial(query_encoded, self.client, query), query, decode, schema_error
                 )
             try:
                 return await run_query(node, query)
@@ -206,7 +188,7 @@ class Router:
 
         async def begin(_: Node | None) -> ApplyResult:
             nonlocal results
-            results = watch_query(self._client.servers, query, apply_result)
+            results = watch_query(self.client.servers, query, apply_result)
             return await self._forward(results.__anext__, query, decode, schema_error)
 
         first = await self._retry(begin)
@@ -216,7 +198,7 @@ class Router:
             yield first
             async for result in results:
                 yield result
-            raise _ended("the connection was closed", "CLOSED", True)
+            raise failure("the connection was closed", "CLOSED", is_known=True)
         finally:
             self._watches.discard(results)
             await results.aclose()
@@ -242,10 +224,10 @@ class Router:
                         raise as_wrong_call(exc) from exc.__cause__
                     if backoff.left_s() <= 0:
                         text = f"no result within {self.timeout_s:g} s: {exc}"
-                        raise _ended(text, exc.code, is_known) from exc
+                        raise failure(text, exc.code, is_known=is_known) from exc
                 changed = self.hosting.changed if self.hosting else None
                 await backoff.pause(backoff.left_s(), changed)
-            raise _ended("the connection was closed", "CLOSED", is_known)
+            raise failure("the connection was closed", "CLOSED", is_known=is_known)
         finally:
             self._calls -= 1
 
@@ -285,6 +267,7 @@ def _as_from_server(error: DEngineError, *, writes: bool) -> ClientError:
     return ClientError(str(error), code=status.name, outcome_known=is_known)
 
 
-def _ended(text: str, code: str, is_known: bool) -> ClientError:
+def failure(text: str, code: str, *, is_known: bool) -> ClientError:
+    """Return the error of a call without a result; `is_known` says that it has not run."""
     doubt = "" if is_known else "; the command may or may not have run"
     return ClientError(text + doubt, code=code, outcome_known=is_known)

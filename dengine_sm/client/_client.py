@@ -7,7 +7,7 @@ import json
 import re
 import ssl
 from base64 import b64encode
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, cast
@@ -34,7 +34,7 @@ from dengine_sm.contract import (
     ScanResult,
     SnapshotMetadata,
 )
-from dengine_sm.errors import ClientError, ConfigError, ProposalOutcomeUnknown, SessionExpiredError
+from dengine_sm.errors import ClientError, ConfigError, ProposalOutcomeUnknown
 from dengine_sm.kv import (
     Change,
     Compare,
@@ -48,7 +48,7 @@ from dengine_sm.kv import (
     encode_command,
 )
 from dengine_sm.kv._commands import Operation
-from dengine_sm.node._session import Once, Session, open_session
+from dengine_sm.node._session import Once, Session, SessionPool, open_session
 from dengine_sm.rpc._unix import path_in
 
 P = ParamSpec("P")
@@ -110,10 +110,7 @@ class Client:
             consistency: Batcher(partial(self._get, consistency), is_read=True)
             for consistency in _CONSISTENCY
         }
-        self._idle: list[Session] = []
-        """Sessions for `execute` that no task uses now."""
-        self._opened: set[int] = set()
-        """The ids of all sessions for `execute`."""
+        self._sessions = SessionPool(self._propose, timeout_s)
 
     async def __aenter__(self) -> Self:
         self.servers.open()
@@ -127,8 +124,7 @@ class Client:
 
     async def _close_sessions(self) -> None:
         """Release the sessions of `execute`; without an answer, they expire on the server."""
-        sessions, self._opened, self._idle = sorted(self._opened), set(), []
-        if sessions:
+        if sessions := self._sessions.clear():
             with suppress(ClientError, TimeoutError):
                 async with asyncio.timeout(_CLOSE_S):
                     await self._apply([close_sessions(sessions)])
@@ -337,23 +333,9 @@ class Client:
             ClientError: no server has answered in time.
         """
         require(Command, call)
-        return cast("R", result_of(call, await self._execute(partial(call.to_bytes, args, kwargs))))
-
-    async def _execute(self, encode_call: Callable[[int, int], bytes]) -> ApplyResult:
         self.servers.check_loop()
-        while True:
-            session = self._idle.pop() if self._idle else await self.open_session()
-            self._opened.add(session.session_id)
-            try:
-                return await session.send(encode_call)
-            except (SessionExpiredError, ProposalOutcomeUnknown) as exc:
-                if isinstance(exc, SessionExpiredError) and exc.outcome_known:
-                    self._opened.discard(session.session_id)
-                    continue  # it was idle for an hour, or others have displaced it
-                raise ClientError(str(exc), code="DEADLINE_EXCEEDED", outcome_known=False) from exc
-            finally:
-                if session.is_settled and session.session_id in self._opened:
-                    self._idle.append(session)
+        result = await self._sessions.execute(partial(call.to_bytes, args, kwargs))
+        return cast("R", result_of(call, result))
 
     def once(self, key: str) -> Once:
         """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
@@ -491,7 +473,7 @@ def _history(start: node_pb.Moment) -> dict[str, Any]:
 
 
 # For `connect`, which encodes calls in its callers' threads.
-execute_encoded, query_encoded = Client._execute, Client._query
+query_encoded = Client._query
 # For the commands of operators.
 call_service, stream_pieces = Client._call, Client._pieces
 
@@ -501,11 +483,9 @@ async def send_keyed(client: Client, command: bytes) -> ApplyResult:
     return (await client._session_commands.ask([command]))[0]
 
 
-async def reserve_session(client: Client) -> int:
-    """Open a session that the caller numbers itself, and that is closed with the client."""
-    session_id = (await client.open_session()).session_id
-    client._opened.add(session_id)
-    return session_id
+def sessions_of(client: Client) -> SessionPool:
+    """Return the sessions in which a client runs commands; they are closed with the client."""
+    return client._sessions
 
 
 def _items(text: str) -> list[str]:

@@ -14,7 +14,7 @@ from dengine_sm._base.retries import Backoff
 from dengine_sm.application import Command, Part, require, result_of
 from dengine_sm.application._internal import check_key
 from dengine_sm.contract import ApplyResult, Outcome
-from dengine_sm.errors import DEngineError, ProposalOutcomeUnknown, SessionExpiredError
+from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown, SessionExpiredError
 from dengine_sm.kv._commands import Change, InSession, OpenSession, encode_command
 from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
 
@@ -24,7 +24,14 @@ M = TypeVar("M", bound=Part)
 
 Propose: TypeAlias = Callable[[bytes], Awaitable[ApplyResult]]
 """Commits and applies an encoded command, such as `Node.propose`."""
+Encode: TypeAlias = Callable[[int, int], bytes]
+"""Returns a command, given the id of its session and its sequence number."""
+SendOnce: TypeAlias = Callable[[bytes], ApplyResult | None]
+"""A blocking `Propose` that makes one attempt; returns None if the command has not run."""
+Resend: TypeAlias = Callable[[Callable[[], Awaitable[ApplyResult]]], ApplyResult]
+"""Calls a function in the session's event loop until a node accepts the call, and waits for it."""
 
+_SESSION_REFUSALS = (SESSION_UNKNOWN, SEQUENCE_PASSED)
 _FIRST_PAUSE_S = 0.01
 _LONGEST_PAUSE_S = 0.2
 """Adds to the time of a failover."""
@@ -87,14 +94,23 @@ class Session:
         require(Command, call)
         return cast("R", result_of(call, await self.send(partial(call.to_bytes, args, kwargs))))
 
-    async def send(
-        self, encode: Callable[[int, int], bytes], *, timeout_s: float | None = None
-    ) -> ApplyResult:
-        """Do as `propose` does with what `encode` makes of session id and sequence."""
+    async def send(self, encode: Encode, *, timeout_s: float | None = None) -> ApplyResult:
+        """Do as `propose` does with the command that `encode` makes of session id and sequence."""
         async with self._turn:
             self._sequence += 1
             self._newest = encode(self.session_id, self._sequence)
             return await self._send(timeout_s)
+
+    def _send_blocking(self, encode: Encode, send: SendOnce, resend: Resend) -> ApplyResult | None:
+        """Make the first attempt in the caller's thread; no other caller may use the session."""
+        self._sequence += 1
+        self._newest, self._is_settled = encode(self.session_id, self._sequence), False
+        try:
+            result = send(self._newest)
+        except ProposalOutcomeUnknown:
+            return resend(self.settle)
+        self._conclude(result, is_first_attempt=True)
+        return result
 
     async def settle(self, *, timeout_s: float | None = None) -> ApplyResult:
         """Find out what became of the newest command; it is executed if it has not been.
@@ -113,20 +129,94 @@ class Session:
         except DEngineError as exc:
             self._is_settled = was_settled and not isinstance(exc, ProposalOutcomeUnknown)
             raise
+        self._conclude(result, is_first_attempt=not (was_repeated or in_doubt))
+        return result
+
+    def _conclude(self, result: ApplyResult | None, *, is_first_attempt: bool) -> None:
+        """Settle the newest command; raise if the state has refused its session or sequence."""
         self._is_settled = True
-        if result.outcome is Outcome.REJECTED and result.value in (
-            SESSION_UNKNOWN,
-            SEQUENCE_PASSED,
-        ):
-            outcome_known = not (was_repeated or in_doubt)
+        # After a lost answer, neither refusal says that the command has not run: the session may
+        # have expired since, and a purge replaces each stored answer with `SEQUENCE_PASSED`.
+        if result and result.outcome is Outcome.REJECTED and result.value in _SESSION_REFUSALS:
             reason = "expired" if result.value == SESSION_UNKNOWN else "is used by another client"
-            done = "was not executed" if outcome_known else "may have been executed"
+            if result.value == SEQUENCE_PASSED and not is_first_attempt:
+                reason += ", or a purge has erased its answer"
+            done = "was not executed" if is_first_attempt else "may have been executed"
             raise SessionExpiredError(
                 f"session {self.session_id} {reason}; the command {done}; open a new session",
                 session_id=self.session_id,
-                outcome_known=outcome_known,
+                outcome_known=is_first_attempt,
             )
-        return result
+
+
+class SessionPool:
+    """Runs commands exactly once for many callers, and lends each caller a session of its own.
+
+    Args:
+        propose: the transport that opens sessions, and sends and resends commands.
+        timeout_s: for each command.
+    """
+
+    def __init__(self, propose: Propose, timeout_s: float) -> None:
+        self._propose, self._timeout_s = propose, timeout_s
+        self._idle: list[Session] = []
+        self._opened: set[int] = set()
+
+    async def execute(self, encode: Encode) -> ApplyResult:
+        """Run a command once.
+
+        Raises:
+            ProposalOutcomeUnknown: no session could be opened in time; the command was not sent.
+            ClientError: with `outcome_known` False, the command may or may not have run.
+        """
+        while True:
+            try:
+                session = self._idle.pop()  # without a check first: other threads pop too
+            except IndexError:
+                session = None
+            session = session or await open_session(self._propose, timeout_s=self._timeout_s)
+            self._opened.add(session.session_id)
+            try:
+                return await session.send(encode)
+            except (SessionExpiredError, ProposalOutcomeUnknown) as exc:
+                self._discard_or_raise(session, exc)
+            finally:
+                self._release(session)
+
+    def execute_blocking(
+        self, encode: Encode, send: SendOnce, resend: Resend
+    ) -> ApplyResult | None:
+        """Run a command once, from any thread, with the first attempt over a blocking transport.
+
+        Returns:
+            None if the command has not run, such as when no session is idle. Call `execute` then.
+        """
+        try:
+            session = self._idle.pop()
+        except IndexError:
+            return None
+        try:
+            return session._send_blocking(encode, send, resend)
+        except (SessionExpiredError, ProposalOutcomeUnknown) as exc:
+            self._discard_or_raise(session, exc)
+            return None
+        finally:
+            self._release(session)
+
+    def clear(self) -> list[int]:
+        """Forget all sessions, and return their ids so that the caller can close them."""
+        opened, self._opened, self._idle = self._opened, set(), []
+        return sorted(opened)
+
+    def _discard_or_raise(self, session: Session, error: DEngineError) -> None:
+        """Return only if the command has not run, so that another session may send it."""
+        if not (isinstance(error, SessionExpiredError) and error.outcome_known):
+            raise ClientError(str(error), code="DEADLINE_EXCEEDED", outcome_known=False) from error
+        self._opened.discard(session.session_id)  # it was idle for an hour, or was displaced
+
+    def _release(self, session: Session) -> None:
+        if session._is_settled and session.session_id in self._opened:
+            self._idle.append(session)
 
 
 class Once:
