@@ -237,7 +237,7 @@ class Connection(_Base[M]):
 
     def _local(self) -> LocalReader:
         dispatcher = self._dispatcher()
-        if (hosting := dispatcher.router.hosting) is None or dispatcher.local is None:
+        if (hosting := dispatcher.hosting) is None or dispatcher.local is None:
             raise NotLocalError
         if not hosting.has_looked.is_set():
             dispatcher.run(hosting.has_looked.wait(), self._timeout_s)
@@ -333,12 +333,12 @@ class AsyncConnection(_Base[M]):
         """Wait until there is a node to call. From now on, this process may host it."""
         dispatcher = self._dispatcher()
         await dispatcher.run_async(dispatcher.router.wait_ready(), None)
-        if dispatcher.router.hosting and dispatcher.router.hosting.is_newer:
+        if dispatcher.hosting and dispatcher.hosting.own.has_newer_code:
             await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
 
     async def _local(self) -> LocalReader:
         dispatcher = self._dispatcher()
-        if (hosting := dispatcher.router.hosting) is None or dispatcher.local is None:
+        if (hosting := dispatcher.hosting) is None or dispatcher.local is None:
             raise NotLocalError
         if not hosting.has_looked.is_set():
             await dispatcher.run_async(hosting.has_looked.wait(), self._timeout_s)
@@ -482,8 +482,8 @@ def _check_newer_code(dispatcher: Dispatcher) -> None:
     """Raise what would keep this process from taking over; it tries only with a command."""
     if (
         dispatcher.local is not None
-        and dispatcher.router.hosting
-        and dispatcher.router.hosting.is_newer
+        and dispatcher.hosting
+        and dispatcher.hosting.own.has_newer_code
     ):
         try:
             dispatcher.local.run(lambda state: state.query(id, math.inf))

@@ -1,4 +1,4 @@
-"""Which code a process has loaded, so that the newest one hosts the node."""
+"""Describes and ranks the code that a process has loaded, so that the newest one hosts the node."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import sys
 import sysconfig
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import IntEnum
 from hashlib import sha256
 from pathlib import Path
 
@@ -18,31 +19,39 @@ from dengine_sm.application import Machine
 from dengine_sm.application._internal import offer_of
 
 _MAIN = ("__main__", "__mp_main__")
-REASONS = ("", "older", "pending")
-"""For giving way. Rolled-back code can serve everything, code that awaits its deploy cannot."""
 CLASS = "<class>"
-"""Stands for the schema among the modules."""
+"""The key of the schema's digest in `CodeFingerprint.modules`."""
 _METHODS = "<methods>"
+
+
+class GivesWay(IntEnum):
+    """Why a process leaves the node to other code. Of two processes, the lower value hosts."""
+
+    NO = 0
+    OUTDATED = 1
+    """Its code was rolled back. It can still serve every call."""
+    AWAITS_DEPLOY = 2
+    """Its code cannot serve every call before it is deployed."""
 
 
 @attrs.frozen
 class CodeFingerprint:
-    """What a process would run as the host."""
+    """The code that a process would run as the host. The field names are part of the wire."""
 
     data_name: str
     version: int
     loaded_ns: int
-    """Since boot: all processes of a host share that clock, and it is never set back."""
+    """The time since boot. All processes of a computer share that clock, and it never goes back."""
     modules: dict[str, str]
     """A digest of each module's file."""
     settings: str
     """A digest of the configuration; empty without one."""
     gives_way: int = 0
-    """It hosts only if no other code with a lower number can; see `REASONS`."""
+    """A value of `GivesWay`."""
     has_commanded: bool = True
     """False while its process has only queried."""
     is_deployed: bool = False
-    """Of a host: its schema is in force, so that other code may be unable to start."""
+    """Whether the host's schema has taken effect, so that other code may be unable to start."""
 
     def is_edit_of(self, other: CodeFingerprint) -> bool:
         """Tell whether the two would run calls differently."""
@@ -70,8 +79,8 @@ class CodeFingerprint:
         if not self.has_commanded:
             return False
         if not (other.has_commanded or self.gives_way) and self.is_edit_of(other):
-            fits = not other.is_deployed or self._schema() == other._schema()
-            return fits or self.is_newer_than(other)
+            can_start = not other.is_deployed or self._schema() == other._schema()
+            return can_start or self.is_newer_than(other)
         return self.is_newer_than(other)
 
     def _extends(self, other: CodeFingerprint) -> bool:
@@ -116,7 +125,7 @@ def fingerprint_of(machine: type[Machine], directory: Directory) -> CodeFingerpr
     settings = repr((directory.config, directory.config.server.root_token)).encode()
     digest = _digest(settings) if directory.is_configured else ""
     return CodeFingerprint(
-        machine.data_name, machine.version, boot_time_ns(), modules, digest, 0, False
+        machine.data_name, machine.version, boot_time_ns(), modules, digest, has_commanded=False
     )
 
 

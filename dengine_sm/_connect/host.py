@@ -27,7 +27,17 @@ import attrs
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._connect.command_socket import MOST_BYTES, CommandServer
-from dengine_sm._connect.fingerprint import CLASS, REASONS, CodeFingerprint
+from dengine_sm._connect.election import (
+    Action,
+    Candidate,
+    Event,
+    Failed,
+    Happened,
+    HostMet,
+    SuccessorAnnounced,
+    decide,
+)
+from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
@@ -44,63 +54,53 @@ from dengine_sm.server import Access, NodeServer
 from dengine_sm.server._server import configured_server
 
 _RETRY_S = 0.05
-_PRECEDENCE_S = 0.5
-"""The head start of processes with newer code."""
-_AFTER_FAILURE_S = _LOOK_S = 1.0
+_PAUSES_S = {Action.COMPETE: 0.0, Action.DEFER: 0.5, Action.DEFER_LONGER: 1.0}
+_AFTER_FAILURE_S = _CHECK_SOCKETS_S = 1.0
 _RETURN_S = 3.0
+"""The time that a displaced host of 0.2.0 has to come back as a standby."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
 
 class _OwnerAccess(Access):
-    """For the private socket: a process that reaches it could also open the files."""
+    """Asks for no login: a process that reaches the private socket could also open the files."""
 
     def needs_login(self) -> bool:
         return False
 
 
 class Hosting:
-    """One process's part in keeping a directory's node running.
+    """Reports one process's events to the election, and carries out its decisions.
+
+    To the node's deployer, it is the `Processes`; to the election, the `Others`.
 
     Args:
-        machine: what the node runs.
-        directory: where.
-        code: of this process.
-        may_host: False if this process cannot open the storage.
+        machine: the class that the node runs.
+        directory: the node's data directory.
+        own: the state of this process before it has met any other.
     """
 
-    def __init__(
-        self, machine: type[Machine], directory: Directory, code: CodeFingerprint, *, may_host: bool
-    ) -> None:
-        self._machine, self.directory, self._code = machine, directory, code
-        self._may_host = may_host
+    def __init__(self, machine: type[Machine], directory: Directory, own: Candidate) -> None:
+        self.machine, self.directory = machine, directory
+        self.own = own
+        """Only the background thread replaces this value, so any thread may read it."""
         self.node: Node | None = None
-        """While this process is the host."""
-        self.has_other_host = False
-        """Whether another process is the host, and its code is not older."""
-        self.is_starting = False
+        """The node, while this process hosts it."""
         self.has_plugin_open = False
         """Whether a storage library has files open, which it cannot open again after a fork."""
-        self.failure: Exception | None = None
-        """Why this process could not start the node."""
         self.obstacle = "the node is starting"
-        """Why there is no host to call."""
+        """The reason why there is no host to call."""
         self.changed = asyncio.Event()
-        """Set, and replaced, when there is a host or a failure."""
+        """This event is set, and replaced, when there is a host or a failure."""
         self.has_looked = asyncio.Event()
-        """Set once this process hosts, has failed to, or has found that another one does."""
+        """This event is set once this process hosts, has failed to, or has found another host."""
         self.membership = Membership(machine, directory.socket.parent)
         self.declarations = self.membership.declarations
-        self._1602308_until_s = 0.0
-        """Until when a displaced host of that release may not have come back as a standby."""
+        self.have_commanded = self.membership.is_commanded
+        self._unlisted_until_s = 0.0
+        """Until this time, a former host of 0.2.0 may be alive without being connected."""
         self._had_data = False
-        """A directory that has vanished since must not be begun anew."""
-        self._gives_way = ""
-        self._insists = False
-        """A call of this process needs its own code, although that is not deployed."""
-        self._host_code = code
-        """Of the host that was met last."""
-        self._is_superseded = False
+        """Whether the directory has had data. If it is empty later, no new node may begin there."""
         self._peers: set[asyncio.StreamWriter] = set()
         self._leave = asyncio.Event()
         self._closing = asyncio.Event()
@@ -119,17 +119,14 @@ class Hosting:
                 # Standing by comes first: the kernel ends the connection even if the host is
                 # killed, so the lock is polled only while a host starts or stops.
                 if await self._stand_by() or await self._host():
-                    # Newer code gets a head start, and so does any process that has not failed.
-                    # The head start is finite, because the successor may die before it hosts.
-                    pause_s = _PRECEDENCE_S if self._is_superseded or self.failure else 0
-                    if self._gives_way and self._has_other_code():
-                        pause_s += _PRECEDENCE_S
+                    pause_s = _PAUSES_S[self.report(Happened.NODE_FREE)]
             except StorageLockedError as exc:
                 self.obstacle = str(exc)
             except Exception as exc:
-                if str(exc) != str(self.failure):
+                if str(exc) != str(self.own.failure):  # log each failure once, not each attempt
                     logger.error("%s: cannot host the node: %s", self.directory.path, exc)
-                self.failure, pause_s = exc, _AFTER_FAILURE_S
+                self.report(Failed(exc))
+                pause_s = _AFTER_FAILURE_S
                 self._notify()
             self.has_looked.set()
             await sleep(pause_s, self._closing)
@@ -141,74 +138,31 @@ class Hosting:
         self._leave.set()
         self._hang_up()
 
-    # What the node's deployer and this process's calls ask for
-
-    def want_deploy(self) -> bool:
-        """Tell whether a process with this code has sent a command, or none has other code."""
-        return self.membership.is_commanded() or not self._has_other_code()
-
-    def _has_other_code(self) -> bool:
-        # Processes of release 1602308 keep no file, and their code is not known.
-        has_1602308 = time.monotonic() < self._1602308_until_s or len(self._peers) > max(
-            0, self.membership.count() - 1
-        )
-        return has_1602308 or self.membership.has_other_code()
-
-    def give_way(self, reason: str) -> None:
-        """Count as the oldest code, and hand the node over; see `Processes.give_way`."""
-        if self.is_starting and (self._insists or reason == self._gives_way):
-            return  # otherwise nobody might ever host
-        self._gives_way, self._insists = reason, False
-        self._code = attrs.evolve(self._code, gives_way=REASONS.index(reason))
-        if reason and self._has_other_code():
-            self._is_superseded = True
+    def report(self, event: Event) -> Action:
+        """Apply an event. The caller carries out the actions that need its connection or node."""
+        self.own, action = decide(self.own, self, event)
+        if action is Action.STEP_DOWN:
             self._leave.set()
+        elif action is Action.REJOIN:
+            self._hang_up()
+        return action
+
+    def deploys_on(self, event: str) -> bool:
+        """Apply an event of the deployer, and tell whether it should deploy now."""
+        return self.report(Happened(event)) is Action.DEPLOY
 
     def give_up(self, error: Exception) -> None:
         """Stop hosting, as if the start had failed."""
-        self.failure = error
+        self.report(Failed(error))
         self._leave.set()
 
-    def note_command(self) -> None:
-        """Note that this process does more than read, which lets it take over from older code."""
-        self.membership.note_command()
-        if not self._code.has_commanded:
-            self._claim(attrs.evolve(self._code, has_commanded=True))
-
-    def insist(self, *, only_if_newer: bool = False) -> bool:
-        """Ask for the node, because a call needs this code; return whether there is a change."""
-        if not self.has_other_host or (self._code.has_commanded and not self.is_pending):
-            return False
-        if only_if_newer and self._code.version <= self._host_code.version:
-            return False
-        code = attrs.evolve(self._code, has_commanded=True)
-        if self.is_pending:
-            self._gives_way, self._insists, code = "", True, attrs.evolve(code, gives_way=0)
-        return self._claim(code)
-
-    def _claim(self, code: CodeFingerprint) -> bool:
-        self._code = code
-        if not self.has_other_host or not (self.is_edited or code.supersedes(self._host_code)):
-            return False
-        self.has_other_host = self._is_superseded = False
-        self._hang_up()  # meets the host anew
-        return True
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether this process has given way, because its code awaits a deploy."""
-        return self._gives_way == "pending"
-
-    @property
-    def is_edited(self) -> bool:
-        """Whether another process hosts, with other code."""
-        return self.has_other_host and self._code.is_edit_of(self._host_code)
-
-    @property
-    def is_newer(self) -> bool:
-        """Whether another process hosts, with older code."""
-        return self.is_edited and attrs.evolve(self._code, gives_way=0).is_newer_than(
-            self._host_code
+    def have_other_schema(self) -> bool:
+        """Tell whether a live process has, or may have, another schema than this one."""
+        # Processes of 0.2.0 keep no membership file, so their schema is not known.
+        return (
+            time.monotonic() < self._unlisted_until_s
+            or len(self._peers) > max(0, self.membership.count() - 1)
+            or self.membership.has_other_schema()
         )
 
     def _notify(self) -> None:
@@ -241,38 +195,36 @@ class Hosting:
                 self._meet(host, writer)
                 # The successor's code decides whether this process gives it a head start.
                 while successor := await _receive(reader):
-                    self._is_superseded = successor.supersedes(self._code)
+                    self.report(SuccessorAnnounced(successor))
         finally:
-            self.has_other_host = False
+            self.report(Happened.HOST_LOST)
             self._peers.discard(writer)
             writer.close()
         self.obstacle = "the host has stopped, and no process has taken over"
         return True
 
     def _meet(self, host: CodeFingerprint, writer: asyncio.StreamWriter) -> None:
-        if host.data_name != self._code.data_name:
+        if host.data_name != self.own.code.data_name:
             raise ConfigError(
-                f"{self.directory.path}: holds {host.data_name}, not {self._code.data_name}"
+                f"{self.directory.path}: holds {host.data_name}, not {self.own.code.data_name}"
             )
         self.membership.enter()
         self.directory.keep_history()
-        self._host_code, self._had_data = host, True
-        self._1602308_until_s = 0.0 if CLASS in host.modules else math.inf
-        self._is_superseded = host.supersedes(self._code)
-        if not self._code.supersedes(host):
-            self.has_other_host, self.failure = True, None
+        self._had_data = True
+        self._unlisted_until_s = 0.0 if CLASS in host.modules else math.inf
+        action = self.report(HostMet(host))
+        if action is Action.FOLLOW:
             self._notify()
-            return
-        # `has_other_host` stays False: calls wait, so that the older code does not run them.
-        self.obstacle = "the host runs older code, and has not stepped down"
-        if self._may_host and self.failure is None:  # code that cannot start interrupts only once
-            _send(writer, self._code)
+        else:
+            self.obstacle = "the host runs older code, and has not stepped down"
+        if action is Action.CHALLENGE:
+            _send(writer, self.own.code)
 
     # This process is the host
 
     async def _host(self) -> bool:
         """Return when the node has stopped; False if this process must not start it."""
-        if not self._may_host:
+        if not self.own.may_host:
             self.obstacle = (
                 "no process hosts the node, and this one cannot: it was forked while its parent "
                 "had the storage open. Close the connection before forking"
@@ -281,7 +233,8 @@ class Hosting:
         async with AsyncExitStack() as stack:
             node = await self._start(stack)
             if not self._leave.is_set():
-                self.node, self.failure, self._is_superseded = node, None, False
+                self.node = node
+                self.report(Happened.NODE_SERVING)
                 logger.info("%s: process %d hosts the node", self.directory.path, os.getpid())
                 self._notify()
             waits = self._leave.wait(), node.wait_stopped(), self._until_sockets_go()
@@ -290,7 +243,7 @@ class Hosting:
             # Before the node stops: new calls wait for the next host instead of failing here.
             self.node, self.obstacle = None, "the node has stopped, and no process has taken over"
             await cancel_all(ends)  # the node logs its failure
-        # Only now: a second successor may have asked while the node stopped.
+        # Clear it only now, because a second successor may have asked while the node stopped.
         if not self._closing.is_set():
             self._leave.clear()
         return True
@@ -299,7 +252,7 @@ class Hosting:
         """Return when no other process can reach this host; a new start makes new sockets."""
         own = self._sockets()
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_CHECK_SOCKETS_S)
             if not own or self._sockets() != own:
                 break
         logger.warning("%s: its sockets were replaced; the node starts again", self.directory.path)
@@ -312,7 +265,7 @@ class Hosting:
             found = [path.stat() for path in self._socket_paths()]
         except OSError:
             return []
-        return [(one.st_ino, one.st_ctime_ns) for one in found]  # numbers are used again
+        return [(one.st_ino, one.st_ctime_ns) for one in found]  # inode numbers are reused
 
     async def _start(self, stack: AsyncExitStack) -> Node:
         node, servers = self._build(), list[NodeServer]()
@@ -321,17 +274,18 @@ class Hosting:
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free
-        lanes = set[asyncio.Transport]()
-        stack.callback(_close_all, lanes)
+        transports = set[asyncio.Transport]()
+        stack.callback(_close_all, transports)
         stack.push_async_callback(self._stop, node, servers)
-        # Before the start: another thread may fork while the storage opens.
-        self.is_starting, self.has_plugin_open = True, ON in node.status().backend
+        # Set this before the start, because another thread may fork while the storage opens.
+        self.has_plugin_open = ON in node.status().backend
+        self.report(Happened.NODE_STARTING)
         try:
             await node.start()
         finally:
-            self.is_starting = False
+            self.report(Happened.NODE_START_ENDED)
         self._had_data = True
-        self._1602308_until_s = min(self._1602308_until_s, time.monotonic() + _RETURN_S)
+        self._unlisted_until_s = min(self._unlisted_until_s, time.monotonic() + _RETURN_S)
         if self._leave.is_set():  # it gives way, and must answer no call
             return node
         # The node holds the lock now, so any socket file is that of a dead host.
@@ -341,7 +295,7 @@ class Hosting:
             sockets[0].parent.chmod(0o700)
             self.membership.enter()
             self.directory.keep_history()
-            self.membership.count()
+            self.membership.count()  # removes the files of dead processes
             for socket in sockets:
                 socket.unlink(missing_ok=True)
                 stack.callback(_remove_while_running, node, socket.unlink)
@@ -349,10 +303,10 @@ class Hosting:
                 await server.start()
                 servers.append(server)
             if not node.config.server.enabled:
-                node.announce("")  # other hosts cannot reach the private socket
+                node.announce("")  # other computers cannot reach the private socket
             # Peers last: a standby that is greeted sends calls at once.
             protocols: list[Callable[[], asyncio.Protocol]] = [
-                partial(CommandServer, node, lanes),
+                partial(CommandServer, node, transports),
                 self._new_peer,
             ]
             for socket, protocol in zip(sockets[1:], protocols, strict=True):
@@ -372,7 +326,7 @@ class Hosting:
         if not self.directory.is_configured:
             storage = stored_by(self.directory.path).partition(ON)[2]
             config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
-        return NodeBuilder(config).state_machine(self._machine).build()
+        return NodeBuilder(config).state_machine(self.machine).build()
 
     def _servers_of(self, node: Node) -> list[NodeServer]:
         private = NodeServer(
@@ -385,7 +339,8 @@ class Hosting:
         return [private, configured_server(node)] if node.config.server.enabled else [private]
 
     async def _stop(self, node: Node, servers: list[NodeServer]) -> None:
-        # Together: the port is free before the lock is, and watches end only with the node.
+        # Both stop together: the port must be free before the lock is, and the servers' watches
+        # end only when the node stops.
         await asyncio.gather(*(server.stop(grace_s=0.5) for server in servers), node.stop())
         self.has_plugin_open = False
 
@@ -399,15 +354,15 @@ class Hosting:
                 return
             host = machine_of(self.node)
             _send(
-                writer, attrs.evolve(self._code, is_deployed=bool(host and host.state.is_deployed))
+                writer,
+                attrs.evolve(self.own.code, is_deployed=bool(host and host.state.is_deployed)),
             )
             while successor := await _receive(reader):
                 logger.info("%s: a process with newer code takes over", self.directory.path)
                 # Before stepping down: standbys must know of the successor when the lock is free.
                 for peer in self._peers:
                     _send(peer, successor)
-                self._is_superseded = True
-                self._leave.set()
+                self.report(Happened.CHALLENGED)
         finally:
             self._peers.discard(writer)
             writer.close()

@@ -114,7 +114,7 @@ class LocalReader:
             while True:
                 source, own = self._source, hosting and hosting.node and machine_of(hosting.node)
                 try:
-                    if hosting and hosting.failure:
+                    if hosting and hosting.own.failure:
                         raise NotLocalError
                     if source is None or (own and own is not source[0]):
                         source = self._open(own)

@@ -23,7 +23,7 @@ from dengine_sm.files import storage_errors
 
 _PREFIX = "process-"
 _HAS_COMMANDED = b"!"
-"""Follows the JSON in a file."""
+"""A process appends this mark to the JSON in its file before its first command."""
 
 
 class _File(io.FileIO):
@@ -32,11 +32,11 @@ class _File(io.FileIO):
 
 
 class Membership:
-    """One connection's file.
+    """One connection's file, and what the files of all connections say.
 
     Args:
-        machine: of this process.
-        folder: of the files.
+        machine: the class that this process has.
+        folder: holds the files.
     """
 
     def __init__(self, machine: type[Machine], folder: Path) -> None:
@@ -48,7 +48,7 @@ class Membership:
         self.has_commanded = False
 
     def enter(self) -> None:
-        """Become visible, unless that has happened; the folder exists."""
+        """Create and lock this connection's file unless it is there. The folder must exist."""
         if self._file is not None and self._path.exists():
             return
         self.leave()
@@ -57,7 +57,7 @@ class Membership:
             self._file = uninherited(lambda: _File(aside, "w"))
             lock(self._file.fileno(), is_shared=False)
             self._file.write(self._text + _HAS_COMMANDED * self.has_commanded)
-            aside.rename(self._path)  # only now, or a host would take it for a dead process's
+            aside.rename(self._path)  # after the lock, or a host would remove it as stale
 
     def leave(self) -> None:
         """Remove the file."""
@@ -81,7 +81,7 @@ class Membership:
             sent for code, _, sent in self._live() if code == self._code
         )
 
-    def has_other_code(self) -> bool:
+    def has_other_schema(self) -> bool:
         """Tell whether a live process has another schema."""
         return any(code != self._code for code, *_ in self._live())
 

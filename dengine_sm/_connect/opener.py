@@ -16,6 +16,7 @@ from weakref import WeakSet
 from dengine_sm._base.forks import drop_inherited
 from dengine_sm._base.greenlets import is_patched
 from dengine_sm._base.platform import never_finalize
+from dengine_sm._connect.election import Candidate
 from dengine_sm._connect.fingerprint import fingerprint_of, has_file
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
@@ -108,7 +109,7 @@ class Opener:
                     "this process was forked under gevent while its parent hosted the node. Calls "
                     "time out unless the parent yields; close the connection before forking"
                 )
-            hosting = Hosting(self._machine, self._directory, self._code, may_host=self._may_host)
+            hosting = Hosting(self._machine, self._directory, Candidate(self._code, self._may_host))
             if self._local_queries is not False and self._directory.has_own_log:
                 local = LocalReader(
                     self._machine,
@@ -186,7 +187,7 @@ class Opener:
         """In a forked child, leave the parent's dispatcher alone."""
         for dispatcher in filter(None, (self._dispatcher, *self._closing)):
             never_finalize(dispatcher)  # a storage library would close the parent's database
-            if (hosting := dispatcher.router.hosting) is None:
+            if (hosting := dispatcher.hosting) is None:
                 continue
             if hosting.has_plugin_open or (dispatcher.local and dispatcher.local.has_plugin_open):
                 self._may_host = False

@@ -11,7 +11,11 @@ from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.retries import Backoff
+from dengine_sm._connect.election import Action, Happened
+from dengine_sm._connect.fingerprint import GivesWay
 from dengine_sm._connect.host import Hosting
+from dengine_sm.application import Machine
+from dengine_sm.application._internal import calls
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
 from dengine_sm.client._client import (
@@ -36,16 +40,15 @@ Decode: TypeAlias = Callable[[ApplyResult], object]
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.2
 FINISH_S = 5.0
 _TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
-_OTHER_CODE = partial(ClientError, "the host runs other code", code="UNAVAILABLE")
 
 logger = logging.getLogger("dengine_sm.connect")
 
 
 class Router:
-    """Lives in the background thread. Every failure of a call is a `ClientError`.
+    """Sends calls from the background thread; every failure of a call is a `ClientError`.
 
     Args:
-        client: of the servers, or of the host's private socket; not open.
+        client: reaches the servers, or the host's private socket; it is not open yet.
         hosting: None for servers.
     """
 
@@ -91,15 +94,16 @@ class Router:
             try:
                 return await self._retry(ask)
             except ClientError:
-                if self._is_closing or not (self.hosting and self.hosting.is_starting):
+                if self._is_closing or not (self.hosting and self.hosting.own.is_starting):
                     raise
 
     def is_direct(self) -> bool:
-        """Tell whether a command could go to the host without more ado; for any thread."""
+        """Tell whether a command may use the command socket; any thread may ask."""
         hosting = self.hosting
-        if hosting is None or not hosting.membership.has_commanded or hosting.is_pending:
+        if hosting is None or not hosting.membership.has_commanded:
             return False
-        return hosting.has_other_host or hosting.node is not None
+        has_host = hosting.own.host is not None or hosting.node is not None
+        return has_host and hosting.own.code.gives_way != GivesWay.AWAITS_DEPLOY
 
     async def resend(self, send: Callable[[], Awaitable[ApplyResult]]) -> ApplyResult:
         """Return the result of a command that may have run, and that `send` can safely repeat."""
@@ -111,17 +115,22 @@ class Router:
         """Run a command once, given the fields of its call, its key if any, and what follows."""
         hosting = self.hosting
         if hosting is not None and not is_task:
-            hosting.note_command()
+            hosting.membership.note_command()
+            hosting.report(Happened.COMMAND_CALLED)
 
         async def send(node: Node | None) -> ApplyResult:
             call = [*fields, key] if key else [*fields]
             if node is not None:  # no connection can break, so it needs no session
                 # A script runs the service's tasks while it hosts; their calls deploy no version.
-                if is_task and hosting and not hosting.want_deploy():
+                if (
+                    is_task
+                    and hosting
+                    and hosting.report(Happened.DEPLOY_POSSIBLE) is not Action.DEPLOY
+                ):
                     call[0] = min(call[0], node.machine_class.version)
                 return await _submit(node, encode(call) + suffix)
-            if hosting is not None and not is_task and hosting.insist():
-                raise _OTHER_CODE()
+            if hosting is not None and not is_task:
+                _report(hosting, Happened.OWN_CODE_NEEDED)
             if key:
                 return await send_keyed(self.client, encode(call) + suffix)
             try:
@@ -155,23 +164,26 @@ class Router:
         decode: Decode,
         schema_error: Exception | None,
     ) -> ApplyResult:
-        """Send a query to the host; only one that the host lacks is a reason to take over."""
+        """Send a query to the host; take over only if this process's code could do better."""
         if (hosting := self.hosting) is None:
             return await ask()
-        if schema_error and hosting.is_newer:  # older code is served; newer code is told
+        # The host serves older code. Newer code has to learn that it could not start.
+        if schema_error and hosting.own.has_newer_code:
             raise schema_error
-        if hosting.insist(only_if_newer=True):
-            raise _OTHER_CODE()
+        _report(hosting, Happened.QUERY_FORWARDED)
         try:
             result = await ask()
         except ClientError as exc:
-            is_lacking = exc.code == "INVALID_ARGUMENT" and "the validators of" not in str(exc)
-            if is_lacking and hosting.is_edited and hosting.insist():
-                raise _OTHER_CODE() from exc
+            is_refused = exc.code == "INVALID_ARGUMENT" and hosting.own.has_other_code
+            if is_refused and _accepts(hosting.machine, query):
+                _report(hosting, Happened.OWN_CODE_NEEDED)
             raise
-        if hosting.is_newer and not _is_readable(result, decode) and hosting.insist():
-            raise _OTHER_CODE()
-        if not (self._has_warned or hosting.membership.has_commanded) and hosting.is_edited:
+        if hosting.own.has_newer_code and not _is_readable(result, decode):
+            _report(hosting, Happened.OWN_CODE_NEEDED)
+        if (
+            not (self._has_warned or hosting.membership.has_commanded)
+            and hosting.own.has_other_code
+        ):
             self._has_warned = True
             logger.warning(
                 "%s: the host runs this process's queries, and has other code; to run them here, "
@@ -183,7 +195,7 @@ class Router:
     async def watch(
         self, query: bytes, decode: Decode, schema_error: Exception | None
     ) -> AsyncGenerator[ApplyResult]:
-        """Yield the results of a query; through the socket, to follow the node to another host."""
+        """Yield the results of a query. Even the host uses the socket, to outlast a takeover."""
         results = None
 
         async def begin(_: Node | None) -> ApplyResult:
@@ -233,13 +245,28 @@ class Router:
 
     def _route(self, is_known: bool) -> Node | None:
         hosting = self.hosting
-        if hosting is None or hosting.has_other_host:
+        if hosting is None or hosting.own.host is not None:
             return None
         if hosting.node is not None:
             return hosting.node
-        if hosting.failure is not None and is_known:
-            raise hosting.failure.with_traceback(None)
-        raise ClientError(str(hosting.failure or hosting.obstacle), code="UNAVAILABLE")
+        if hosting.own.failure is not None and is_known:
+            raise hosting.own.failure.with_traceback(None)
+        raise ClientError(str(hosting.own.failure or hosting.obstacle), code="UNAVAILABLE")
+
+
+def _report(hosting: Hosting, event: Happened) -> None:
+    """Report the event of a call; if this process now claims the node, make the call try again."""
+    if hosting.report(event) is Action.REJOIN:
+        raise ClientError("the host runs other code", code="UNAVAILABLE")
+
+
+def _accepts(machine: type[Machine], query: bytes) -> bool:
+    """Tell whether this process would accept a query as the host; its validators may refuse it."""
+    try:
+        calls.query_in(machine, query)
+    except TypeError:
+        return False
+    return True
 
 
 def _is_readable(result: ApplyResult, decode: Decode) -> bool:

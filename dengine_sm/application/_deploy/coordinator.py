@@ -1,4 +1,4 @@
-"""Decides when this program's schema takes force, and commits it.
+"""Decides when this program's schema takes effect, and commits it.
 
     a cluster                  when all live nodes offer it
     a node that is alone       at its start; mere additions, and removed indexes, with a command
@@ -15,7 +15,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Literal, NoReturn, Protocol
+from typing import Literal, Protocol, TypeAlias, runtime_checkable
 
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_daemon
@@ -36,23 +36,21 @@ _AT_START = (*_CHECKED, "drop")
 logger = logging.getLogger("dengine_sm.application")
 
 
-class Processes(Protocol):
-    """Those that share a node through `connect`. Its host may be a script that only reads."""
+DeployEvent: TypeAlias = Literal[
+    "started_outdated", "started_with_drops", "up_to_date", "deploy_possible", "deploy_needed"
+]
+"""The events that the election of `connect` needs to know; it defines their meaning."""
 
-    def want_deploy(self) -> bool:
-        """Tell whether a command that arrives now may be one of the host's own code."""
+
+class Processes(Protocol):
+    """The processes that share a node through `connect`. The host may be a script that reads."""
+
+    def deploys_on(self, event: DeployEvent) -> bool:
+        """Report an event, and tell whether to deploy now. The host may step down instead."""
         ...
 
     def declarations(self) -> Declarations:
-        """Return the indexes that the live ones declare."""
-        ...
-
-    def give_way(self, reason: Literal["older", "pending", ""]) -> None:
-        """Leave the node to any process with other code, whose calls this one would get wrong.
-
-        Args:
-            reason: this code lacks what is stored, or needs a deploy. Empty to take that back.
-        """
+        """Return the indexes that the live processes declare."""
         ...
 
     def give_up(self, error: Exception) -> None:
@@ -60,17 +58,24 @@ class Processes(Protocol):
         ...
 
 
+@runtime_checkable
+class SupportsProcesses(Protocol):
+    """An `EvaluationHost` whose node several processes may share."""
+
+    processes: Processes | None
+
+
 class Deployer:
     """The deploy of one run of a node.
 
     Args:
-        host: of the evaluator; it may have `processes`.
+        host: the evaluator's view of the node.
         commit: evaluates a chore, and commits its effect.
     """
 
     def __init__(self, host: EvaluationHost, commit: Callable[[Chore], Awaitable[object]]) -> None:
         self._host, self._commit = host, commit
-        self._processes: Processes | None = getattr(host, "processes", None)
+        self._processes = host.processes if isinstance(host, SupportsProcesses) else None
         self._offer = self._state().offer
         self._announce_s = math.inf
         self._settled: bytes | None = None
@@ -89,7 +94,7 @@ class Deployer:
         """Check the rows, offer the schema, and deploy it if that is due.
 
         Raises:
-            SchemaError, ConversionFailed: the class does not fit the state.
+            SchemaError, ConversionFailed: the class is not compatible with the state.
         """
         state = self._state()
         # Before the offer, and on every node: a rolling deploy that cannot end does not begin.
@@ -104,9 +109,9 @@ class Deployer:
         for text in self._outline(self._target(state.newest.version)).warnings:
             logger.warning("%s", text)
         if self._processes is not None and state.bind(self._state().rows).unknown:
-            self._processes.give_way("older")
-        elif self._processes is not None and self._drops() and not self._processes.want_deploy():
-            self._processes.give_way("pending")
+            self._processes.deploys_on("started_outdated")
+        elif self._processes is not None and self._drops():
+            self._processes.deploys_on("started_with_drops")
 
     def _announce(self, evaluation: Evaluation, begin: Chore = None) -> None:
         evaluation.create(evaluation.newest.version)
@@ -141,17 +146,23 @@ class Deployer:
             calls = [one for one in requests if not isinstance(one, bytes)]
             if calls and (target := self._due_when_alone()):
                 is_newer = any(state.version < one.version <= target.version for one in calls)
-                if is_newer or self._processes is None or self._processes.want_deploy():
+                if is_newer or self._may_deploy(is_needed=self._drops()):
                     await self._attempt(target)
-                elif self._drops():
-                    _hand_over(self._processes)
-        if not self._sets_schedules and self._is_commanded(requests):
+        if self._sets_schedules or all(isinstance(one, bytes) for one in requests):
+            return
+        if self._may_deploy(is_needed=False):
             await self._commit(Evaluation.adopt_schedules)
             self._sets_schedules = True
 
-    def _is_commanded(self, requests: Sequence[Call | bytes]) -> bool:
-        has_call = not all(isinstance(one, bytes) for one in requests)
-        return has_call and self._processes is not None and self._processes.want_deploy()
+    def _may_deploy(self, *, is_needed: bool) -> bool:
+        """Ask the election of `connect`; refuse a request that needs a deploy which is not due."""
+        event: DeployEvent = "deploy_needed" if is_needed else "deploy_possible"
+        if self._processes is None or self._processes.deploys_on(event):
+            return True
+        if is_needed:
+            text = "the host has only read so far, and hands the node over to other code"
+            raise NotRunningError(text)
+        return False
 
     async def _renew_offer(self) -> None:
         self._announce_s, self._has_failed = time.monotonic() + ANNOUNCE_MS / 1000, False
@@ -160,11 +171,11 @@ class Deployer:
         if target and (
             self._has_peers() or (not self._processes and self._does(target, _AT_START))
         ):
-            # Beside the commands: a check may take minutes.
+            # The check runs beside the commands, because it may take minutes.
             self._checking = target, asyncio.create_task(self._check(target))
 
     async def meet_need(self) -> bool:
-        """Deploy the edits of the version in force, because a command or a timer needs them.
+        """Deploy the edits of the version in effect, because a command or a timer needs them.
 
         Returns:
             Whether it is worth evaluating again.
@@ -173,10 +184,8 @@ class Deployer:
             return False
         if self._outline(target := self._target(self._state().version)).is_empty:
             return False
-        if self._processes is not None and not self._processes.want_deploy():
-            _hand_over(self._processes)
-        if self._processes is not None and self._drops():
-            return False  # only a command may end the way back
+        if not self._may_deploy(is_needed=True) or (self._processes is not None and self._drops()):
+            return False  # only a command may make a rollback impossible
         return await self._attempt(target)
 
     # What there is to do
@@ -201,7 +210,7 @@ class Deployer:
         return any(one.kind == "drop" for one in state.bind(state.rows).changes)
 
     def _has_unready(self) -> bool:
-        """Tell whether release 1602308 has left an index unfinished."""
+        """Tell whether 0.2.0 has left an index unfinished."""
         return bool(migration.unready_indexes(self._state().rows))
 
     def _has_peers(self) -> bool:
@@ -233,7 +242,7 @@ class Deployer:
                 await in_daemon(lambda: rehearse(target, report), "dengine-sm-deploy")
 
     async def _attempt(self, target: Target, checking: Awaitable[None] | None = None) -> bool:
-        """Deploy while the node serves; it goes on with the schema in force if that fails."""
+        """Deploy while the node serves; it goes on with the schema in effect if that fails."""
         try:
             await (checking or self._check(target))
             await self._switch(target)
@@ -257,7 +266,7 @@ class Deployer:
         changes = self._outline(target).changes
 
         def switch(evaluation: Evaluation) -> None:
-            # Again: a node with other code may have started during the check.
+            # Ask again, because a node with other code may have started during the check.
             version = schema_agreement.agreed(evaluation.rows, self._offer)
             if version is not None and version >= target.version:
                 evaluation.deploy(self._state().rehearsed, target)
@@ -269,11 +278,6 @@ class Deployer:
         state.rehearsal, state.deploy_error = None, ""
         state.is_deployed = self._outline(target).is_empty
         if self._processes is not None and not state.bind(state.rows).unknown:
-            self._processes.give_way("")
+            self._processes.deploys_on("up_to_date")
         if changes and state.is_deployed:
             logger.info("deployed: %s", "; ".join(map(str, changes)))
-
-
-def _hand_over(processes: Processes) -> NoReturn:
-    processes.give_way("pending")
-    raise NotRunningError("the host has only read so far, and hands the node over to other code")

@@ -1,0 +1,223 @@
+"""Decides which process hosts the node of a directory, and whether its code is deployed.
+
+Every process follows the same rules:
+
+- Newer code takes the node over, but only after its process has sent a command, or has needed its
+  own code for a query. A script that only reads leaves a running service alone.
+- The host deploys its code when a process with that code has sent a command, or when no process
+  has other code.
+- A host whose code would answer other processes wrongly gives way to them.
+
+`decide` changes nothing and does no I/O of its own. `Hosting` reports events to it, and carries out
+the actions that it returns.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, StrEnum, auto
+from typing import Protocol, TypeAlias, assert_never
+
+import attrs
+
+from dengine_sm._connect.fingerprint import CodeFingerprint, GivesWay
+
+
+@attrs.frozen
+class Candidate:
+    """This process, as far as the election is concerned."""
+
+    code: CodeFingerprint
+    may_host: bool = True
+    """False if this process cannot open the storage."""
+    host: CodeFingerprint | None = None
+    """The code of another process that hosts, while this one sends its calls there."""
+    failure: Exception | None = None
+    """The reason why this process could not start the node, or deploy its code."""
+    is_starting: bool = False
+    is_superseded: bool = False
+    """Whether another process should host next."""
+    insists: bool = False
+    """Whether a call needs this code although it awaits a deploy, so that it must not give way."""
+
+    @property
+    def has_other_code(self) -> bool:
+        """Whether another process hosts, with other code."""
+        return self.host is not None and self.code.is_edit_of(self.host)
+
+    @property
+    def has_newer_code(self) -> bool:
+        """Whether another process hosts, with older code."""
+        if self.host is None or not self.code.is_edit_of(self.host):
+            return False
+        return attrs.evolve(self.code, gives_way=GivesWay.NO).is_newer_than(self.host)
+
+
+class Others(Protocol):
+    """The live processes. Each answer reads files, so `decide` asks only where it has to."""
+
+    def have_other_schema(self) -> bool:
+        """Tell whether any of them has, or may have, another schema than this process."""
+        ...
+
+    def have_commanded(self) -> bool:
+        """Tell whether one with this process's schema, or this process, has sent a command."""
+        ...
+
+
+class Happened(StrEnum):
+    """An event without data. The deployer reports the last five by their values."""
+
+    NODE_STARTING = auto()
+    NODE_START_ENDED = auto()
+    NODE_SERVING = auto()
+    CHALLENGED = auto()
+    """A standby has asked this process to step down."""
+    HOST_LOST = auto()
+    """The connection to the other process that hosted has ended."""
+    NODE_FREE = auto()
+    """The last host, which may be this process, has released the directory."""
+    COMMAND_CALLED = auto()
+    QUERY_FORWARDED = auto()
+    OWN_CODE_NEEDED = auto()
+    """A command is about to be sent, or the host could not answer a query."""
+    STARTED_OUTDATED = auto()
+    """The stored schema has something that this code does not know."""
+    STARTED_WITH_DROPS = auto()
+    """Deploying this code would drop stored data."""
+    UP_TO_DATE = auto()
+    """After a deploy, this code knows the whole stored schema."""
+    DEPLOY_POSSIBLE = auto()
+    """Commands have arrived, and they also run correctly without a deploy."""
+    DEPLOY_NEEDED = auto()
+    """This code cannot run a command or a timer correctly without a deploy."""
+
+
+@attrs.frozen
+class HostMet:
+    """Another process hosts, and has sent its code."""
+
+    code: CodeFingerprint
+
+
+@attrs.frozen
+class SuccessorAnnounced:
+    """The host steps down for a process with this code."""
+
+    code: CodeFingerprint
+
+
+@attrs.frozen
+class Failed:
+    """This process could not start the node, or deploy its code."""
+
+    error: Exception
+
+
+Event: TypeAlias = Happened | HostMet | SuccessorAnnounced | Failed
+
+
+class Action(Enum):
+    """What this process does next."""
+
+    NOTHING = auto()
+    FOLLOW = auto()
+    """Send calls to the host."""
+    CHALLENGE = auto()
+    """Ask the host to step down, and hold calls back so that its older code does not run them."""
+    HOLD_CALLS = auto()
+    """Hold calls back without a challenge, because this process could not take over."""
+    REJOIN = auto()
+    """Hang up, and meet the host again with the new claim."""
+    STEP_DOWN = auto()
+    DEPLOY = auto()
+    COMPETE = auto()
+    """Try to take the directory's lock at once."""
+    DEFER = auto()
+    """Give other processes a head start for the lock."""
+    DEFER_LONGER = auto()
+    """Give even those that defer a head start."""
+
+
+Decision: TypeAlias = tuple[Candidate, Action]
+
+
+def decide(own: Candidate, others: Others, event: Event) -> Decision:
+    """Return the state of this process after an event, and what it has to do."""
+    match event:
+        case Happened.COMMAND_CALLED:
+            return (own, Action.NOTHING) if own.code.has_commanded else _claim(own)
+        case Happened.OWN_CODE_NEEDED:
+            return _insist(own)
+        case Happened.QUERY_FORWARDED:
+            is_later_version = own.host is not None and own.code.version > own.host.version
+            return _insist(own) if is_later_version else (own, Action.NOTHING)
+
+        case HostMet(host):
+            own = attrs.evolve(own, is_superseded=host.supersedes(own.code))
+            if not own.code.supersedes(host):
+                return attrs.evolve(own, host=host, failure=None), Action.FOLLOW
+            # Code that cannot start interrupts the service only once.
+            can_start = own.may_host and own.failure is None
+            return own, Action.CHALLENGE if can_start else Action.HOLD_CALLS
+        case SuccessorAnnounced(successor):
+            return attrs.evolve(own, is_superseded=successor.supersedes(own.code)), Action.NOTHING
+        case Happened.HOST_LOST:
+            return attrs.evolve(own, host=None), Action.NOTHING
+        case Happened.NODE_FREE:
+            # A head start is finite, because the successor may die before it hosts.
+            is_second = own.is_superseded or own.failure is not None
+            gives_way = bool(own.code.gives_way) and others.have_other_schema()
+            return own, (Action.COMPETE, Action.DEFER, Action.DEFER_LONGER)[is_second + gives_way]
+
+        case Happened.NODE_STARTING | Happened.NODE_START_ENDED:
+            return attrs.evolve(own, is_starting=event is Happened.NODE_STARTING), Action.NOTHING
+        case Happened.NODE_SERVING:
+            return attrs.evolve(own, failure=None, is_superseded=False), Action.NOTHING
+        case Happened.CHALLENGED:
+            return attrs.evolve(own, is_superseded=True), Action.STEP_DOWN
+        case Failed(error):
+            return attrs.evolve(own, failure=error), Action.NOTHING
+
+        case Happened.STARTED_OUTDATED:
+            return _give_way(own, others, GivesWay.OUTDATED)
+        case Happened.UP_TO_DATE:
+            return _give_way(own, others, GivesWay.NO)
+        case Happened.DEPLOY_POSSIBLE:
+            return own, Action.DEPLOY if _may_deploy(others) else Action.NOTHING
+        case Happened.STARTED_WITH_DROPS if _may_deploy(others):
+            return own, Action.NOTHING  # only a command may make a rollback impossible
+        case Happened.DEPLOY_NEEDED if _may_deploy(others):
+            return own, Action.DEPLOY
+        case Happened.STARTED_WITH_DROPS | Happened.DEPLOY_NEEDED:
+            return _give_way(own, others, GivesWay.AWAITS_DEPLOY)
+    assert_never(event)
+
+
+def _may_deploy(others: Others) -> bool:
+    return others.have_commanded() or not others.have_other_schema()
+
+
+def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
+    """Rank this code below other code, and leave the node to a process that has such code."""
+    if own.is_starting and (own.insists or reason == own.code.gives_way):
+        return own, Action.NOTHING  # otherwise no process might ever host
+    own = attrs.evolve(own, code=attrs.evolve(own.code, gives_way=reason), insists=False)
+    if reason and others.have_other_schema():
+        return attrs.evolve(own, is_superseded=True), Action.STEP_DOWN
+    return own, Action.NOTHING
+
+
+def _insist(own: Candidate) -> Decision:
+    """Claim the node for a call that needs this code, even if this process has given way."""
+    if own.host is not None and own.code.gives_way == GivesWay.AWAITS_DEPLOY:
+        code = attrs.evolve(own.code, gives_way=GivesWay.NO)
+        return _claim(attrs.evolve(own, code=code, insists=True))
+    return (own, Action.NOTHING) if own.host is None or own.code.has_commanded else _claim(own)
+
+
+def _claim(own: Candidate) -> Decision:
+    """Stop counting as a process that only reads, and have the host's rank compared again."""
+    own = attrs.evolve(own, code=attrs.evolve(own.code, has_commanded=True))
+    if own.host is not None and (own.has_other_code or own.code.supersedes(own.host)):
+        return attrs.evolve(own, host=None, is_superseded=False), Action.REJOIN
+    return own, Action.NOTHING

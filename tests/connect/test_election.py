@@ -1,0 +1,186 @@
+"""Who hosts and who deploys, as a table."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from dengine_sm._connect.election import (
+    Action,
+    Candidate,
+    Failed,
+    Happened,
+    HostMet,
+    SuccessorAnnounced,
+    decide,
+)
+from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint, GivesWay
+
+
+@attrs.frozen
+class Others:
+    other_schema: bool
+    commanded: bool
+
+    def have_other_schema(self):
+        return self.other_schema
+
+    def have_commanded(self):
+        return self.commanded
+
+
+ALONE, MIXED, COMMANDED = Others(False, False), Others(True, False), Others(True, True)
+UNREAD = None
+"""The decision must not read the other processes' files, because that would slow each call."""
+ERROR = RuntimeError("cannot start")
+
+
+def code(text, loaded_ns, version=1):
+    return CodeFingerprint("Shop", version, loaded_ns, {CLASS: text}, "")
+
+
+def reading(one):
+    return attrs.evolve(one, has_commanded=False)
+
+
+def outdated(one):
+    return attrs.evolve(one, gives_way=GivesWay.OUTDATED)
+
+
+def waiting(one):
+    return attrs.evolve(one, gives_way=GivesWay.AWAITS_DEPLOY)
+
+
+OLD, NEW, V2 = code("old", 1), code("new", 2), code("v2", 0, version=2)
+RESTARTED = code("old", 3)
+DEPLOYED = attrs.evolve(reading(NEW), is_deployed=True)
+C, H, A = Candidate, Happened, Action
+
+# A row has this process, the others, an event, the action, and the fields that change.
+# fmt: off
+TABLE = {
+    "equal code follows":
+        (C(RESTARTED), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD}),
+    "edited code challenges":
+        (C(NEW), UNREAD, HostMet(OLD), A.CHALLENGE, {}),
+    "a later version challenges although it was loaded earlier":
+        (C(V2), UNREAD, HostMet(NEW), A.CHALLENGE, {}),
+    "an old worker that restarts follows a later version":
+        (C(RESTARTED), UNREAD, HostMet(V2), A.FOLLOW, {"host": V2, "is_superseded": True}),
+    "a script that only reads follows":
+        (C(reading(NEW)), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD, "is_superseded": True}),
+    "a service challenges a script that only reads":
+        (C(OLD), UNREAD, HostMet(reading(NEW)), A.CHALLENGE, {}),
+    "a service follows a reader whose schema has taken effect":
+        (C(OLD), UNREAD, HostMet(DEPLOYED), A.FOLLOW, {"host": DEPLOYED}),
+    "older code challenges a host that gives way":
+        (C(OLD), UNREAD, HostMet(waiting(NEW)), A.CHALLENGE, {}),
+    "code that has failed does not challenge again":
+        (C(NEW, failure=ERROR), UNREAD, HostMet(OLD), A.HOLD_CALLS, {}),
+    "a process that cannot host does not challenge":
+        (C(NEW, may_host=False), UNREAD, HostMet(OLD), A.HOLD_CALLS, {}),
+    "following a host clears a failure":
+        (C(OLD, failure=ERROR), UNREAD, HostMet(OLD), A.FOLLOW, {"host": OLD, "failure": None}),
+
+    "the first command of edited code claims the node":
+        (C(reading(NEW), host=OLD), UNREAD, H.COMMAND_CALLED, A.REJOIN,
+         {"code": NEW, "host": None}),
+    "the first command of equal code claims nothing":
+        (C(reading(OLD), host=OLD), UNREAD, H.COMMAND_CALLED, A.NOTHING, {"code": OLD}),
+    "a later command claims nothing":
+        (C(OLD, host=NEW), UNREAD, H.COMMAND_CALLED, A.NOTHING, {}),
+    "a query of edited code claims nothing":
+        (C(reading(NEW), host=OLD), UNREAD, H.QUERY_FORWARDED, A.NOTHING, {}),
+    "a query of a later version claims the node":
+        (C(reading(V2), host=OLD), UNREAD, H.QUERY_FORWARDED, A.REJOIN,
+         {"code": V2, "host": None}),
+    "a query that the host cannot answer claims the node":
+        (C(reading(NEW), host=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
+         {"code": NEW, "host": None}),
+    "a process that has lost a claim does not repeat it":
+        (C(OLD, host=NEW), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
+    "code that awaits its deploy insists for a call":
+        (C(waiting(NEW), host=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
+         {"code": NEW, "host": None, "insists": True}),
+    "the host has nobody to claim the node from":
+        (C(reading(NEW)), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
+
+    "a challenged host steps down":
+        (C(OLD), UNREAD, H.CHALLENGED, A.STEP_DOWN, {"is_superseded": True}),
+    "a standby notes a newer successor":
+        (C(OLD), UNREAD, SuccessorAnnounced(NEW), A.NOTHING, {"is_superseded": True}),
+    "a standby does not defer to its own code":
+        (C(NEW, is_superseded=True), UNREAD, SuccessorAnnounced(NEW), A.NOTHING,
+         {"is_superseded": False}),
+    "a lost host gets no more calls":
+        (C(OLD, host=OLD), UNREAD, H.HOST_LOST, A.NOTHING, {"host": None}),
+    "a standby competes for a free node":
+        (C(OLD), UNREAD, H.NODE_FREE, A.COMPETE, {}),
+    "a superseded process defers":
+        (C(OLD, is_superseded=True), UNREAD, H.NODE_FREE, A.DEFER, {}),
+    "a failed process defers":
+        (C(NEW, failure=ERROR), UNREAD, H.NODE_FREE, A.DEFER, {}),
+    "a process that gives way comes last":
+        (C(waiting(NEW), is_superseded=True), MIXED, H.NODE_FREE, A.DEFER_LONGER, {}),
+    "a process that gives way competes when it is alone":
+        (C(outdated(OLD)), ALONE, H.NODE_FREE, A.COMPETE, {}),
+    "a start begins":
+        (C(OLD), UNREAD, H.NODE_STARTING, A.NOTHING, {"is_starting": True}),
+    "a start ends":
+        (C(OLD, is_starting=True), UNREAD, H.NODE_START_ENDED, A.NOTHING, {"is_starting": False}),
+    "a failure is kept":
+        (C(OLD), UNREAD, Failed(ERROR), A.NOTHING, {"failure": ERROR}),
+    "serving clears a failure":
+        (C(OLD, failure=ERROR, is_superseded=True), UNREAD, H.NODE_SERVING, A.NOTHING,
+         {"failure": None, "is_superseded": False}),
+
+    "outdated code leaves the node to other code":
+        (C(OLD, is_starting=True), MIXED, H.STARTED_OUTDATED, A.STEP_DOWN,
+         {"code": outdated(OLD), "is_superseded": True}),
+    "outdated code hosts when it is alone":
+        (C(OLD, is_starting=True), ALONE, H.STARTED_OUTDATED, A.NOTHING, {"code": outdated(OLD)}),
+    "outdated code hosts at its second start":
+        (C(outdated(OLD), is_starting=True), MIXED, H.STARTED_OUTDATED, A.NOTHING, {}),
+    "a script that would drop data gives way":
+        (C(NEW, is_starting=True), MIXED, H.STARTED_WITH_DROPS, A.STEP_DOWN,
+         {"code": waiting(NEW), "is_superseded": True}),
+    "a script that insists does not give way at its start":
+        (C(NEW, is_starting=True, insists=True), MIXED, H.STARTED_WITH_DROPS, A.NOTHING, {}),
+    "a service that would drop data hosts, and waits for a command":
+        (C(NEW, is_starting=True), COMMANDED, H.STARTED_WITH_DROPS, A.NOTHING, {}),
+    "a command of the host's code deploys":
+        (C(NEW), COMMANDED, H.DEPLOY_POSSIBLE, A.DEPLOY, {}),
+    "any command deploys when all code is equal":
+        (C(NEW), ALONE, H.DEPLOY_POSSIBLE, A.DEPLOY, {}),
+    "a command of other code deploys nothing":
+        (C(NEW), MIXED, H.DEPLOY_POSSIBLE, A.NOTHING, {}),
+    "a service deploys what a command needs":
+        (C(NEW), COMMANDED, H.DEPLOY_NEEDED, A.DEPLOY, {}),
+    "a script hands over when other code's command needs a deploy":
+        (C(NEW, insists=True), MIXED, H.DEPLOY_NEEDED, A.STEP_DOWN,
+         {"code": waiting(NEW), "is_superseded": True, "insists": False}),
+    "deployed code stops giving way":
+        (C(waiting(NEW)), UNREAD, H.UP_TO_DATE, A.NOTHING, {"code": NEW}),
+}
+# fmt: on
+
+
+@pytest.mark.parametrize(("own", "others", "event", "action", "changes"), TABLE.values(), ids=TABLE)
+def test_decision(own, others, event, action, changes):
+    assert (attrs.evolve(own, **changes), action) == decide(own, others, event)
+
+
+def test_the_table_has_every_event_and_action():
+    assert {*Happened} <= {row[2] for row in TABLE.values() if isinstance(row[2], Happened)}
+    assert {*Action} == {row[3] for row in TABLE.values()}
+
+
+def test_two_processes_never_challenge_each_other():
+    codes = [OLD, NEW, V2, RESTARTED]
+    codes += [change(one) for one in codes for change in (outdated, waiting)]
+    codes += [reading(one) for one in codes]
+
+    def challenges(one, other):
+        return decide(Candidate(one), UNREAD, HostMet(other))[1] is Action.CHALLENGE
+
+    assert [(a, b) for a in codes for b in codes if challenges(a, b) and challenges(b, a)] == []
