@@ -65,32 +65,23 @@ def connect(
             address if it has a colon, and a path if it has a slash.
         timeout_s: for each call, including the wait for a restart or takeover.
         token: for servers, as for `Client`.
-        user: likewise.
-        ssl_context: likewise.
+        user: for servers, as for `Client`.
+        ssl_context: for servers, as for `Client`.
         readonly: run queries with this process's code, on a copy of the state in its memory. It
             never hosts, and changes no file. `where` is a directory, in use or not, or a backup.
         local_queries: whether queries run in the caller's process. By default they do where that
             takes little memory; True keeps a copy of the state if need be, False asks the host.
         at: with `readonly`, show the state at a position or a time in the retained history, such
             as `1234`, `"2030-01-31 14:05"` or `"10m ago"`. A time without a zone is local.
-        history: what a directory retains. The directory remembers it for all its processes.
+        history: the retention of a directory. The directory remembers it for all its processes.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
     """
     opener = _opener(
-        machine,
-        where,
-        timeout_s,
-        token=token,
-        user=user,
-        ssl_context=ssl_context,
-        readonly=readonly,
-        local_queries=local_queries,
-        at=at,
-        history=history,
+        machine, where, timeout_s, token, user, ssl_context, readonly, local_queries, at, history
     )
-    return (_Reading if readonly else Connection)(machine, opener, timeout_s)
+    return Connection(machine, opener, timeout_s)
 
 
 def connect_async(
@@ -108,31 +99,24 @@ def connect_async(
 ) -> AsyncConnection[M]:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
     opener = _opener(
-        machine,
-        where,
-        timeout_s,
-        token=token,
-        user=user,
-        ssl_context=ssl_context,
-        readonly=readonly,
-        local_queries=local_queries,
-        at=at,
-        history=history,
+        machine, where, timeout_s, token, user, ssl_context, readonly, local_queries, at, history
     )
-    return (_AsyncReading if readonly else AsyncConnection)(machine, opener, timeout_s)
+    return AsyncConnection(machine, opener, timeout_s)
 
 
 def _opener(
     machine: type[Machine],
     where: Where,
     timeout_s: float,
-    *,
+    token: str | None,
+    user: tuple[str, str] | None,
+    ssl_context: ssl.SSLContext | None,
     readonly: bool,
     local_queries: bool | None,
     at: At | None,
     history: HistorySection | None,
-    **settings: Any,
 ) -> Opener:
+    """Check the arguments of `connect`."""
     if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
         raise TypeError(f"expected a subclass of Machine, observed {machine!r:.80}")
     if not 0 < timeout_s < threading.TIMEOUT_MAX:
@@ -144,6 +128,7 @@ def _opener(
     if local_queries and not (isinstance(place, Directory) and place.has_own_log):
         raise ConfigError("local_queries: expected a directory with the log 'embedded'")
     targets = (f"unix:{place.socket}",) if isinstance(place, Directory) else place
+    settings: dict[str, Any] = {"token": token, "user": user, "ssl_context": ssl_context}
 
     def new_client() -> Client:
         from dengine_sm.client import Client
@@ -159,7 +144,7 @@ def _opener(
         raise ConfigError(
             f"{', '.join(given)}: only for addresses; file permissions protect {str(place.path)!r}"
         )
-    return Opener(machine, place, new_client, local_queries)
+    return Opener(machine, place, new_client, local_queries, readonly)
 
 
 def _with_past(
@@ -192,9 +177,15 @@ class _Base(Generic[M]):
     def _dispatcher(self) -> Dispatcher:
         return self._opener.dispatcher()
 
-    def _fields(self, call: Command[Any, Any, Any], args: Any, kwargs: Any) -> list[Any]:
-        call = own_method(Command, call, self._machine)
-        return call.fields(args, kwargs)
+    def _command(
+        self, call: Command[Any, Any, Any], args: Any, kwargs: Any, key: str
+    ) -> tuple[list[Any], str, bytes, bool]:
+        """Return the arguments of `Router.execute`."""
+        if self._opener.is_readonly:
+            text = f"a connection with readonly=True cannot execute {call!r:.80}"
+            raise ClientError(f"{text}; nothing was changed", code="FAILED_PRECONDITION")
+        fields = own_method(Command, call, self._machine).fields(args, kwargs)
+        return fields, key, decimals.suffix(), CURRENT.get(None) is not None
 
     def _local_query(
         self, call: Query[Any, Any, R], args: Any, kwargs: Any
@@ -236,6 +227,8 @@ class Connection(_Base[M]):
         return self._opener.dispatcher()
 
     def _local(self) -> LocalReader:
+        if self._opener.is_readonly:
+            return self._opener.reader()
         dispatcher = self._dispatcher()
         if (hosting := dispatcher.hosting) is None or dispatcher.local is None:
             raise NotLocalError
@@ -245,6 +238,9 @@ class Connection(_Base[M]):
 
     def open(self) -> None:
         """Wait until there is a node to call. From now on, this process may host it."""
+        if self._opener.is_readonly:
+            self._opener.reader().run(id)
+            return
         dispatcher = self._dispatcher()
         dispatcher.run(dispatcher.router.wait_ready(), None)
         _check_newer_code(dispatcher)
@@ -259,12 +255,11 @@ class Connection(_Base[M]):
         return self._execute(call, args, kwargs)
 
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        fields, is_task = self._fields(call, args, kwargs), CURRENT.get(None) is not None
-        result = self._dispatcher().execute(fields, key, decimals.suffix(), is_task)
-        return self._result(call, result)
+        command = self._command(call, args, kwargs, key)
+        return self._result(call, self._dispatcher().execute(*command))
 
     def once(self, key: str) -> Keyed[M]:
-        """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        """Bind an idempotency key for a command: `once(key).execute(...)`."""
         return Keyed(self, check_key(key))
 
     def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -275,13 +270,8 @@ class Connection(_Base[M]):
             schema_error = exc.schema_error
         call = own_method(Query, call, self._machine)
         query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
-        return self._result(
-            call,
-            dispatcher.run(
-                dispatcher.router.query(query, partial(self._result, call), schema_error),
-                self._timeout_s,
-            ),
-        )
+        work = dispatcher.router.query(query, partial(self._result, call), schema_error)
+        return self._result(call, dispatcher.run(work, self._timeout_s))
 
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -299,7 +289,7 @@ class Connection(_Base[M]):
         except NotLocalError as exc:
             schema_error = exc.schema_error
         else:
-            raise _closed()
+            raise ClientError("the connection was closed", code="CLOSED")
         dispatcher = self._dispatcher()
         results = dispatcher.router.watch(watch.query, partial(self._result, call), schema_error)
         try:
@@ -331,12 +321,17 @@ class AsyncConnection(_Base[M]):
 
     async def open(self) -> None:
         """Wait until there is a node to call. From now on, this process may host it."""
+        if self._opener.is_readonly:
+            await self._opener.reader().run_async(id)
+            return
         dispatcher = self._dispatcher()
         await dispatcher.run_async(dispatcher.router.wait_ready(), None)
         if dispatcher.hosting and dispatcher.hosting.own.has_newer_code:
             await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
 
     async def _local(self) -> LocalReader:
+        if self._opener.is_readonly:
+            return self._opener.reader()
         dispatcher = self._dispatcher()
         if (hosting := dispatcher.hosting) is None or dispatcher.local is None:
             raise NotLocalError
@@ -353,13 +348,12 @@ class AsyncConnection(_Base[M]):
         return await self._execute(call, args, kwargs)
 
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        fields, is_task = self._fields(call, args, kwargs), CURRENT.get(None) is not None
-        dispatcher = self._dispatcher()
-        work = dispatcher.router.execute(fields, key, decimals.suffix(), is_task)
+        command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
+        work = dispatcher.router.execute(*command)
         return self._result(call, await dispatcher.run_async(work, self._timeout_s, writes=True))
 
     def once(self, key: str) -> AsyncKeyed[M]:
-        """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        """Bind an idempotency key for a command: `once(key).execute(...)`."""
         return AsyncKeyed(self, check_key(key))
 
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -390,7 +384,7 @@ class AsyncConnection(_Base[M]):
         except NotLocalError as exc:
             schema_error = exc.schema_error
         else:
-            raise _closed()
+            raise ClientError("the connection was closed", code="CLOSED")
         dispatcher = self._dispatcher()
         results = dispatcher.router.watch(watch.query, partial(self._result, call), schema_error)
         try:
@@ -428,34 +422,8 @@ class AsyncKeyed(Generic[M]):
         return await self._connection._execute(call, args, kwargs, self._key)
 
 
-class _Reading(Connection[M]):
-    """A connection with `readonly=True`."""
-
-    def _local(self) -> LocalReader:
-        return self._opener.reader()
-
-    def open(self) -> None:
-        self._local().run(id)
-
-    def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        raise _read_only(call)
-
-
-class _AsyncReading(AsyncConnection[M]):
-    """The same for event loops."""
-
-    async def _local(self) -> LocalReader:
-        return self._opener.reader()
-
-    async def open(self) -> None:
-        await self._opener.reader().run_async(id)
-
-    async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        raise _read_only(call)
-
-
 class _Watch:
-    """An encoded query, with its last result and what it has read for that."""
+    """An encoded query, with its last result and the rows that it has read."""
 
     def __init__(self, query: bytes) -> None:
         self.query, self._read = query, ReadSet()
@@ -479,7 +447,7 @@ def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyRe
 
 
 def _check_newer_code(dispatcher: Dispatcher) -> None:
-    """Raise what would keep this process from taking over; it tries only with a command."""
+    """Raise now if this code cannot read the state, rather than at its first command."""
     if (
         dispatcher.local is not None
         and dispatcher.hosting
@@ -490,15 +458,6 @@ def _check_newer_code(dispatcher: Dispatcher) -> None:
         except NotLocalError as exc:
             if exc.schema_error is not None:
                 raise exc.schema_error from exc.schema_error.__cause__
-
-
-def _closed() -> ClientError:
-    return ClientError("the connection was closed", code="CLOSED")
-
-
-def _read_only(call: object) -> ClientError:
-    text = f"a connection with readonly=True cannot execute {call!r:.80}; nothing was changed"
-    return ClientError(text, code="FAILED_PRECONDITION")
 
 
 async def _next(results: AsyncGenerator[ApplyResult]) -> ApplyResult:

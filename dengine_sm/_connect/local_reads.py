@@ -4,7 +4,7 @@
     an engine with shared readers     the host's files, and the log after them
     `file`, up to a size; read-only   a replica in memory
 
-Otherwise, and whenever that fails, the host answers; it also has the say on errors and repairs.
+Otherwise, and whenever a local read fails, the host answers. Only the host repairs the state.
 """
 
 from __future__ import annotations
@@ -63,11 +63,11 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class LocalReader:
-    """The queries of one connection; for any thread.
+    """Runs the queries of one connection; any thread may use it.
 
     Args:
         machine: the class.
-        directory: with the log `embedded`; without `hosting`, it may be a backup.
+        directory: has the log `embedded`; without `hosting`, it may be a backup.
         hosting: None for a read-only connection.
         is_forced: keep a replica of any size where there is no other way.
         may_share: False if this process cannot open the storage.
@@ -86,11 +86,11 @@ class LocalReader:
         self._is_forced, self._may_share = is_forced, may_share
         self._lock = threading.RLock()
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
-        """The application of the node if this process hosts it, and what returns the state."""
+        """The node's application if this process hosts, and a function that returns the state."""
         self.shared: SharedRows | None = None
         self._has_shared = False
         self.running: dict[object, None] = {}
-        """The threads that are in a query, and something for each query that awaits one."""
+        """The ids of the threads that run a query, and a token for each async query."""
         self._retry_s = 0.0
         self._commit: Future[None] | None = None
         self.is_closed = False
@@ -100,9 +100,9 @@ class LocalReader:
         """Call a function with the present state.
 
         Raises:
-            NotLocalError: never for a read-only connection.
+            NotLocalError: the host has to answer. A read-only connection never raises this.
         """
-        # In a copy, so that a signal handler's exception leaves no variable of the query set.
+        # The context is copied, so that a signal handler's exception leaves no variable set.
         return copy_context().run(self._run, query)
 
     def _run(self, query: Callable[[ReadableState], T]) -> T:
@@ -142,7 +142,7 @@ class LocalReader:
             del self.running[token]
 
     def _recover(self, error: Exception, source: object, attempts: int) -> None:
-        """Return if another attempt may succeed."""
+        """Return if another attempt may succeed; otherwise raise the error, or `NotLocalError`."""
         if isinstance(error, SchemaError | ConversionFailed):
             raise NotLocalError(error)
         if not isinstance(error, (*_UNREADABLE, ConfigError, PluginError, TooLargeError)):
@@ -212,7 +212,7 @@ class LocalReader:
         self.release()
 
     def next_commit(self) -> Future[None]:
-        """Return what is done soon after the next commit or the close, and at times before."""
+        """Return a future that is done soon after the next commit or the close, or earlier."""
         with self._lock:
             if self._commit is None or self._commit.done():
                 commit: Future[None] = Future()

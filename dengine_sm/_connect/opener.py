@@ -1,4 +1,4 @@
-"""Opens a connection when it is first used, anew after a fork, and closes it at exit."""
+"""Opens a connection when it is first used, again after a fork, and closes it at exit."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from dengine_sm.client import Client
 
 _FORK_LOCKS: dict[int, threading.Lock] = {}
-"""By process id: a child must not use a lock that its parent may have held."""
+"""One lock for each process id, because a child must not use one that its parent may have held."""
 _INHERITED: set[Path] = set()
 """The directories whose storage library was open when this process was forked."""
 
@@ -35,13 +35,14 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class Opener:
-    """Has the dispatcher of one connection in this process; for any thread.
+    """Owns the dispatcher of one connection in this process; any thread may use it.
 
     Args:
-        machine: what the node runs.
+        machine: the class that the node runs.
         directory: None for servers.
         new_client: returns a client of the servers, or of the directory's host.
         local_queries: as for `connect`.
+        is_readonly: whether the connection has a `reader` in place of a dispatcher.
     """
 
     def __init__(
@@ -50,10 +51,11 @@ class Opener:
         directory: Directory | None,
         new_client: Callable[[], Client],
         local_queries: bool | None = None,
+        is_readonly: bool = False,
     ) -> None:
         self._machine, self._directory, self._new_client = machine, directory, new_client
-        self._local_queries = local_queries
-        # Now, because the files may be edited before the first call.
+        self._local_queries, self.is_readonly = local_queries, is_readonly
+        # Read the code now, because its files may be edited before the first call.
         self._code = None if directory is None else fingerprint_of(machine, directory)
         self._may_host, self._has_greenlet_host = True, False
         self._dispatcher: Dispatcher | None = None
@@ -77,7 +79,7 @@ class Opener:
             return self._dispatcher
 
     def reader(self) -> LocalReader:
-        """Return what a read-only connection has in place of a dispatcher."""
+        """Return the reader of a read-only connection; open one if there is none."""
         self._notice_fork()
         with self._lock:
             if self._reader is None:
@@ -121,7 +123,7 @@ class Opener:
         return Dispatcher(Router(self._new_client(), hosting), local)
 
     def _close_earlier_cells(self) -> None:
-        """Close what earlier runs of a notebook's cell have left open; a call opens one again."""
+        """Close the connections from earlier runs of a notebook's cell; a call reopens one."""
         if not has_file(self._machine):
             for other in [*_openers()]:
                 if other._origin() == self._origin() and other._is_before(self):
@@ -146,7 +148,7 @@ class Opener:
             self._blocks += 1
 
     def leave(self) -> bool:
-        """Note that one ends; return whether it was the last."""
+        """Note that a `with` block ends; return whether it was the last."""
         with self._lock:
             self._blocks = max(0, self._blocks - 1)
             return not self._blocks
@@ -163,9 +165,9 @@ class Opener:
                 return
             atexit.unregister(self.close)
             self._closing.add(dispatcher)  # a fork before it has closed must still disown it
-        # Outside the lock: closing waits for tasks, which may use this connection themselves.
+        # Close outside the lock: closing waits for tasks, which may use this connection themselves.
         if dispatcher.local is not None and threading.get_ident() in dispatcher.local.running:
-            # In a signal handler: the node stops only when the interrupted query has ended.
+            # A signal handler has interrupted a query, and the node stops only after that query.
             threading.Thread(
                 target=self._finish, args=[dispatcher], name="dengine_sm close"
             ).start()
@@ -194,7 +196,7 @@ class Opener:
                 _INHERITED.add(hosting.directory.path)
             if hosting.node is not None:
                 self._has_greenlet_host = is_patched()
-        # A new lock: a thread that the child does not have may have held the old one.
+        # The lock is replaced, because a thread that the child does not have may have held it.
         self._dispatcher, self._closing, self._lock = None, set(), threading.RLock()
         self._reader, self._pid = None, os.getpid()
 

@@ -74,7 +74,7 @@ class Router:
         while self._calls and finishing.left_s() > 0:  # an event would cost every call
             await finishing.pause()
         try:
-            for watch in [*self._watches]:  # or the loop's end closes their parts all at once
+            for watch in [*self._watches]:  # otherwise the loop's end closes them in any order
                 with suppress(RuntimeError):  # a caller waits in it, and is cancelled later
                     await watch.aclose()
             await self.client.__aexit__()
@@ -112,7 +112,14 @@ class Router:
     async def execute(
         self, fields: list[Any], key: str, suffix: bytes, is_task: bool
     ) -> ApplyResult:
-        """Run a command once, given the fields of its call, its key if any, and what follows."""
+        """Run a command once.
+
+        Args:
+            fields: the call, ready for CBOR.
+            key: the idempotency key, or empty.
+            suffix: follows the encoded call, and carries the caller's decimal context.
+            is_task: whether a task makes the call. Its process still counts as one that reads.
+        """
         hosting = self.hosting
         if hosting is not None and not is_task:
             hosting.membership.note_command()

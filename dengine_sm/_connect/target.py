@@ -27,7 +27,7 @@ from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import read_file, write_file
 
 _REPLAYED_BYTES = 16 << 20
-"""A takeover replays the log since the last snapshot; so much takes about a second."""
+"""A takeover replays the log since the last snapshot; this amount takes about a second."""
 
 Where: TypeAlias = str | os.PathLike[str] | Sequence[str] | NodeConfig
 
@@ -46,13 +46,13 @@ class Directory:
     is_configured: bool
     """False if the caller gave only the path."""
     at: Moment | None = None
-    """What a read-only connection shows in place of the present."""
+    """The point in time that a read-only connection shows in place of the present."""
     history: HistorySection | None = None
-    """What the caller wants retained; None if it does not say."""
+    """The retention that the caller has asked for, if any."""
 
     @property
     def path(self) -> Path:
-        """Absolute."""
+        """The absolute path."""
         return self.config.node.data_dir
 
     @property
@@ -62,17 +62,17 @@ class Directory:
 
     @property
     def socket(self) -> Path:
-        """Where the host serves the node."""
+        """The socket on which the host serves the node over gRPC."""
         return socket_of(self.path)
 
     @property
     def command_socket(self) -> Path:
-        """Where the host takes the commands of blocking callers."""
+        """The socket for the commands of blocking callers; 0.3.0 has fixed its file name."""
         return self.path / _PRIVATE / "lanes"
 
     @property
     def peers_socket(self) -> Path:
-        """Where the host tells the other processes which code it runs."""
+        """The socket on which the host tells the other processes which code it runs."""
         return self.path / _PRIVATE / "peers"
 
     def keep_history(self) -> None:
@@ -92,7 +92,7 @@ class Directory:
         path = self.path / _PRIVATE / _HISTORY
         try:
             return HistorySection(*decode_prefix(read_file(path)))
-        except StorageError:  # unless it is missing, nothing is deleted meanwhile
+        except StorageError:  # while the file is unreadable, all history is kept
             return HistorySection(max_age_s=math.inf) if os.path.lexists(path) else None
 
 

@@ -44,9 +44,9 @@ class ReadableState:
     def __init__(self, newest: MachineClass, limits: Limits) -> None:
         self.newest, self.limits = newest, limits
         self.rehearsal: Rehearsal | None = None
-        """Of this program's deploy, until that has taken force."""
+        """The dry run of this program's deploy, until the deploy has taken effect."""
         self.is_private = False
-        """It is a reader's own, so no other node has a say in its preview."""
+        """Whether the state belongs to one reader, so a preview needs no other node's agreement."""
         self._rehearsed_on: Binding | None = None
         self._bindings: dict[bytes | None, Binding] = {}
         self._known: tuple[bytes | None, Progress] = (None, Progress())
@@ -153,7 +153,7 @@ class ReadableState:
         Args:
             run: may be called twice.
             version: of the caller's class.
-            read: is filled anew with what the function reads.
+            read: is filled again with what the function reads.
         """
         previews = False
         while True:
@@ -203,7 +203,7 @@ class ReadableState:
         """Run an encoded query; return what it returned or raised, encoded as for a command.
 
         Raises:
-            TypeError: it does not fit the class in force.
+            TypeError: the query is not compatible with the class in effect.
         """
 
         def run(scope: Scope) -> ApplyResult:
