@@ -18,7 +18,7 @@ from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.read import ReadChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._checks.start import StartChecks
-from dengine_sm.conformance._harness.base_trial import profile_and_seed
+from dengine_sm.conformance._harness.base_trial import profile_and_seed, refuse_replacing
 from dengine_sm.conformance._harness.subject import Subject, subject_of_class
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance.workload import Workload
@@ -86,12 +86,7 @@ class StateMachineTests(  # pytest runs the tests of the last class first
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Refuse to replace a check: it would pass unseen."""
         super().__init_subclass__(**kwargs)
-        replaced = [check.__name__ for check in CHECKS.values() if check.__name__ in vars(cls)]
-        if replaced:
-            raise TypeError(
-                f"{cls.__qualname__} replaces {', '.join(replaced)}; mark a known failure with "
-                "pytest.mark.xfail in pytest_collection_modifyitems, or deselect it"
-            )
+        refuse_replacing(cls, [check.__name__ for check in CHECKS.values()])
 
 
 CHECKS: Mapping[str, Callable[[Any, Trial], None]] = {

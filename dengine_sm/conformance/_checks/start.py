@@ -18,7 +18,7 @@ from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.contract import Entry, LogId, SnapshotMetadata
+from dengine_sm.contract import Entry, SnapshotMetadata
 from dengine_sm.errors import NotRunningError, StorageError
 
 _ROUNDS = 50
@@ -97,7 +97,7 @@ def _live(
         chunk = next((one for one in chunks if one[0].index == applied.index + 1), None)
         if chunk is not None:
             driver.apply(chunk)
-            applied = LogId(chunk[-1].term, chunk[-1].index)
+            applied = chunk[-1].log_id
         driver.start()
         yield "last_applied() after a second start()", applied, driver.last_applied()
         driver.stop()
@@ -144,7 +144,7 @@ def _use_while_stopped(
 
 def _calls(machine: Any, parent: Path, chunk: Sequence[Entry]) -> dict[str, Callable[[], Any]]:
     """Return every call that reads or changes state, by name."""
-    last = LogId(chunk[-1].term, chunk[-1].index)
+    last = chunk[-1].log_id
     metadata = SnapshotMetadata(last, bytes(32))
     snapshot = Path(tempfile.mkdtemp(dir=parent))
     arguments: dict[str, tuple[Any, ...]] = {

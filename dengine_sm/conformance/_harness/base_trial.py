@@ -91,3 +91,12 @@ def profile_and_seed(request: pytest.FixtureRequest) -> tuple[str, int | str]:
     option = request.config.getoption
     seed = option("--hypothesis-seed", None) or option("--conformance-seed") or 0
     return option("--conformance-profile"), seed
+
+
+def refuse_replacing(cls: type, checks: Iterable[str]) -> None:
+    """Raise TypeError if a test class replaces a check of the kit, which would pass unseen."""
+    if replaced := [name for name in checks if name in vars(cls)]:
+        raise TypeError(
+            f"{cls.__qualname__} replaces {', '.join(replaced)}; mark a known failure with "
+            "pytest.mark.xfail in pytest_collection_modifyitems, or deselect it"
+        )

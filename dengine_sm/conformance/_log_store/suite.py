@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dengine_sm.conformance._harness.base_trial import profile_and_seed
+from dengine_sm.conformance._harness.base_trial import profile_and_seed, refuse_replacing
 from dengine_sm.conformance._log_store import (
     blobs,
     isolation,
@@ -99,5 +99,4 @@ class LogStoreTests:
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Refuse to replace the checks: they would pass unseen."""
         super().__init_subclass__(**kwargs)
-        if "test_clause" in vars(cls):
-            raise TypeError(f"{cls.__qualname__} replaces test_clause; deselect a known failure")
+        refuse_replacing(cls, ["test_clause"])
