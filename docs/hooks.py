@@ -31,10 +31,13 @@ INTERNAL_MEMBERS = {
     "Application": r".*",
     "Client": r"servers",
     "Entry": r"timestamp_ms",
+    "KeyValueMethods": r"entry_at_once|immediate_get",
     "Machine": r"converters|defined_at|dengine_sm_backends",
     "MemoryEngine": r".*",
-    "Node": r"announce|entry_at_once|immediate_get",
-    "Operation": r"answer|belong_to|bind|copy_of|encoded_defaults|read_types|to_bytes",
+    "Node": r"announce",
+    "Operation": (
+        r"answer|attempt|belong_to|bind|copy_of|encoded_defaults|invoke|read_types|to_bytes"
+    ),
     "Rejected": r"decoded|encoded|kinds",
 }
 """Members of public classes that have no underscore only because other modules use them."""

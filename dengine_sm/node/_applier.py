@@ -1,4 +1,4 @@
-"""Follows the log: applies what is committed, and rebuilds or reopens a state that fails."""
+"""Applies committed entries, and rebuilds or reopens a state that fails."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class Applier:
         self._data_dir, self._spawn = data_dir, spawn
         self.applied = LogId.ZERO
         self.times = (0, 0)
-        """Of the last entry applied."""
+        """The wall-clock and elapsed time of the last entry applied."""
         self.long_index = 0
         """Where the latest long chunk ends; it may have changed very many keys."""
         self.is_stopping = False

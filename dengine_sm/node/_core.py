@@ -106,7 +106,7 @@ class NodeCore:
         self.committer: Committer | None = None
         self._runner: TaskRunner | None = None
         self.front: Proposer | Committer = self.proposer
-        """Takes the commands of clients."""
+        """The part that takes the commands of clients."""
         self.applier = Applier(
             self.manager, self.log, self.proposer, self.directory.path, self._spawn
         )

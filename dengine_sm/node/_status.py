@@ -32,7 +32,7 @@ class _Counted:
 
 @attrs.frozen
 class NodeStatus(_Counted):
-    """What a node knows of itself."""
+    """The state of a node, as the node itself knows it."""
 
     name: str
     backend: str
@@ -56,12 +56,12 @@ class NodeStatus(_Counted):
 
 @attrs.frozen
 class NodeStatistics:
-    """What a node has counted since it was started."""
+    """The counters of a node since its start."""
 
     commands: Durations
-    """From a proposal to its result."""
+    """How long commands took, from the proposal to the result."""
     syncs: Durations | None
-    """Of the log's files; None for a log without files."""
+    """How long the syncs of the log's files took; None for a log without files."""
     pending: int
     """Commands without a result yet."""
     failed: int

@@ -71,11 +71,11 @@ class Operation(Generic[M_contra, P, R_co]):
     def __init__(self, function: Callable[Concatenate[M_contra, P], R_co]) -> None:
         self.function: Any = function
         self.version = 0
-        """Of its class, which has a copy of each that it inherits."""
+        """The version of its class, which has a copy of each method that it inherits."""
         self.data_name = ""
-        """Of the same class."""
+        """The `data_name` of that class."""
         self.versions: Mapping[int, Any] = {}
-        """Of the same class."""
+        """All versions of that class, by number."""
         self.name: str = function.__name__
         self.__doc__ = function.__doc__
 
@@ -158,7 +158,7 @@ class Operation(Generic[M_contra, P, R_co]):
             raise TypeError("expected parameters with names, without *, ** or /")
         self.signature = inspect.Signature(parameters)
         self.names = names
-        """Of the scope in which the class was defined, to resolve annotations."""
+        """The names that were visible where the class was defined, to resolve annotations."""
         hints = get_type_hints(self.function, None, dict(names))
         if missing := [
             name for name in (*self.signature.parameters, "return") if name not in hints
