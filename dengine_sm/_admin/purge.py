@@ -74,7 +74,7 @@ async def _erase_in_state(node: Node) -> None:
 
 
 def others_in(data_dir: Path, state: Path | None) -> list[str]:
-    """Name what is in a data directory and no purge deletes, such as what a recovery has kept."""
+    """Name the files in a data directory that no purge deletes, such as those a recovery kept."""
     paths = [one for folder in ("", "log/", "snapshots/") for one in data_dir.glob(f"{folder}*")]
     names = [
         str(one.relative_to(data_dir))

@@ -149,7 +149,7 @@ def _is_after(moment: Moment, last: LogPosition) -> bool:
 
 
 def _position(source: Source, starts: list[LogId], moment: Moment | None) -> LogPosition | None:
-    """Return the last position up to a moment; None if the history begins after that."""
+    """Return the last position up to a point in time; None if the history begins after that."""
 
     def has_passed(index: int, time_ms: int) -> bool:
         if moment is None:

@@ -1,4 +1,4 @@
-"""Where `dump`, `export` and `plan` get a state: from a running node, or from the history."""
+"""Gets the state for `dump`, `export` and `plan`, from a running node or from the history."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def print_lines(lines: Iterator[bytes]) -> None:
 
 
 def lines_of_node(client: Client, prefix: str) -> Iterator[bytes]:
-    """Yield the dump that the node makes which has answered a client last."""
+    """Yield a dump from the node that answered the client last."""
     servers = client.servers
     target, context = servers.targets[servers.current], servers.ssl_context
     connection = (

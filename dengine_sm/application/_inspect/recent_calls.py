@@ -25,7 +25,7 @@ _KEPT_BYTES = 2048
 
 
 class _Long(str):
-    """Stands for an argument that is not kept."""
+    """The placeholder of an argument that was too large to keep."""
 
 
 class RecentCalls:
@@ -70,7 +70,7 @@ class RecentCalls:
     def _arguments(self, call: calls.Call) -> dict[str, str]:
         try:
             operation = calls.caller_of(self._newest, call.version, call.name)
-        except TypeError:  # of a version that this program lacks
+        except TypeError:  # of a version that this program does not have
             return {}
         shown = {}
         for name, type_, value in zip(

@@ -45,14 +45,14 @@ _SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
 
 @attrs.define
 class Progress:
-    """The row `STATE`: what applying keeps beside the rows."""
+    """The row `STATE`, which has the bookkeeping of applying."""
 
     term: int = 0
     index: int = 0
     time_ms: int = 0
     elapsed_ms: int = 0
     rows: int = 0
-    """How many others there are, to notice a lost one."""
+    """The number of other rows, which shows whether one was lost."""
     switched_at: int = 0
     """Index of the switch, then that of the first effect; 0 before."""
     has_old_entries: bool = False
@@ -87,7 +87,7 @@ class Progress:
         self.time_ms, self.elapsed_ms = max(self.time_ms, times[0]), max(self.elapsed_ms, times[1])
 
     def copy(self) -> Progress:
-        """Return one that changes by itself."""
+        """Return an independent copy."""
         return Progress(*_fields_of(self))
 
     @property

@@ -59,8 +59,8 @@ class Tail:
     """Follows a log that another process may be writing, up to the end in SYNCED; changes nothing.
 
     Args:
-        directory: of the log.
-        last: the entry after which it begins.
+        directory: holds the files of the log.
+        last: the entry after which reading begins.
     """
 
     def __init__(self, directory: Path, last: LogId = LogId.ZERO) -> None:
@@ -84,7 +84,7 @@ class Tail:
 
         Raises:
             PurgedError: the next entry was purged, or the log was replaced.
-            StorageError: it is damaged.
+            StorageError: the log is damaged.
         """
         synced, newest, end = self._read_synced()
         # After a power failure SYNCED may be too old, until a node has opened the log.

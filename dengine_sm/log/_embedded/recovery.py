@@ -31,9 +31,9 @@ from dengine_sm.log._embedded.segments import (
 )
 
 _MAYBE_FRAME = re.compile(rb"(?=\0(?!\0{3}).{3}\0\0[\0-\4])", re.DOTALL)
-"""Where a frame may begin: with a size of less than 16 MiB, and `MAX_BATCH_COMMANDS` at most."""
+"""Matches where a frame may begin: a size of less than 16 MiB, and `MAX_BATCH_COMMANDS` at most."""
 _CHECKED_BYTES = 256 << 20
-"""So much of the log's end is checked before a start, and the rest in the background."""
+"""A start checks this much of the log's end, and the rest in the background."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -58,7 +58,7 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
     """Check every byte of a log, or its last files with at least so many; change nothing.
 
     Returns:
-        Its files, and the size of what a crash left of an unfinished append.
+        The files, and the size of what a crash left of an unfinished append.
 
     Raises:
         DataLossError: an entry that was acknowledged is damaged or missing.
@@ -130,7 +130,7 @@ def read_sound(directory: Path, needed: int = 1) -> Iterator[EntryBlock]:
     """Yield the entries of a log up to the first that is damaged or missing; for `recover`.
 
     Args:
-        directory: of the log.
+        directory: holds the files of the log.
         needed: files that end before this index are skipped, with their damage.
     """
     expected: LogId | None = None

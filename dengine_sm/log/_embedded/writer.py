@@ -54,7 +54,7 @@ _LOOK_S = 0.002
 _READ_BLOCKS = 16
 _PIECE_BYTES = 1 << 19
 _BRIEF_BYTES, _BRIEF_S = 1 << 16, 0.001
-"""A frame and a sync for which an event loop may wait."""
+"""The event loop writes a frame itself only if it is smaller, and the last sync was shorter."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -261,12 +261,12 @@ class FileLog:
 
         Args:
             payload: content of the frame.
-            batch: whose entries it has; None for a piece of a large command.
-            times: of the entries.
+            batch: has the entries of the frame; None for a piece of a large command.
+            times: the wall-clock and elapsed time of the entries.
             tell: calls a function in the event loop.
 
         Returns:
-            Its offset.
+            The offset of the frame.
         """
         if self._broken is not None:
             raise StorageError(f"the log refuses writes until a restart: {self._broken}")
@@ -318,7 +318,7 @@ class FileLog:
             self._broken = StorageError(f"{segment.path}: cannot sync: {exc.strerror}")
             raise self._broken from exc
         try:
-            self.require_in_place()  # after the sync: a copy of the directory may lack the frame
+            self.require_in_place()  # after the sync: a copy of the directory may miss the frame
         except StorageError as exc:
             self._broken = exc
             raise
