@@ -18,16 +18,17 @@ PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS)
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test pytest bytecode test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
+.PHONY: run test test-slow bytecode test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
 
 run: $(INSTALLED)
 	$(BIN)/python examples/run_demo.py --backend $(BACKEND)
 
+# The fast tier touches every package and plugin. The slow tier has all other tests.
 test: lint
-	$(PYTEST)
+	$(PYTEST) -m 'not slow'
 
-pytest: $(INSTALLED)
-	$(PYTEST)
+test-slow: $(INSTALLED)
+	$(PYTEST) -m slow
 
 # Compiles what the tests import; otherwise every worker does, at the same time.
 bytecode: $(INSTALLED)
@@ -43,10 +44,10 @@ format: $(INSTALLED)
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-test-all: test
+test-all: test test-slow
 	@for version in 3.12 3.13 3.14; do \
 	  if python$$version --version >/dev/null 2>&1; then \
-	    $(MAKE) PYTHON=python$$version VENV=.venv-$$version test || exit 1; \
+	    $(MAKE) PYTHON=python$$version VENV=.venv-$$version test test-slow || exit 1; \
 	  else \
 	    echo "Python $$version is not installed; skipped"; \
 	  fi; \
@@ -57,7 +58,7 @@ test-latest:
 	$(PYTHON) -m venv --clear .venv-latest
 	.venv-latest/bin/python -m pip install --quiet --disable-pip-version-check $(PROJECTS:%=-e %)
 	touch .venv-latest/installed.txt
-	$(MAKE) VENV=.venv-latest test
+	$(MAKE) VENV=.venv-latest test test-slow
 
 # The oldest version of every direct dependency that the pyproject.toml files allow. Use Python 3.11:
 # old versions have no wheels for newer ones.

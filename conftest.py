@@ -8,7 +8,6 @@ import signal
 from pathlib import Path
 
 import hypothesis
-import pytest
 
 # Shells start background jobs with SIGINT ignored, and child processes inherit that. Tests that
 # send Ctrl-C to a program need the default.
@@ -29,31 +28,3 @@ def pytest_collection_finish() -> None:
     """Keep the modules and the tests out of garbage collections; each full one took 0.2 s."""
     gc.collect()
     gc.freeze()
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Keep the usual run short."""
-    if item.get_closest_marker("exhaustive") and "DENGINE_SM_EXHAUSTIVE" not in os.environ:
-        pytest.skip("a slow variant; set DENGINE_SM_EXHAUSTIVE")
-
-
-@pytest.hookimpl(trylast=True)  # after `-k` and `-m`, which change the size of the blocks
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Begin with the tests marked `long` or `storm`, so that none of them delays the end of a run.
-
-    xdist's `worksteal` gives each worker a contiguous block, and later steals from the ends of the
-    blocks. At the front of the list, all these tests would go to one worker, so they are dealt out
-    to the front of every block.
-    """
-    workers = getattr(config, "workerinput", {}).get("workercount", 1)
-    first: list[pytest.Item] = []
-    others: list[pytest.Item] = []
-    for item in items:
-        is_first = item.get_closest_marker("long") or item.get_closest_marker("storm")
-        (first if is_first else others).append(item)
-    items.clear()
-    for left in range(workers, 0, -1):
-        size = (len(first) + len(others)) // left  # as the scheduler computes it
-        count = min(size, -(-len(first) // left))
-        items += first[:count] + others[: size - count]
-        del first[:count], others[: size - count]

@@ -90,10 +90,8 @@ def user(tmp_path):
     return Environment(tmp_path)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "way", ["a clone", "wheels", pytest.param("a git URL", marks=pytest.mark.exhaustive)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["a clone", "wheels", "a git URL"])
 @pytest.mark.slow
 def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
     user.link(EXTRAS["conformance"])
@@ -113,7 +111,7 @@ def test_a_documented_way_installs_a_working_backend(way, user, tmp_path):
         assert "3 passed" in user.run(kit)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.slow
 def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
     user.in_clone("pip install .")
@@ -134,7 +132,7 @@ def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
     assert hint == "pip install /path/to/clone /path/to/clone/plugins/dengine-sm-lmdb"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.slow
 def test_a_name_of_the_legacy_distribution_tells_how_to_install_it(user):
     user.in_clone("pip install .")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 import sqlite3
 from contextlib import ExitStack, closing, suppress
@@ -12,13 +11,14 @@ from random import Random
 import pytest
 from admin.test_past import cli
 from admin.test_purge import ENGINES
+from support.effort import EFFORT
 from support.etcd import free_port, run_etcd
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.site import site, version_2
 
 from dengine_sm import ConfigError, connect
 
-SEEDS = int(os.environ.get("HISTORY_SEEDS", "1"))
+SEEDS = EFFORT
 STEPS = 8
 EDITS = [
     {},

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -12,11 +11,12 @@ from random import Random
 
 import pytest
 from support.applications import node_of
+from support.effort import EFFORT
 from support.nodes import BACKENDS
 
 from dengine_sm import Machine, Rejected, Table, command, query, table
 
-SEEDS = int(os.environ.get("DIFFERENTIAL_SEEDS", "2"))
+SEEDS = 2 * EFFORT
 
 
 class Level(IntEnum):

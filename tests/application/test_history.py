@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import shutil
 from pathlib import Path
@@ -20,6 +19,7 @@ from support.applications import (
     program,
     python,
 )
+from support.effort import EFFORT
 
 from dengine_sm import (
     ManualClock,
@@ -28,7 +28,7 @@ from dengine_sm import (
 )
 
 BACKENDS = ["file", "sqlite", "lmdb", "rocksdb"]
-SEEDS = range(25 if "DENGINE_SM_EXHAUSTIVE" in os.environ else 2)
+SEEDS = range(2 * EFFORT)
 
 SOURCE = """
 State = IntEnum("State", {states})

@@ -84,7 +84,7 @@ def test_a_lock_on_macos_kills_a_process_that_outlives_its_job(mac):
         assert holder.communicate(timeout=60) == ("", None)  # nothing holds the pipe open
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_the_kit_runs_on_macos(mac):
     checks = "start_ or crash_ or snap_4 or snap_5 or det_1"  # those that use the operating system
 

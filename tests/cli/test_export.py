@@ -266,7 +266,7 @@ def test_a_failed_export_leaves_the_earlier_one(monkeypatch):
         raise KeyboardInterrupt
 
     full = subprocess.run(
-        [sys.executable, "-m", "dengine_sm.cli", "export", "out.sqlite", "--from", "data"],
+        [sys.executable, "-Bm", "dengine_sm.cli", "export", "out.sqlite", "--from", "data"],
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (len(earlier) - 1,) * 2),
         capture_output=True,
         text=True,

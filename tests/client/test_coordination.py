@@ -19,6 +19,7 @@ from pathlib import Path
 from unittest.mock import ANY
 
 import pytest
+from support.effort import EFFORT
 from support.polling import until_async
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig, RevisionError
@@ -29,8 +30,8 @@ from dengine_sm.etcd import _watch as etcd_watch
 from dengine_sm.kv import Compact, GrantLease, Put, encode_command
 from dengine_sm.server import NodeServer
 
-WATCHERS = 1000 if "DENGINE_SM_EXHAUSTIVE" in os.environ else 100
-HOLDERS = 100 if "DENGINE_SM_EXHAUSTIVE" in os.environ else 6
+WATCHERS = 1000
+HOLDERS = 6 * EFFORT
 DENGINE_SM = [sys.executable, "-m", "dengine_sm.cli"]
 HOLDER = [sys.executable, Path(__file__).parents[1] / "support" / "lock_holder.py"]
 
@@ -75,7 +76,7 @@ class Writes:
         return self.all[-1]
 
 
-@pytest.mark.storm
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 async def test_a_lock_is_taken_over_from_killed_and_stopped_holders(
     server: NodeServer, client: Client

@@ -30,14 +30,8 @@ def skip_without_servers(log):
             pytest.skip(str(exc))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("workload", "log"),
-    [
-        pytest.param(*one, marks=[pytest.mark.exhaustive] * (one[0] == "key" and one[1] != "etcd"))
-        for one in FAULTS
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("workload", "log"), FAULTS)
 def test_what_clients_are_told_holds_while_things_fail(workload, log):
     skip_without_servers(log)
     kinds = FAULTS[workload, log].split()

@@ -1,6 +1,6 @@
 """Four workers write and query, with kills, pauses, signals, snapshots, purges and `defrag`.
 
-For a longer run: `LINEARIZABLE_ROUNDS=50 pytest tests/connect/test_linearizable.py`.
+For a longer run: `DENGINE_SM_EFFORT=50 pytest tests/connect/test_linearizable.py`.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from pathlib import Path
 import attrs
 import pytest
 from cluster.linearizability import Operation, first_contradiction
+from support.effort import EFFORT
 
 from dengine_sm import ClientError, Machine, NodeConfig, command, connect, query
 from dengine_sm.client import BlockingClient
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
 
-ROUNDS = int(os.environ.get("LINEARIZABLE_ROUNDS", "1"))
+ROUNDS = EFFORT
 
 
 class Registers(Machine):

@@ -118,7 +118,7 @@ def prose_of(page: Path) -> str:
 
 
 def test_the_manual_uses_the_standard_terms() -> None:
-    pages = {*PAGES, ROOT / "CHANGELOG.md"} - {ROOT / "CONTRIBUTING.md"}
+    pages = {*PAGES, ROOT / "CHANGELOG.md"}
     texts = {page.relative_to(ROOT): prose_of(page) for page in sorted(pages)}
 
     found = [

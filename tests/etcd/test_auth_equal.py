@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 from support.etcd import METHODS, run_etcd
 
 from dengine_sm import NodeBuilder, NodeConfig
@@ -21,7 +21,7 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel, RpcError
 from dengine_sm.server import NodeServer
 
-EXAMPLES = int(os.environ.get("EXAMPLES", "60")) // 10
+EXAMPLES = 6 * EFFORT
 """Fewer than for other operations: passwords take time."""
 LEASE = 7
 
@@ -214,7 +214,7 @@ def stores(tmp_path: Path) -> Iterator[tuple[asyncio.Runner, Store, Store]]:
         runner.run(node.stop())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(0)
 def test_users_and_roles_are_those_of_etcd(stores: tuple[asyncio.Runner, Store, Store]) -> None:
     runner, real, ours = stores

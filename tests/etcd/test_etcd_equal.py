@@ -1,13 +1,12 @@
 """The same operations on a real etcd and on a node give the same answers, errors included.
 
 etcd 3.4 or newer is on the path, or named by ETCD; Debian has `etcd-server` and `etcd-client`.
-EXAMPLES is the number of sequences to try. If it is set, they differ from run to run.
+With `DENGINE_SM_EFFORT` above 1, there are more sequences, and they differ from run to run.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +18,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 from support.etcd import ETCD, METHODS, run_etcd
 from support.polling import until_async
 
@@ -28,7 +28,7 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel, RpcError
 from dengine_sm.server import NodeServer
 
-EXAMPLES = int(os.environ.get("EXAMPLES", "60"))
+EXAMPLES = 60 * EFFORT
 MARKER = b"\xff\xff"
 """A key that is put and deleted at the end of each example."""
 REVISIONS = {
@@ -275,7 +275,7 @@ async def _wait_ready(store: Store) -> None:
 def test_answers_are_those_of_etcd(pair: Pair) -> None:
     @settings(
         max_examples=EXAMPLES,
-        derandomize="EXAMPLES" not in os.environ,
+        derandomize=EFFORT == 1,
         deadline=None,
         suppress_health_check=list(HealthCheck),
         database=None,

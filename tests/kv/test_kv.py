@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import tempfile
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.effort import EFFORT
 from support.nodes import JournalEngine, node_on, source_of
 
 from dengine_sm.conformance._key_value.model import KeyValueModel
@@ -215,7 +215,7 @@ def check_reads(machine: KeyValueStateMachine, model: KeyValueModel, requests: l
         assert paged == model.events
 
 
-@settings(max_examples=5000 if "DENGINE_SM_EXHAUSTIVE" in os.environ else 120, deadline=None)
+@settings(max_examples=120 * EFFORT, deadline=None)
 @given(LOGS, st.data())
 def test_every_cut_of_a_log_gives_what_the_model_says(
     log: list[tuple[bytes, int]], data: st.DataObject

@@ -177,10 +177,8 @@ async def test_what_a_killed_log_recovers_survives_a_power_failure(tmp_path: Pat
         assert found == read_log(tmp_path / "log"), step
 
 
-@pytest.mark.parametrize(
-    "error", [errno.EIO, pytest.param(errno.ENOSPC, marks=pytest.mark.exhaustive)]
-)
-@pytest.mark.long
+@pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
+@pytest.mark.slow
 async def test_a_failing_disk_never_takes_back_an_answer(tmp_path: Path, error: int) -> None:
     for first in count():
         shutil.rmtree(tmp_path / "log", ignore_errors=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import random
 import subprocess
 import sys
@@ -12,10 +11,11 @@ from pathlib import Path
 
 import pytest
 from support.damage import SEED
+from support.effort import EFFORT
 from support.nodes import BACKENDS
 
 VICTIM = Path(__file__).parents[1] / "support" / "victim.py"
-KILLS = 100 if "DENGINE_SM_EXHAUSTIVE" in os.environ else 10
+KILLS = 10 * EFFORT
 
 
 def live(directory: Path, backend: str, rng: random.Random) -> list[str]:

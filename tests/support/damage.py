@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from support.effort import EFFORT
+
 T = TypeVar("T")
 
 SEED = int(os.environ.get("DENGINE_SM_SEED", 0))
@@ -44,8 +46,8 @@ def damages(tree: Tree, count: int) -> Iterator[tuple[str, Tree]]:
 
     Args:
         tree: sound files.
-        count: how many flips and cuts, of all that there are; all of them if the environment has
-            `DENGINE_SM_EXHAUSTIVE`. Every file is also emptied, deleted and renamed.
+        count: how many flips and cuts, of all that there are; see `sampled`. Every file is also
+            emptied, deleted and renamed.
     """
     for file in tree:
         rest = {name: content for name, content in tree.items() if name != file}
@@ -65,8 +67,9 @@ _FLAWS: dict[str, Callable[[bytes, int], bytes]] = {
 
 
 def sampled(cases: Sequence[T], count: int) -> Sequence[T]:
-    """Return some of the cases, or all with `DENGINE_SM_EXHAUSTIVE`; print the seed."""
-    if "DENGINE_SM_EXHAUSTIVE" in os.environ or count >= len(cases):
+    """Return `count` of the cases, or more with `DENGINE_SM_EFFORT`; print the seed."""
+    count *= EFFORT
+    if count >= len(cases):
         return cases
     print(f"DENGINE_SM_SEED={SEED}: {count} of {len(cases)} cases")
     return random.Random(SEED).sample(cases, count)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from operator import attrgetter
@@ -19,6 +18,7 @@ from click.testing import CliRunner
 from dengine_sm import UnreadableResult
 from dengine_sm.cli import _exit_codes, main
 from support.applications import program
+from support.effort import EFFORT
 from support.shops import EDITS, SCORES, Code
 
 REFUSALS = {"SchemaError", "ConversionFailed"}
@@ -27,7 +27,7 @@ Row = dict[str, Any]
 
 
 def seeds(count: int) -> range:
-    return range(count * (20 if "DENGINE_SM_EXHAUSTIVE" in os.environ else 1))
+    return range(count * EFFORT)
 
 
 @attrs.define

@@ -442,7 +442,7 @@ while True:
 """
 
 
-@pytest.mark.storm
+@pytest.mark.slow
 def test_killed_writers_lose_nothing_acknowledged(tmp_path):
     choices = random.Random(20)
     acknowledged = 0

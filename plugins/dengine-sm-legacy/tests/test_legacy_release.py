@@ -58,7 +58,7 @@ def test_a_data_directory_of_the_release_opens_whole(root, backend, end):
     write_part(root, backend, f"data/{backend}-{end}", 2, "stop")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("project", ["shelf", "queue"])
 def test_a_scaffold_passes_its_own_tests(root, project):
     output = python(root, "-m", "pytest", "-q", project, "--conformance-profile", "quick")
