@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Generator
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar
 
 import attrs
 
@@ -41,6 +41,11 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M", bound=Machine)
+
+_OWN_THREAD = (
+    "a blocking connection cannot be used in a command or an async task: the node would wait for "
+    "itself. In an async task, use connect_async"
+)
 
 
 def connect(
@@ -198,7 +203,8 @@ class _Base(Generic[M]):
         return lambda state: self._result(call, _answer(state, query, None))
 
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
-        return cast("R", result_of(call, result, self._machine.versions))
+        value: R = result_of(call, result, self._machine.versions)
+        return value
 
 
 class Connection(_Base[M]):
@@ -223,7 +229,8 @@ class Connection(_Base[M]):
             self.close()
 
     def _dispatcher(self) -> Dispatcher:
-        _refuse_own_thread()
+        if is_own_thread():
+            raise RuntimeError(_OWN_THREAD)
         return self._opener.dispatcher()
 
     def _local(self) -> LocalReader:
@@ -247,7 +254,8 @@ class Connection(_Base[M]):
 
     def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
-        _refuse_own_thread()
+        if is_own_thread():
+            raise RuntimeError(_OWN_THREAD)
         self._opener.close()
 
     def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -462,11 +470,3 @@ def _check_newer_code(dispatcher: Dispatcher) -> None:
 
 async def _next(results: AsyncGenerator[ApplyResult]) -> ApplyResult:
     return await anext(results)
-
-
-def _refuse_own_thread() -> None:
-    if is_own_thread():
-        raise RuntimeError(
-            "a blocking connection cannot be used in a command or an async task: the node "
-            "would wait for itself. In an async task, use connect_async"
-        )

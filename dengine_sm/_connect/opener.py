@@ -69,9 +69,9 @@ class Opener:
 
     def dispatcher(self) -> Dispatcher:
         """Return the dispatcher; open one if there is none."""
-        self._notice_fork()
-        if (dispatcher := self._dispatcher) is not None:
+        if self._pid == os.getpid() and (dispatcher := self._dispatcher) is not None:
             return dispatcher
+        self._notice_fork()
         with self._lock:
             if self._dispatcher is None:  # another thread may have opened it meanwhile
                 self._dispatcher = self._open()
