@@ -90,10 +90,10 @@ def of_backend(args: tuple[Any, ...], keywords: dict[str, Any]) -> Arguments:
     names = ("name", "factory", *_BACKEND, *_DECLARED[2:])
     given = dict(**dict(zip(names, args, strict=False)), **keywords)
     declared = {name: given.pop(name) for name in _DECLARED if name in given}
-    lacks_options = given.get("options", NoOptions) is NoOptions and _needs_two(
+    needs_options = given.get("options", NoOptions) is NoOptions and _needs_two(
         given.get("factory")
     )
-    if not (declared or has_old_order or lacks_options):
+    if not (declared or has_old_order or needs_options):
         return args, keywords
     from dengine_sm._compat.plugins import translate_backend
 

@@ -62,7 +62,9 @@ class _ContainerField:
         name = self._name
         if machine is not None:
             scope = machine.__scope__
-            vars(machine)[name] = held = scope.binding.container(name, scope.rows, scope.loans)
+            vars(machine)[name] = held = scope.binding.container(
+                name, scope.rows, scope.identity_map
+            )
             return held
         if self._declared is None:
             raise AttributeError(f"type object {owner.__name__!r} has no attribute {name!r}")
@@ -132,8 +134,8 @@ class Part:
 
     def __deepcopy__(self, memo: object) -> Self:
         copy = object.__new__(type(self))
-        if self.__scope__.loans is not None and not self.__scope__.rows.has_savepoint:
-            self.__scope__.loans.flush()
+        if self.__scope__.identity_map is not None and not self.__scope__.rows.has_savepoint:
+            self.__scope__.identity_map.flush()
         scope = BareScope(copy, dict(self.__scope__.rows.scan(b"", None)))
         scope.set_times(self.__scope__.time_ms, self.__scope__.elapsed_ms)
         return copy

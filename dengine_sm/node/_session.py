@@ -64,7 +64,7 @@ class Session:
         self._sequence = 0
         self._newest = b""
         self._is_settled = True
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     @property
     def is_settled(self) -> bool:
@@ -96,7 +96,7 @@ class Session:
 
     async def send(self, encode: Encode, *, timeout_s: float | None = None) -> ApplyResult:
         """Do as `propose` does with the command that `encode` makes of session id and sequence."""
-        async with self._turn:
+        async with self._lock:
             self._sequence += 1
             self._newest = encode(self.session_id, self._sequence)
             return await self._send(timeout_s)
@@ -118,7 +118,7 @@ class Session:
         Raises:
             DEngineError: as for `propose`.
         """
-        async with self._turn:
+        async with self._lock:
             return await self._send(timeout_s, in_doubt=True)
 
     async def _send(self, timeout_s: float | None, *, in_doubt: bool = False) -> ApplyResult:

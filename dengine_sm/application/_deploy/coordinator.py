@@ -26,7 +26,7 @@ from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.executor import Evaluation
 from dengine_sm.application._runtime.state import ApplicationState, Chore
 from dengine_sm.application.failures import ConversionFailed, SchemaError
-from dengine_sm.contract import EvaluationHost
+from dengine_sm.contract import EvaluationContext
 from dengine_sm.errors import DEngineError, NotRunningError
 
 _CHECKING_S = 0.1
@@ -60,7 +60,7 @@ class Processes(Protocol):
 
 @runtime_checkable
 class SupportsProcesses(Protocol):
-    """An `EvaluationHost` whose node several processes may share."""
+    """An `EvaluationContext` whose node several processes may share."""
 
     processes: Processes | None
 
@@ -69,13 +69,15 @@ class Deployer:
     """The deploy of one run of a node.
 
     Args:
-        host: the evaluator's view of the node.
+        context: the evaluator's view of the node.
         commit: evaluates a chore, and commits its effect.
     """
 
-    def __init__(self, host: EvaluationHost, commit: Callable[[Chore], Awaitable[object]]) -> None:
-        self._host, self._commit = host, commit
-        self._processes = host.processes if isinstance(host, SupportsProcesses) else None
+    def __init__(
+        self, context: EvaluationContext, commit: Callable[[Chore], Awaitable[object]]
+    ) -> None:
+        self._context, self._commit = context, commit
+        self._processes = context.processes if isinstance(context, SupportsProcesses) else None
         self._offer = self._state().offer
         self._announce_s = math.inf
         self._settled: bytes | None = None
@@ -87,7 +89,7 @@ class Deployer:
         """False while the host of `connect` may be a script that only reads."""
 
     def _state(self) -> ApplicationState:
-        state: ApplicationState = self._host.machine().state
+        state: ApplicationState = self._context.machine().state
         return state
 
     async def start(self, begin: Callable[[Evaluation], None]) -> None:
@@ -116,13 +118,13 @@ class Deployer:
     def _announce(self, evaluation: Evaluation, begin: Chore = None) -> None:
         evaluation.create(evaluation.newest.version)
         schema_agreement.announce(
-            evaluation.rows, self._offer, self._host.node, evaluation.elapsed_ms
+            evaluation.rows, self._offer, self._context.node, evaluation.elapsed_ms
         )
         if begin is not None:
             begin(evaluation)
         if self._sets_schedules:  # with every offer: a node with other code may have come and gone
             evaluation.adopt_schedules()
-        if self._host.node:
+        if self._context.node:
             self._announce_s = time.monotonic() + ANNOUNCE_MS / 1000
 
     def idle_s(self) -> float:
@@ -214,7 +216,7 @@ class Deployer:
         return bool(migration.unready_indexes(self._state().rows))
 
     def _has_peers(self) -> bool:
-        return bool(self._host.node) and len(schema_agreement.live(self._state().rows)) > 1
+        return bool(self._context.node) and len(schema_agreement.live(self._state().rows)) > 1
 
     def _agreed(self) -> Target | None:
         """Return what all live nodes would deploy, if there is anything."""
@@ -252,7 +254,7 @@ class Deployer:
             if self._processes is not None and not self._has_peers():
                 self._processes.give_up(exc)
                 raise NotRunningError(f"the host's code cannot be deployed: {exc}") from exc
-            self._has_failed = bool(self._host.node)
+            self._has_failed = bool(self._context.node)
             if not self._has_failed:
                 raise
             return False

@@ -36,7 +36,7 @@ class Scope:
         self.seed: tuple[int, ...] = ()
         """Of the random numbers; a new object for each command."""
         self._random: tuple[Any, Random | None] = (None, None)
-        self.loans = IdentityMap() if binding.mutable else None
+        self.identity_map = IdentityMap() if binding.mutable else None
         self.machine = object.__new__(binding.cls) if machine is None else machine
         vars(self.machine)["__scope__"] = self
 
@@ -72,16 +72,16 @@ class Scope:
             if name not in binding.mutable:
                 return binding.cls.fields[name].default
             row = column.pack(binding.cls.fields[name].default)
-        if self.loans is not None and name in binding.mutable:
-            return self.loans.load((key, name), row, column, self._save)
+        if self.identity_map is not None and name in binding.mutable:
+            return self.identity_map.load((key, name), row, column, self._save)
         return column.unpack(row)
 
     def write(self, name: str, value: Any) -> None:
         """Set a field that is no container."""
         row, binding = self._save(name, value), self.binding
-        if self.loans is not None and name in binding.mutable:
-            loan = Tracked(value, row, binding.columns[name][0], self._save)
-            self.loans.put((binding.keys[name], name), loan)
+        if self.identity_map is not None and name in binding.mutable:
+            tracked = Tracked(value, row, binding.columns[name][0], self._save)
+            self.identity_map.put((binding.keys[name], name), tracked)
 
     def _save(self, name: str, value: Any) -> bytes:
         binding = self.binding
@@ -104,15 +104,15 @@ class Scope:
 
         `finish` converts the result of the outermost one, and may still fail it.
         """
-        rows, loans = self.rows, self.loans
-        if loans is not None:
+        rows, identity_map = self.rows, self.identity_map
+        if identity_map is not None:
             if not rows.has_savepoint:
-                loans.flush(for_query=read_only)  # a test may have changed values in place
+                identity_map.flush(for_query=read_only)  # a test may have changed values in place
             else:
                 if read_only:
-                    loans.prepare_query()
-                loans.begin((*args, *kwargs.values()))
-            loans.queries += read_only
+                    identity_map.prepare_query()
+                identity_map.begin((*args, *kwargs.values()))
+            identity_map.queries += read_only
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
         is_traced = self.binding.lacks_fields and savepoint == 1 and not read_only
         untraced = ORIGINS.set(Origins()) if is_traced else None
@@ -120,28 +120,29 @@ class Scope:
             result = function(self.machine, *args, **kwargs)
             if savepoint == 1:
                 result = copied(result)
-                if loans is not None:
-                    loans.flush()
+                if identity_map is not None:
+                    identity_map.flush()
             if read_only and (
-                rows.has_changed() or (savepoint > 1 and loans and loans.has_changed())
+                rows.has_changed()
+                or (savepoint > 1 and identity_map and identity_map.has_changed())
             ):
                 raise TypeError("a query changed the state: expected a command for that")
             if savepoint == 1 and finish:
                 result = finish(result)
         except BaseException:
             rows.rollback(savepoint)
-            if loans is not None:
-                loans.rollback(is_outermost=savepoint == 1)
+            if identity_map is not None:
+                identity_map.rollback(is_outermost=savepoint == 1)
             raise
         finally:
             RUNNING.reset(outer)
-            if loans is not None:
-                loans.queries -= read_only
+            if identity_map is not None:
+                identity_map.queries -= read_only
             if untraced is not None:
                 ORIGINS.reset(untraced)
         rows.release(savepoint)
-        if loans is not None and savepoint > 1:
-            loans.release()
+        if identity_map is not None and savepoint > 1:
+            identity_map.release()
         return result
 
 
@@ -194,8 +195,8 @@ class BareScope(Scope):
 
     def commit(self) -> OwnRows:
         """Write the changes, and return all rows."""
-        if self.loans is not None:
-            self.loans.flush()
+        if self.identity_map is not None:
+            self.identity_map.flush()
         while collect(self.rows, 10_000):
             pass
         self.own.write(self.rows.take())

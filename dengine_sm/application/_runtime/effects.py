@@ -202,7 +202,7 @@ class Applying:
         # The number makes an end stale after a renewal, and after another waiter's end: several
         # waiters time out together, and must not also end the turns of the next holders.
         if is_current := fields[1] == progress.turn:
-            self._end_turn()
+            self._end_lease()
         return bool(is_current)
 
     def _queue(self, node: str) -> None:
@@ -211,7 +211,7 @@ class Applying:
             progress.turns += (node,)
         progress.turn += progress.turns[:1] == (node,)
 
-    def _end_turn(self) -> None:
+    def _end_lease(self) -> None:
         if self._progress.turns:
             self._progress.turns = self._progress.turns[1:]
             self._progress.turn += 1
@@ -249,7 +249,7 @@ class Applying:
         self.accepted = Effect(base, id, rows, notes)
         self.notes.append((progress.index, notes))
         progress.base = id  # so a second copy of this entry is rejected
-        self._end_turn()  # one effect a turn, or a busy node would keep it
+        self._end_lease()  # one effect a turn, or a busy node would keep it
         return True
 
     def _take_parts(self) -> list[bytes]:

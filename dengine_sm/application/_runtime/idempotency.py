@@ -31,7 +31,7 @@ class IdempotencyKeys:
     def __init__(self, rows: Overlay, newest: MachineClass) -> None:
         self._newest = newest
         self._used = StateDict[str, list[Any]](rows, IDEMPOTENCY_KEYS)
-        """When, a digest of the call, whether it succeeded, its answer, and `_essence` of it."""
+        """For each key: the time, the digest, whether it succeeded, the answer, `_canonical`."""
         self._added = 0
 
     def answer(self, call: Call, now_ms: int) -> tuple[bool, Any] | None:
@@ -56,7 +56,7 @@ class IdempotencyKeys:
                 self._digest(call),
                 succeeded,
                 answer,
-                self._essence(call),
+                self._canonical(call),
             ]
             self._added += 1
 
@@ -69,7 +69,7 @@ class IdempotencyKeys:
                 del values[at]
         return _digest_of(call.name, values)
 
-    def _essence(self, call: Call) -> list[bytes]:
+    def _canonical(self, call: Call) -> list[bytes]:
         """Return digests that outlast edits of the arguments' types: of values, and of members."""
         operation, tags = caller_of(self._newest, call.version, call.name), list[str]()
         plain = zip(operation.types, operation.plainest(call.values), strict=False)
@@ -83,7 +83,7 @@ class IdempotencyKeys:
             plain = attrs.evolve(call, values=[*map(without_zones, operation.types, call.values)])
             plainest = _digest_of(call.name, operation.plainest(call.values))
             return used[1] in (self._digest(plain), plainest)
-        (values, tags), (old_values, old_tags) = self._essence(call), used[4]
+        (values, tags), (old_values, old_tags) = self._canonical(call), used[4]
         return bool(values == old_values and (tags == old_tags or not (tags and old_tags)))
 
     def _has_expired(self, used: list[Any], now_ms: int) -> bool:

@@ -36,7 +36,7 @@ from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.application._runtime.sessions import SESSION_MS
 from dengine_sm.application._runtime.state import ApplicationState, complete_rows
 from dengine_sm.application.failures import SchemaError
-from dengine_sm.contract import ApplyResult, Entry, EvaluationHost, LogId, SnapshotMetadata
+from dengine_sm.contract import ApplyResult, Entry, EvaluationContext, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock, Results
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import KeyValueOptions
@@ -183,7 +183,7 @@ class Application(MachineOnEngine):
 
     # Commands and queries
 
-    def open_evaluator(self, host: EvaluationHost) -> Evaluator:
+    def open_evaluator(self, host: EvaluationContext) -> Evaluator:
         """Return what evaluates a node's commands."""
         return Evaluator(host)
 
