@@ -17,7 +17,7 @@ from dengine_sm.application._model.scope import OwnRows, Scope
 from dengine_sm.application._model.tasks import CURRENT
 from dengine_sm.application._model.timers import ArgumentReader, Scheduled
 from dengine_sm.application._runtime import calls, effects, purge
-from dengine_sm.application._runtime.calls import Call, check_key, close_sessions
+from dengine_sm.application._runtime.calls import check_key, close_sessions
 from dengine_sm.application._runtime.effects import Effect, notes_of
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.queries import PatchedView, ReadableState

@@ -90,7 +90,3 @@ def _list_page(held: StateList[Any], start: int) -> Items:
 def _dict_page(held: StateDict[Any, Any], start: int) -> Items:
     items, resume = held._page(start, _MOST_POSITIONS, PAGE_ITEMS)
     return items, None if resume is None else str(resume)
-
-
-def _line(**members: Any) -> bytes:
-    return dumps(members).encode() + b"\n"

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
-from dengine_sm.application._inspect.browse import (
-    Json,
-    _container,
-    _line,
-)
+from dengine_sm.application._inspect.browse import Json, _container
 from dengine_sm.application._inspect.schema_reader import (
     StoredField,
     fields_in,
     json_in,
     version_in,
 )
+from dengine_sm.application._json.text import dumps
 from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.effects import Progress
@@ -72,3 +70,7 @@ def _lines(
     yield _line(machine=machine, version=version, last_applied=index, fields=sizes)
     for name, (_, items) in fields.items():
         yield from (_line(field=name, **item) for item in items)
+
+
+def _line(**members: Any) -> bytes:
+    return dumps(members).encode() + b"\n"

@@ -12,7 +12,6 @@ from dengine_sm._base.codec import decode_prefix
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList
 from dengine_sm.application._containers.table import Table
-from dengine_sm.application._inspect.browse import _line
 from dengine_sm.application._json.writing import _order, object_or_pairs, stored_json_of
 from dengine_sm.application._model.schema import container_of
 from dengine_sm.application._types.pydantic_support import EXTRA
@@ -208,14 +207,3 @@ def fields_in(rows: Rows) -> dict[str, StoredField]:
         name: StoredField(rows, name, entry, schema["version"])
         for name, entry in schema["fields"].items()
     }
-
-
-def dump(rows: Rows, machine: str, index: int, prefix: str = "") -> Iterator[bytes]:
-    """Yield the lines of `browse.dump`, given the name of the data and its position."""
-    chosen = {name: one for name, one in fields_in(rows).items() if name.startswith(prefix)}
-    sizes = {name: one.size for name, one in chosen.items()}
-    yield _line(machine=machine, version=version_in(rows), last_applied=index, fields=sizes)
-    for name, field in chosen.items():
-        for key, shape, data in field.items():
-            keyed = {"key": json_in(field.key_shape, key)} if field.key_shape else {}
-            yield _line(field=name, **keyed, value=json_in(shape, data))
