@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NoReturn, Protocol
-
-import attrs
 
 from dengine_sm._base.signatures import attribute, methods_of, mismatches, offered
 from dengine_sm.contract import (
@@ -118,21 +116,14 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
     return broken, ignored
 
 
-@attrs.frozen
-class Capabilities:
+class Capabilities(_SupportsRevisions):
     """A machine's optional methods. A missing read raises; any other missing method is None."""
 
     machine: StateMachine
     scan_prefix: Callable[..., ScanResult]
-    range: Callable[[Range, int | None], RangeAnswer]
-    revisions: Callable[[], tuple[int, int]]
-    events: Callable[[int, bytes, bytes], tuple[int, list[Event]]]
-    leases: Callable[[], list[int]]
-    lease: Callable[[int], Lease | None]
     query: Callable[[bytes], Any]
     """Of release d706cf8."""
     get_many: Callable[[Sequence[bytes]], list[bytes | None]] | None
-    entry_at_once: Callable[[bytes], tuple[int, KeyValue | None] | None] | None
     prepare: Callable[[Any], None] | None
     next_deadline: Callable[[], int | None] | None
     times: Callable[[], tuple[int, int]] | None
@@ -145,10 +136,6 @@ class Capabilities:
     renewals_during: Callable[[EntryBlock], Renewals | None] | None
     repeats_settings: bool
     """Whether the node asks for `settings_command` every minute, and not only at its start."""
-    range_page: Callable[[Range, int], RangeAnswer]
-    read_transaction: Callable[[Transaction, int], TransactionAnswer | None]
-    events_at_once: Callable[[int, bytes, bytes], tuple[int, list[Event]] | None]
-    events_page: Callable[[int, bytes, bytes, int], tuple[int, list[Event]]] | None
 
     @classmethod
     def of(cls, machine: Any, name: str) -> Capabilities:
@@ -159,25 +146,24 @@ class Capabilities:
             fits = method not in _DECLARED or not mismatches(_DECLARED[method], found)
             return found if fits and callable(found) else None
 
-        def read(method: str) -> Any:
-            return optional(method) or partial(_lacks, name, method)
-
-        scan_prefix = read("scan_prefix")
-        if _lacks_max_bytes(optional("scan_prefix")):
-            scan_prefix = partial(_without_max_bytes, scan_prefix)
-        reads = "range", "range_page", "revisions", "events", "leases", "lease", "query"
-        found = {field.name: optional(field.name) for field in attrs.fields(cls)}
-        found |= {method: read(method) for method in reads}
+        found = {method: optional(method) for method in inspect.get_annotations(cls)}
+        for read in ("scan_prefix", "query", *methods_of(_SupportsRevisions)):
+            found[read] = optional(read) or partial(_raise_missing, name, read)
+        events, scan = found["events"], optional("scan_prefix")
+        if scan and mismatches(SupportsScan.scan_prefix, scan):
+            found["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
         found.update(
             machine=machine,
-            scan_prefix=scan_prefix,
             get_many=found["get_many"] or optional("get_multi"),
-            read_transaction=found["read_transaction"] or _not_implemented,
-            events_at_once=found["events_at_once"] or found["events"],
+            entry_at_once=optional("entry_at_once") or (lambda key: None),
+            read_transaction=optional("read_transaction") or _not_implemented,
+            events_at_once=optional("events_at_once") or events,
+            events_page=optional("events_page") or (lambda at, key, end, _: events(at, key, end)),
             operations=machine if all(map(optional, _OPERATIONS)) else None,
             repeats_settings=attribute(machine, "repeats_settings") is not False,
         )
-        return cls(**found)
+        vars(can := cls()).update(found)
+        return can
 
 
 def engine_of(machine: object) -> Any:
@@ -195,19 +181,5 @@ def _not_implemented(*_: object) -> NoReturn:
     raise NotImplementedError("the state machine answers transactions only through the log")
 
 
-def _lacks(name: str, method: str, *_: object, **__: object) -> NoReturn:
+def _raise_missing(name: str, method: str, *_: object, **__: object) -> NoReturn:
     raise DEngineError(f"the state machine {name!r} has no {method}")
-
-
-def _without_max_bytes(
-    scan: Any, prefix: bytes, max_bytes: object, **options: Mapping[str, Any]
-) -> Any:
-    return scan(prefix, **options)
-
-
-def _lacks_max_bytes(scan_prefix: object) -> bool:
-    """Tell whether a method has the signature of `SupportsScanPrefix`."""
-    code = getattr(scan_prefix, "__code__", None)  # `inspect.signature` is too slow for every read
-    if code is None or code.co_flags & inspect.CO_VARKEYWORDS:
-        return False
-    return "max_bytes" not in code.co_varnames

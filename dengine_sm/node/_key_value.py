@@ -147,11 +147,11 @@ class KeyValueMethods:
         self, key: bytes, consistency: ReadConsistency = _LINEARIZABLE
     ) -> tuple[int, KeyValue | None] | None:
         """Return the store's revision and one key without waiting; None if `range` has to."""
-        read = self._core.manager.can.entry_at_once if self._core.manager.can else None
-        if read is None or (self._core.shared is not None and consistency is _LINEARIZABLE):
+        can = self._core.manager.can
+        if can is None or (self._core.shared is not None and consistency is _LINEARIZABLE):
             return None
         try:
-            return read(key)
+            return can.entry_at_once(key)
         except DEngineError:  # `range` repairs the state, or says more
             return None
 
@@ -182,7 +182,7 @@ class KeyValueMethods:
             return can.events_at_once(revision, key, end)
 
         def read(can: Capabilities) -> tuple[int, list[Event]]:
-            if max_bytes is None or can.events_page is None:
+            if max_bytes is None:
                 return can.events(revision, key, end)
             return can.events_page(revision, key, end, max_bytes)
 
