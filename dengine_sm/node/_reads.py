@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
@@ -52,23 +52,39 @@ class Reads:
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._unapplied = 0
         """An index that queries no longer wait for, as while the disk is full."""
-        self._rounds = ReadRounds(self._reach_barrier)
+        self._readers: list[asyncio.Future[None]] = []
+        """Wait for the next barrier: one that has begun may miss what was acknowledged since."""
+        self._barriers: asyncio.Task[None] | None = None
         self._loop = running_loop()
 
     def close(self) -> None:
         """End the threads of queries; one that is still running is left to itself."""
         self._queries.close()
 
-    async def _reach_barrier(self) -> None:
-        assert self._shared is not None
-        await self._applier.wait_applied(await self._shared.read_barrier())
-
     async def barrier(self) -> None:
         """Return when everything that was acknowledged before is applied."""
         self._running()
         require_loop(self._loop)
         if self._shared is not None:
-            await self._rounds.wait()
+            reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._readers.append(reader)
+            if self._barriers is None:
+                self._barriers = asyncio.create_task(self._run_barriers(self._shared))
+            await reader
+
+    async def _run_barriers(self, log: SharedCommitLog) -> None:
+        """Run one barrier after the other, each for all readers that wait when it begins."""
+        try:
+            while self._readers:
+                readers, self._readers = self._readers, []
+                try:
+                    await self._applier.wait_applied(await log.read_barrier())
+                except Exception as exc:
+                    settle(readers, exc)
+                else:
+                    settle(readers, None)
+        finally:
+            self._barriers = None
 
     async def get_many(
         self, consistency: ReadConsistency, keys: Sequence[bytes]
@@ -131,37 +147,3 @@ class Reads:
             with suppress(CorruptionError, NotRunningError):  # `run` repairs that, or waits
                 return read(can)
         return await self.run(ReadConsistency.EVENTUAL, read)
-
-
-class ReadRounds:
-    """Runs one barrier after the other, each for all readers that wait when it begins.
-
-    Args:
-        reach: publishes a barrier, and returns when everything before it is applied.
-    """
-
-    def __init__(self, reach: Callable[[], Awaitable[None]]) -> None:
-        self._reach = reach
-        self._readers: list[asyncio.Future[None]] = []
-        self._task: asyncio.Task[None] | None = None
-
-    async def wait(self) -> None:
-        """Wait for a barrier that begins after this call."""
-        reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._readers.append(reader)
-        if self._task is None:
-            self._task = asyncio.create_task(self._run())
-        await reader
-
-    async def _run(self) -> None:
-        try:
-            while self._readers:
-                readers, self._readers = self._readers, []
-                try:
-                    await self._reach()
-                except Exception as exc:
-                    settle(readers, exc)
-                else:
-                    settle(readers, None)
-        finally:
-            self._task = None

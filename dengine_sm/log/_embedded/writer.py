@@ -228,12 +228,12 @@ class FileLog:
             else:
                 await worker.run(partial(self._write, frame, batch, times, self._tell))
         except StorageError as exc:
+            error: Exception = CommitLogError(f"nothing was committed: {exc}")
             if exc is self._broken:
                 self._wake_follower()
-                batch.fail(_unknown(exc))
-            else:
-                batch.fail(_refused(exc))
-            return
+                error = ProposalOutcomeUnknown(f"the command may be committed: {exc}")
+            error.__cause__ = exc
+            batch.fail(error)
         finally:
             if is_large:
                 self._has_pieces = False
@@ -427,15 +427,3 @@ def _replaced(path: Path) -> StorageError:
         "writes. Stop all processes before you move or restore a data directory",
         path=path,
     )
-
-
-def _refused(exc: StorageError) -> CommitLogError:
-    error = CommitLogError(f"nothing was committed: {exc}")
-    error.__cause__ = exc
-    return error
-
-
-def _unknown(exc: StorageError) -> ProposalOutcomeUnknown:
-    error = ProposalOutcomeUnknown(f"the command may be committed: {exc}")
-    error.__cause__ = exc
-    return error
