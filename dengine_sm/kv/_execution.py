@@ -342,9 +342,6 @@ class Execution:
                 self._detach(lease, stored)
             rows[stored] = pack(revision, revision - changed + age, version + 1, 0) + value
 
-    def _revision(self) -> bytes:
-        return self.state.revision.to_bytes(8, "big")
-
     def _execute(self, data: bytes, position: int) -> None:
         """Execute any command."""
         try:
@@ -415,7 +412,7 @@ class Execution:
                     raise Refused(present)
                 self.rows[USERS] = encode_command(command)
                 return None
-        return self._revision()
+        return _REVISION.pack(state.revision)
 
     def _execute_once(self, command: InSession) -> tuple[bool, bytes | None]:
         """Execute a command unless its session has; a repetition answers what that gave."""

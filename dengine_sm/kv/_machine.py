@@ -107,8 +107,9 @@ class KeyValueStateMachine(MachineOnEngine):
     def __init__(
         self, directory: Path, engine: Engine, options: KeyValueOptions | None = None
     ) -> None:
-        self._storage = Storage(directory, engine, self._long_key_error)
-        super().__init__(self._storage, complete_rows, _applied_in)
+        super().__init__(
+            Storage(directory, engine, self._long_key_error), complete_rows, _applied_in
+        )
         self._engine = self._storage.store
         self._external = engine if isinstance(engine, ExternalEngine) else None
         self._options = options or KeyValueOptions()
@@ -354,19 +355,19 @@ class KeyValueStateMachine(MachineOnEngine):
         Raises:
             RevisionError: the revision cannot be read.
         """
-        with self._live_rows(request.revision) as (live, state), _revision_errors(state):
+        with self._live_rows(request.revision) as (live, state):
             return _reads.select(live, state, request, NEVER if max_bytes is None else max_bytes)
 
     def range_page(self, request: Range, max_bytes: int) -> RangeAnswer:
         """Read the first keys of a range; see `Node.range_page`."""
-        with self._live_rows(request.revision) as (live, state), _revision_errors(state):
+        with self._live_rows(request.revision) as (live, state):
             return _reads.range_page(live, state, request, max_bytes)
 
     def read_transaction(
         self, transaction: Transaction, max_bytes: int
     ) -> TransactionAnswer | None:
         """Answer a read-only transaction; see `Node.read_transaction`."""
-        with self._view() as (view, state), _revision_errors(state):
+        with self._view() as (view, state):
             live = _unexpired(view, state)
             try:
                 return _reads.read_transaction(
@@ -402,14 +403,14 @@ class KeyValueStateMachine(MachineOnEngine):
         Raises:
             RevisionError: the history does not reach back so far.
         """
-        with self._view() as (view, state), _revision_errors(state):
+        with self._view() as (view, state):
             return state.revision, read_events(view, state, revision, key, end)
 
     def events_at_once(
         self, revision: int, key: bytes, end: bytes
     ) -> tuple[int, list[Event]] | None:
         """Do what `events` does; None if that is too slow for the event loop."""
-        with self._view() as (view, state), _revision_errors(state):
+        with self._view() as (view, state):
             events = _reads.few_events(view, state, revision, key, end)
             return None if events is None else (state.revision, events)
 
@@ -417,7 +418,7 @@ class KeyValueStateMachine(MachineOnEngine):
         self, revision: int, key: bytes, end: bytes, max_bytes: int
     ) -> tuple[int, list[Event]]:
         """Do what `events` does for about `max_bytes`, and return the last revision read."""
-        with self._view() as (view, state), _revision_errors(state):
+        with self._view() as (view, state):
             return _reads.events_page(view, state, revision, key, end, max_bytes)
 
     def leases(self) -> list[int]:
@@ -467,9 +468,19 @@ class KeyValueStateMachine(MachineOnEngine):
 
     @contextmanager
     def _view(self) -> Iterator[tuple[View, State]]:
+        """Pin the present state; a read that it refuses raises `RevisionError`."""
         self.last_applied()
         with self._storage.errors("read"), closing(self._engine.view()) as view:
-            yield view, State.unpack(view.get(STATE))
+            state = State.unpack(view.get(STATE))
+            try:
+                yield view, state
+            except Refused as exc:
+                raise RevisionError(
+                    f"{exc}: the store is at revision {state.revision}, and keeps those from "
+                    f"{state.compacted} on",
+                    revision=state.revision,
+                    compacted=state.compacted,
+                ) from None
 
     @contextmanager
     def _live_rows(self, revision: int = 0) -> Iterator[tuple[Rows, State]]:
@@ -489,19 +500,6 @@ def _unexpired(view: View, state: State) -> Rows:
 
 def _applied_in(row: bytes | None) -> LogId:
     return State.unpack(row).last_applied
-
-
-@contextmanager
-def _revision_errors(state: State) -> Iterator[None]:
-    try:
-        yield
-    except Refused as exc:
-        raise RevisionError(
-            f"{exc}: the store is at revision {state.revision}, and keeps those from "
-            f"{state.compacted} on",
-            revision=state.revision,
-            compacted=state.compacted,
-        ) from None
 
 
 def _up_to(size: int, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
