@@ -25,7 +25,7 @@ from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._model.timers import ROUNDS_DOWN
 from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
-from dengine_sm.application._runtime.effects import Progress
+from dengine_sm.application._runtime.effects import Applying
 from dengine_sm.application._runtime.executor import Answer, Evaluation, logger
 from dengine_sm.application._runtime.sessions import Sessions
 from dengine_sm.application._runtime.state import ApplicationState
@@ -56,17 +56,9 @@ class Replay(Evaluation):
         self.sessions = _ExactSessions(self.rows)
         self._index = 0
 
-    def apply(
-        self,
-        block: EntryBlock,
-        start: int,
-        progress: Progress,
-        changes: dict[bytes, bytes | None],
-        rejected: set[int],
-        values: dict[int, bytes],
-    ) -> int:
+    def apply(self, block: EntryBlock, start: int, applying: Applying) -> int:
         """Apply entries up to and including the switch; return the position after them."""
-        at, times = start, None
+        progress, at, times = applying.progress, start, None
         while at < len(block) and not progress.switched_at:
             data, self._index = block.payloads[at], block.first_index + at
             progress.advance(self._index, block.times[at])
@@ -79,13 +71,13 @@ class Replay(Evaluation):
             else:
                 succeeded, answer = self._apply_entry(data, item, version is not None)
                 if not succeeded:
-                    rejected.add(at)
+                    applying.rejected.add(at)
                 if answer is not None:
-                    values[at] = answer
+                    applying.values[at] = answer
             if self.rows.failure is not None:
                 raise self.rows.failure
             at += 1
-        changes.update(self.rows.changes)
+        applying.changes.update(self.rows.changes)
         return at
 
     def _version(self) -> int:
@@ -162,11 +154,11 @@ class Replay(Evaluation):
             logger.warning("entry %d fails: %s:%d: %s", self._index, file, line, text)
 
 
-def replay(state: ApplicationState, *chunk: Any) -> int:
+def replay(state: ApplicationState, block: EntryBlock, start: int, applying: Applying) -> int:
     """Implement `EarlierLog`."""
     context = copy_context()
     context.run(ROUNDS_DOWN.set, True)
-    return context.run(Replay(state).apply, *chunk)
+    return context.run(Replay(state).apply, block, start, applying)
 
 
 def unreadable(machine: MachineClass, what: str, error: Exception) -> DEngineError:

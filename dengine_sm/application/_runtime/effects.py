@@ -174,24 +174,26 @@ class Applying:
     """Applies entries after the switch, and collects the rows to write."""
 
     def __init__(self, rows: Rows, progress: Progress, changes: dict[bytes, bytes | None]) -> None:
-        self._stored, self._progress, self._changes = rows, progress, changes
+        self._stored, self.progress, self.changes = rows, progress, changes
+        self.rejected: set[int] = set()
+        """The positions of the rejected entries in their block."""
+        self.values: dict[int, bytes] = {}
+        """The answers by position; only the calls before the switch have any."""
         self.accepted: Effect | None = None
         """The effect that was accepted last."""
         self.notes: list[tuple[int, bytes]] = []
         """Index and notes of each accepted effect."""
 
-    def apply(self, block: EntryBlock, start: int = 0) -> set[int]:
-        """Apply a block's entries from a position on; return the positions of the rejected ones."""
-        rejected = set()
+    def apply(self, block: EntryBlock, start: int = 0) -> None:
+        """Apply a block's entries from a position on."""
         for at in range(start, len(block)):
-            self._progress.advance(block.first_index + at, block.times[at])
+            self.progress.advance(block.first_index + at, block.times[at])
             if block.payloads[at] and not self._apply_entry(read_entry(block.payloads[at])):
-                rejected.add(at)
-        self._progress.term = block.term
-        return rejected
+                self.rejected.add(at)
+        self.progress.term = block.term
 
     def _apply_entry(self, fields: list[Any] | None) -> bool:
-        progress = self._progress
+        progress = self.progress
         if fields is None:
             return False
         if fields[0] == _EFFECT:
@@ -206,20 +208,20 @@ class Applying:
         return bool(is_current)
 
     def _queue(self, node: str) -> None:
-        progress = self._progress
+        progress = self.progress
         if node and node not in progress.turns:
             progress.turns += (node,)
         progress.turn += progress.turns[:1] == (node,)
 
     def _end_lease(self) -> None:
-        if self._progress.turns:
-            self._progress.turns = self._progress.turns[1:]
-            self._progress.turn += 1
+        if self.progress.turns:
+            self.progress.turns = self.progress.turns[1:]
+            self.progress.turn += 1
 
     def _apply_effect(
         self, node: str, base: bytes, id: bytes, number: int, is_last: bool, part: Any
     ) -> bool:
-        progress = self._progress
+        progress = self.progress
         # Another effect's first part replaces the staged ones; parts of two must never be joined.
         follows = not number or (progress.staged, progress.parts) == (id, number)
         # A lone node has no name, and the turns in a cluster's backup are nothing to it.
@@ -232,7 +234,7 @@ class Applying:
             if not number:
                 self._take_parts()  # of a node that died, or lost its turn
             # Parts are rows, so that a snapshot between two of them has the earlier ones.
-            self._changes[PART + number.to_bytes(4, "big")] = part
+            self.changes[PART + number.to_bytes(4, "big")] = part
             progress.staged, progress.parts = id, number + 1
             self._queue(node)  # takes or renews the turn, lest others overtake a long effect
             return True
@@ -242,10 +244,10 @@ class Applying:
         except ValueError:
             return False
         if not base:  # the first effect replaces what replaying the old calls has left
-            present = Patched(self._stored, self._changes).scan(b"", None)
-            self._changes.update({key: None for key, _ in present if key != STATE})
+            present = Patched(self._stored, self.changes).scan(b"", None)
+            self.changes.update({key: None for key, _ in present if key != STATE})
             progress.switched_at = progress.index
-        self._changes.update(rows)
+        self.changes.update(rows)
         self.accepted = Effect(base, id, rows, notes)
         self.notes.append((progress.index, notes))
         progress.base = id  # so a second copy of this entry is rejected
@@ -253,10 +255,10 @@ class Applying:
         return True
 
     def _take_parts(self) -> list[bytes]:
-        keys = [PART + number.to_bytes(4, "big") for number in range(self._progress.parts)]
-        parts = [Patched(self._stored, self._changes).get(key) or b"" for key in keys]
-        self._changes.update(dict.fromkeys(keys))
-        self._progress.staged, self._progress.parts = b"", 0
+        keys = [PART + number.to_bytes(4, "big") for number in range(self.progress.parts)]
+        parts = [Patched(self._stored, self.changes).get(key) or b"" for key in keys]
+        self.changes.update(dict.fromkeys(keys))
+        self.progress.staged, self.progress.parts = b"", 0
         return parts
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Protocol
 
-from dengine_sm.application._runtime.effects import Progress
+from dengine_sm.application._runtime.effects import Applying
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.entries import EntryBlock
 
@@ -14,14 +14,7 @@ class EarlierLog(Protocol):
     """Replays logged calls."""
 
     def __call__(
-        self,
-        state: ApplicationState,
-        block: EntryBlock,
-        start: int,
-        progress: Progress,
-        changes: dict[bytes, bytes | None],
-        rejected: set[int],
-        values: dict[int, bytes],
+        self, state: ApplicationState, block: EntryBlock, start: int, applying: Applying
     ) -> int:
         """Apply entries up to and including the switch; return the position after them."""
 

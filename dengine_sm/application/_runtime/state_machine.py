@@ -146,30 +146,19 @@ class Application(MachineOnEngine):
     def _plan(self, chunk: Sequence[Entry]) -> _Plan:
         state, block = self.state, EntryBlock.of(chunk)
         progress, changes = state.progress.copy(), dict[bytes, bytes | None]()
-        applying, rejected = Applying(state.rows, progress, changes), set[int]()
-        values: dict[int, bytes] = {}
+        applying = Applying(state.rows, progress, changes)
         try:
-            start = 0
-            if not progress.switched_at:
-                start = self._apply_calls(block, progress, changes, rejected, values)
-            rejected |= applying.apply(block, start)
+            applying.apply(block, 0 if progress.switched_at else self._apply_calls(block, applying))
             state.add_progress(changes, progress)
         except Exception:
             with self._storage.errors("apply"):
                 raise
-        results = Results(block.first_index, len(block), rejected, values)
+        results = Results(block.first_index, len(block), applying.rejected, applying.values)
         return changes, progress, [*results] if len(block) == 1 else results, applying.notes
 
-    def _apply_calls(
-        self,
-        block: EntryBlock,
-        progress: Progress,
-        changes: dict[bytes, bytes | None],
-        rejected: set[int],
-        values: dict[int, bytes],
-    ) -> int:
+    def _apply_calls(self, block: EntryBlock, applying: Applying) -> int:
         """Apply entries up to and including the switch; return how many that were."""
-        is_new, start = self.state.rows.get(SCHEMA) is None, 0
+        progress, is_new, start = applying.progress, self.state.rows.get(SCHEMA) is None, 0
         while is_new and start < len(block) and block.payloads[start] in (b"", _FIRST_SWITCH):
             progress.advance(block.first_index + start, block.times[start])
             start += 1
@@ -178,7 +167,7 @@ class Application(MachineOnEngine):
                 return start
         if start == len(block):
             return start
-        return adapter(EarlierLog)(self.state, block, start, progress, changes, rejected, values)
+        return adapter(EarlierLog)(self.state, block, start, applying)
 
     # Commands and queries
 
