@@ -8,10 +8,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 from dengine_sm._base.deprecation import warn
 from dengine_sm._base.signatures import offered
-from dengine_sm.contract import (
-    ApplyResult,
-    ReadConsistency,
-)
+from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.node import _timer
 from dengine_sm.node._capabilities import Capabilities, SupportsReadSets
 from dengine_sm.node._core import NodeCore

@@ -11,14 +11,8 @@ import attrs
 
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.signatures import offered
-from dengine_sm.contract import (
-    LogId,
-    ReadConsistency,
-    SnapshotMetadata,
-)
-from dengine_sm.errors import (
-    DEngineError,
-)
+from dengine_sm.contract import LogId, ReadConsistency, SnapshotMetadata
+from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsSyncTimes
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError

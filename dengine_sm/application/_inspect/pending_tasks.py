@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dengine_sm.application._inspect.browse import (
-    PAGE_ITEMS,
-    Json,
-    _cut,
-    _shown,
-)
+from dengine_sm.application._inspect.browse import PAGE_ITEMS, Json, _cut, _shown
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, stored_call
 

@@ -9,12 +9,7 @@ from datetime import timedelta
 from typing import Any
 
 from dengine_sm._base.codec import decode_any, encode
-from dengine_sm.application._inspect.browse import (
-    _SHOWN_CHARACTERS,
-    Json,
-    _cut,
-    _shown,
-)
+from dengine_sm.application._inspect.browse import _SHOWN_CHARACTERS, Json, _cut, _shown
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._types.scalars import EPOCH

@@ -7,9 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dengine_sm._base.codec import decode_prefix
-from dengine_sm.application._containers.layout import (
-    NEXT_DUE,
-)
+from dengine_sm.application._containers.layout import NEXT_DUE
 from dengine_sm.application._containers.table import IndexNotReady
 from dengine_sm.application._model import periodic
 from dengine_sm.application._model.timers import ArgumentReader, Backlog, Scheduled

@@ -17,11 +17,7 @@ from typing import Any
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import Changes
-from dengine_sm.application._containers.layout import (
-    NEXT_DUE,
-    OLD_CALLS,
-    SCHEMA,
-)
+from dengine_sm.application._containers.layout import NEXT_DUE, OLD_CALLS, SCHEMA
 from dengine_sm.application._model import periodic, schema, wall_clock
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.decimals import run_in
@@ -41,10 +37,7 @@ from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.application.failures import refusal
-from dengine_sm.kv._commands import (
-    OpenSession,
-    encode_command,
-)
+from dengine_sm.kv._commands import OpenSession, encode_command
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 

@@ -6,10 +6,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from dengine_sm.application._containers.containers import collect
-from dengine_sm.application._containers.layout import (
-    CONVERTING,
-    GARBAGE,
-)
+from dengine_sm.application._containers.layout import CONVERTING, GARBAGE
 from dengine_sm.application._model import migration
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import ConversionFailed

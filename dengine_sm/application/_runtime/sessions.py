@@ -9,10 +9,7 @@ from typing import Any
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict
-from dengine_sm.application._containers.layout import (
-    SESSION_COUNT,
-    SESSIONS,
-)
+from dengine_sm.application._containers.layout import SESSION_COUNT, SESSIONS
 from dengine_sm.application._model.operations import Answer
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN

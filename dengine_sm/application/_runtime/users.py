@@ -2,16 +2,9 @@
 
 from __future__ import annotations
 
-from dengine_sm.application._containers.layout import (
-    USERS,
-)
+from dengine_sm.application._containers.layout import USERS
 from dengine_sm.application._model.operations import Answer
-from dengine_sm.kv._commands import (
-    NO_USERS,
-    SetUsers,
-    decode_command,
-    follows,
-)
+from dengine_sm.kv._commands import NO_USERS, SetUsers, decode_command, follows
 from dengine_sm.storage._overlay import Overlay
 
 

@@ -14,9 +14,7 @@ from dengine_sm._base.codec import decode_prefix
 from dengine_sm._base.platform import sync
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import (
-    StorageError,
-)
+from dengine_sm.errors import StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded.segments import (
     FRAME,

@@ -35,11 +35,7 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.platform import sync
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import (
-    CorruptionError,
-    DataLossError,
-    StorageFormatError,
-)
+from dengine_sm.errors import CorruptionError, DataLossError, StorageFormatError
 from dengine_sm.files import make_directory, storage_errors, sync_path, write_at
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
 
