@@ -67,6 +67,7 @@ class Snapshotter:
             retaining.count_retained = self._count_published
         self._manager = manager
         self._log = log
+        self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._store = store
         self._min_log_bytes = min_log_bytes
         self._on_damage = on_damage
@@ -163,7 +164,7 @@ class Snapshotter:
         Raises:
             StorageError, SnapshotError, CommitLogError, NotRunningError: nothing was published.
         """
-        if not self._log.is_shared:
+        if self._shared is None:
             taking: asyncio.Task[PublishedSnapshot] = self._spawn(self._take(asyncio.Event()))
             try:
                 return await taking
@@ -179,7 +180,7 @@ class Snapshotter:
             taken: asyncio.Future[PublishedSnapshot | None]
             taken = asyncio.get_running_loop().create_future()
             self._waiting_for_mark.append(taken)
-            await cast("SharedCommitLog", self._log).request_snapshot()
+            await self._shared.request_snapshot()
             if snapshot := await taken:
                 return snapshot
 
@@ -222,8 +223,8 @@ class Snapshotter:
                 pinned.set()
                 with suppress(SnapshotError):  # then a new one takes its place
                     await in_thread(newest.verify)
-                    if self._log.is_shared:  # reads alone make it grow
-                        await self._publish(newest)
+                    if self._shared is not None:  # reads alone make it grow
+                        await self._shared.publish_snapshot(newest.metadata, newest.directory)
                         await self._log.purge(newest.metadata.last_included.index)
                     return newest
             if self._files is not None:
@@ -251,20 +252,14 @@ class Snapshotter:
                 raise
             finally:
                 await in_thread(remove_directory, directory)
-            if self._log.is_shared:
-                await self._publish(self.newest)
-            if (
-                present := self._manager.machine
-            ):  # a rebuilt one may have taken the place of the other
+            if self._shared is not None:
+                await self._shared.publish_snapshot(self.newest.metadata, self.newest.directory)
+            if present := self._manager.machine:  # a rebuilt one may have replaced the other
                 present.update_last_snapshot_metadata(metadata)
                 # A crash must not leave a state that the log begins behind.
                 await present.flush_async()
             await self._purge()
             return self.newest
-
-    async def _publish(self, snapshot: PublishedSnapshot) -> None:
-        log = cast("SharedCommitLog", self._log)
-        await log.publish_snapshot(snapshot.metadata, snapshot.directory)
 
     async def _purge(self) -> None:
         """Keep the retained snapshots, and the log behind the oldest."""

@@ -106,7 +106,7 @@ class Deployer:
         target = self._agreed()
         if target is None:
             self._state().rehearsal = None
-        elif self._has_peers() or (self._processes is None and self._does(target, _AT_START)):
+        elif self._is_due_without_command(target):
             await self._switch(target)
         for text in self._outline(self._target(state.newest.version)).warnings:
             logger.warning("%s", text)
@@ -170,9 +170,7 @@ class Deployer:
         self._announce_s, self._has_failed = time.monotonic() + ANNOUNCE_MS / 1000, False
         await self._commit(self._announce)
         target = self._agreed()
-        if target and (
-            self._has_peers() or (not self._processes and self._does(target, _AT_START))
-        ):
+        if target and self._is_due_without_command(target):
             # The check runs beside the commands, because it may take minutes.
             self._checking = target, asyncio.create_task(self._check(target))
 
@@ -229,6 +227,9 @@ class Deployer:
             return None
         target = self._target(version)
         return target if not self._outline(target).is_empty or self._has_unready() else None
+
+    def _is_due_without_command(self, target: Target) -> bool:
+        return self._has_peers() or (self._processes is None and self._does(target, _AT_START))
 
     def _due_when_alone(self) -> Target | None:
         target = None if self._has_failed else self._agreed()

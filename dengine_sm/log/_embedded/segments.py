@@ -162,10 +162,8 @@ def time_at(directory: Path, index: int) -> int:
 
 
 def is_unfinished(path: Path) -> bool:
-    """Tell whether a file is what a crash left of a new log that had no segment yet."""
-    if path.name == "SYNCED":
-        return path.read_bytes() == pack_synced(1, HEADER.size)
-    return path.name in ("SYNCED.tmp", f"{1:020}.tmp")
+    """Tell whether a file is the SYNCED that a crash left of a new log without a segment."""
+    return path.name == "SYNCED" and path.read_bytes() == pack_synced(1, HEADER.size)
 
 
 def create_segment(directory: Path, term: int, before: LogId, times: tuple[int, int]) -> Segment:
