@@ -9,7 +9,7 @@ Changes are commands, and their results say what they gave:
     take = Transaction((is_new,), (Put(b"leader", b"me", lease=7),), (Range(b"leader"),))
     result = await node.propose(encode_command(take))
     answer = decode_answer(result.value)  # a TransactionAnswer; result.value has the reason if
-                                          # it was rejected, one of those in `results`
+                                          # it was rejected, one of those in `_results.py`
 
 Reads and changes that others make come from the node:
 

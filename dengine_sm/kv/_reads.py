@@ -1,6 +1,6 @@
 """Reads of the key-value state that bypass the log.
 
-`state.read_range` answers the ranges of logged transactions. Its limits decide which entries are
+`_state.read_range` answers the ranges of logged transactions. Its limits decide which entries are
 rejected, so they can never change; the limits here count only what is returned.
 """
 

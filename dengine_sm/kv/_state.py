@@ -71,7 +71,7 @@ Record: TypeAlias = tuple[int, bytes, bytes | None]
 
 
 class Refused(Exception):  # noqa: N818  # no error of the machine
-    """A command or read that the state refuses; the reason is one of `results`."""
+    """A command or read that the state refuses; the reason is one of those in `_results.py`."""
 
     def __init__(self, reason: bytes) -> None:
         super().__init__(reason.decode(errors="replace"))

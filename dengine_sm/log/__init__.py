@@ -1,1 +1,8 @@
-"""The commit log: its protocol, and the log in files of this machine."""
+"""The commit log.
+
+contract.py   what a node needs of a log
+_embedded/    the log of a single node, in local files
+shared.py     the log of a cluster, on any `LogStore`; the modules not listed here are its parts
+store.py      what that log needs of its servers
+_optional.py  the optional members of the built-in logs
+"""

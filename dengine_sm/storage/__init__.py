@@ -1,12 +1,15 @@
-"""The storage layer under the key-value machine and applications. Not public.
+"""The storage layer under the key-value machine and applications.
 
-engine.py     what a storage plugin implements; `memory.py` is the built-in engine
-store.py      an engine with checksums, a cache, and translated errors
-machine.py    the base class of both machines: opening, failing, closing, snapshots
-checks.py     finds lost rows: a seal over the files at a start, a scrub after it
-shared.py     the same checks for a reader outside the node
-descriptors.py  opens an engine's files without releasing its locks
-rows.py       the key space, and snapshots of rows
-overlay.py    changes that are not written yet, with savepoints
-deadlines.py  rows ordered by the time at which they are due
+engine.py        what a storage plugin implements; `_memory.py` is the built-in engine
+_optional.py     the optional members of an engine
+_model.py        compares an engine with a dict
+_store.py        an engine with checksums, a cache, and translated errors
+_catalog.py      proves that a key is absent, with `_pages.py` and `_journal.py`
+_checks.py       finds lost rows: a seal over the files at a start, a scrub after it
+_shared.py       the same checks for a reader outside the node
+_descriptors.py  opens an engine's files without releasing its locks
+_machine.py      the base class of both machines: opening, failing, closing, snapshots
+_rows.py         the key space, and snapshots of rows
+_overlay.py      changes that are not written yet, with savepoints
+_deadlines.py    rows ordered by the time at which they are due
 """

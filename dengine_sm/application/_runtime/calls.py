@@ -29,9 +29,9 @@ from dengine_sm.application._types.scalars import SCALARS, Codec
 from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec
 
 ORDER = b"\xffJ1"
-"""Begins an operator's request, `[kind, action, ids]`, which only a server makes; see `jobs.py`."""
+"""Begins an operator's request, `[kind, action, ids]`, from a server; see `_tasks/admin.py`."""
 ERASE = b"\xffX1"
-"""Likewise; see `erasing.py`."""
+"""Begins a step of a purge, which no client may send either; see `purge.py`."""
 _FORMS: dict[tuple[Any, ...], bool] = {
     (int, str, list): False,
     (int, str, list, int, int): False,
