@@ -107,9 +107,8 @@ class KeyValueStateMachine(MachineOnEngine):
     def __init__(
         self, directory: Path, engine: Engine, options: KeyValueOptions | None = None
     ) -> None:
-        super().__init__(
-            Storage(directory, engine, self._long_key_error), complete_rows, _applied_in
-        )
+        self._storage = Storage(directory, engine, self._long_key_error)
+        super().__init__(self._storage, complete_rows, _applied_in)
         self._engine = self._storage.store
         self._external = engine if isinstance(engine, ExternalEngine) else None
         self._options = options or KeyValueOptions()

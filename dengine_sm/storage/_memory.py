@@ -184,6 +184,9 @@ class MemoryEngine(Engine):
                     self._update_order()
         self._in_steps = None
 
+    def flush(self) -> None:
+        """Do nothing: the node's log and snapshots keep this state."""
+
     def view(self) -> MemoryView:
         """Pin the present state."""
         with self._lock:

@@ -76,7 +76,8 @@ class Application(MachineOnEngine):
         options: object = None,
     ) -> None:
         engine = MemoryEngine(directory) if engine is None else engine
-        super().__init__(Storage(directory, engine), complete_rows, _applied_in)
+        self._storage = Storage(directory, engine)
+        super().__init__(self._storage, complete_rows, _applied_in)
         self.snapshot_format = f"machine {machine.data_name}/2"
         self.readable_formats = (f"machine {machine.data_name}/1",)
         self.versions = machine.versions
