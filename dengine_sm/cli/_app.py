@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import io
 import sys
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from importlib.metadata import entry_points
 from typing import Any, TypeVar
 
@@ -44,15 +44,15 @@ class CommandGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a built-in command, or else a plugin's."""
-        command = super().get_command(ctx, cmd_name)
+        found = super().get_command(ctx, cmd_name)
         # In earlier releases a plugin brought `cluster`; its log has no `local_servers`.
-        may_be_added = command is None or cmd_name == "cluster"
+        may_be_added = found is None or cmd_name == "cluster"
         if may_be_added and entry_points(group="dengine_sm", name=cmd_name):
             from dengine_sm.plugins import CliCommand, find
 
-            with contextlib.suppress(*([PluginError] if command else [])):
-                command = find(CliCommand, cmd_name).factory()
-        return command
+            with contextlib.suppress(*([PluginError] if found else [])):
+                found = find(CliCommand, cmd_name).factory()
+        return found
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the built-in commands, then those of plugins; a broken plugin with its error."""
@@ -78,6 +78,28 @@ def example(*lines: str) -> str:
     """Return a help epilog that shows how a command is used."""
     # \b is click's mark for "do not rewrap".
     return "\b\nExample:\n" + "".join(f"  {line}\n" for line in lines)
+
+
+@click.group(
+    cls=CommandGroup,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    epilog=example("dengine-sm run", "dengine-sm put greeting hello")
+    + "\n\b\nExit codes:\n"
+    + "".join(f"{code:>5}  {meaning}\n" for code, meaning in _exit_codes.MEANINGS.items()),
+)
+@click.version_option(package_name="dengine-sm", prog_name="dengine-sm")
+def main() -> None:
+    """Run a replicated state machine, and talk to a running one.
+
+    If the node requires authentication, set DENGINE_SM_TOKEN to a token.
+    """
+
+
+def command(
+    *examples: str, group: click.Group = main, **settings: Any
+) -> Callable[[Callable[..., Any]], click.Command]:
+    """Add a command to a group; its help ends with the examples."""
+    return group.command(epilog=example(*examples), **settings)
 
 
 @contextlib.contextmanager

@@ -14,12 +14,20 @@ import click
 
 from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import _exit_codes
-from dengine_sm.cli._app import example, run_async
+from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._history_options import Past, moment_option
-from dengine_sm.cli._output import open_with_progress, print_json, print_result, progress_bar
+from dengine_sm.cli._output import open_with_progress, print_result, progress_bar
 from dengine_sm.cli._run import load_node_config, machine_of_stopped
-from dengine_sm.cli._target import Ask, config_options, json_option, machine_option, node_options
-from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed, replacing
+from dengine_sm.cli._target import (
+    Ask,
+    config_option,
+    config_options,
+    data_dir_option,
+    json_option,
+    machine_option,
+    node_options,
+)
+from dengine_sm.cli._types import InputFile, OutputFile, as_typed, replacing
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageLockedError
 from dengine_sm.files import storage_errors
 
@@ -29,11 +37,7 @@ if TYPE_CHECKING:
     from dengine_sm.contract import SnapshotMetadata
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml"
-    )
-)
+@command("dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml")
 @click.argument("file", type=OutputFile(dir_okay=False, readable=False))
 @node_options
 @config_options
@@ -99,7 +103,7 @@ def verify_backup(file: Path) -> SnapshotMetadata:
         return check_backup(stream)
 
 
-@click.command(epilog=example("dengine-sm verify monday.tar", "dengine-sm verify /var/lib/dengine"))
+@command("dengine-sm verify monday.tar", "dengine-sm verify /var/lib/dengine")
 @click.argument("path", type=InputFile(exists=True))
 @json_option
 def verify(path: Path, as_json: bool) -> None:
@@ -122,13 +126,9 @@ def verify(path: Path, as_json: bool) -> None:
     for found in findings:
         problems += found.problem is not None
         name, problem = as_typed(found.path), found.problem and as_typed(found.problem)
-        if as_json:
-            last = found.last and found.last.index
-            print_json({"path": name, "last_applied": last, "problem": problem})
-        elif found.last is not None:
-            click.echo(f"{name}: sound, ends with entry {found.last.index}")
-        else:
-            click.echo(problem)
+        last = found.last and found.last.index
+        text = f"{name}: sound, ends with entry {last}" if found.last else problem or ""
+        print_result(as_json, {"path": name, "last_applied": last, "problem": problem}, text)
     if problems:
         raise click.exceptions.Exit(_exit_codes.STORAGE)
 
@@ -152,12 +152,10 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
         )
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm restore monday.tar --data-dir /var/lib/dengine",
-        "dengine-sm restore monday.tar --config node.toml",
-        "dengine-sm restore ./data --until '10m ago' --data-dir ./before",
-    )
+@command(
+    "dengine-sm restore monday.tar --data-dir /var/lib/dengine",
+    "dengine-sm restore monday.tar --config node.toml",
+    "dengine-sm restore ./data --until '10m ago' --data-dir ./before",
 )
 @click.argument("file", type=InputFile(exists=True))
 @moment_option("--until", "Restore the state of this moment in the history.")
@@ -168,17 +166,8 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
     multiple=True,
     help="Leave out a timer of a Machine; a restore with --json lists them. May be repeated.",
 )
-@click.option(
-    "--data-dir",
-    type=UserPath(file_okay=False),
-    help="A new or empty directory; a node that starts there has the state of the backup.",
-)
-@click.option(
-    "--config",
-    "config_file",
-    type=InputFile(dir_okay=False),
-    help="Of the node; gives the data directory, unless --data-dir does.",
-)
+@data_dir_option("A new or empty directory; a node that starts there has the state of the backup.")
+@config_option("Of the node; gives the data directory, unless --data-dir does.")
 @_bump_option
 @json_option
 def restore(

@@ -12,7 +12,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm.cli import _exit_codes
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command
 from dengine_sm.cli._output import json_fields, print_json, print_result
 from dengine_sm.cli._target import Ask, json_option, node_options
 from dengine_sm.cli._types import Seconds
@@ -27,7 +27,7 @@ def parse_lease(text: str) -> int:
     raise ValueError(f"expected an ID as 'dengine-sm lease grant' prints it, observed {text!r}")
 
 
-@click.command(epilog=example("dengine-sm put greeting hello --ttl 60"))
+@command("dengine-sm put greeting hello --ttl 60")
 @click.argument("key", type=os.fsencode)
 @click.argument("value", type=os.fsencode)
 @click.option(
@@ -57,7 +57,7 @@ def put(key: bytes, value: bytes, ttl_s: float | None, lease: int, ask: Ask, as_
         print_json(json_fields(key=key, value=value))
 
 
-@click.command(epilog=example("dengine-sm get greeting"))
+@command("dengine-sm get greeting")
 @click.argument("key", type=os.fsencode)
 @node_options
 @json_option
@@ -76,7 +76,7 @@ def get(key: bytes, ask: Ask, as_json: bool) -> None:
         answer_no(f"key {os.fsdecode(key)!r} is absent")
 
 
-@click.command(epilog=example("dengine-sm delete greeting"))
+@command("dengine-sm delete greeting")
 @click.argument("key", type=os.fsencode)
 @node_options
 @json_option
@@ -90,11 +90,9 @@ def delete(key: bytes, ask: Ask, as_json: bool) -> None:
         print_json(json_fields(key=key))
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm cas leader --absent --new node-1",
-        "dengine-sm cas leader --expected node-1 --delete",
-    )
+@command(
+    "dengine-sm cas leader --absent --new node-1",
+    "dengine-sm cas leader --expected node-1 --delete",
 )
 @click.argument("key", type=os.fsencode)
 @click.option("--expected", type=os.fsencode, metavar="V", help="Only if the key holds this.")
@@ -127,7 +125,7 @@ def cas(
         answer_no(f"key {os.fsdecode(key)!r} does not hold what was expected; nothing changed")
 
 
-@click.command(epilog=example("dengine-sm scan config/ --limit 20"))
+@command("dengine-sm scan config/ --limit 20")
 @click.argument("prefix", type=os.fsencode, default="")
 @click.option(
     "--limit",
@@ -158,9 +156,7 @@ def _utf8(word: str) -> str:
         raise ValueError(f"expected text in UTF-8, observed {os.fsencode(word)!r:.80}") from None
 
 
-@click.command(
-    epilog=example("dengine-sm call", "dengine-sm call reserve order-1 chair 3 keep=10m")
-)
+@command("dengine-sm call", "dengine-sm call reserve order-1 chair 3 keep=10m")
 @click.argument("name", default="", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
 @node_options
@@ -174,7 +170,7 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     click.echo(ask(lambda client: client.call(name, *arguments)))
 
 
-@click.command(epilog=example("dengine-sm query free chair"))
+@command("dengine-sm query free chair")
 @click.argument("name", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
 @node_options
@@ -186,7 +182,7 @@ def query(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     click.echo(ask(lambda client: client.call(name, *arguments, only_query=True)))
 
 
-@click.command(epilog=example("dengine-sm status --json"))
+@command("dengine-sm status --json")
 @node_options
 @json_option
 def status(ask: Ask, as_json: bool) -> None:
@@ -201,7 +197,7 @@ def status(ask: Ask, as_json: bool) -> None:
     _print(found, as_json)
 
 
-@click.command(epilog=example("dengine-sm snapshot --timeout 60"))
+@command("dengine-sm snapshot --timeout 60")
 @node_options
 @json_option
 def snapshot(ask: Ask, as_json: bool) -> None:
@@ -210,7 +206,7 @@ def snapshot(ask: Ask, as_json: bool) -> None:
     _print({**attrs.asdict(taken), "checksum": taken.checksum.hex()}, as_json)
 
 
-@click.command(epilog=example("dengine-sm defrag --timeout 10m"))
+@command("dengine-sm defrag --timeout 10m")
 @node_options
 @json_option
 def defrag(ask: Ask, as_json: bool) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm._base.signatures import offered
-from dengine_sm.cli._app import example, run_async
+from dengine_sm.cli._app import command, example, main, run_async
 from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
 from dengine_sm.cli._output import open_with_progress, print_json, print_result
 from dengine_sm.cli._run import load_node_config, machine_of_stopped
@@ -31,7 +31,7 @@ _TEXTS = {
 }
 
 
-@click.group(
+@main.group(
     epilog=example(
         "dengine-sm cluster up --log postgres",
         "dengine-sm cluster seed --config node.toml --archive backup.tar --json",
@@ -41,11 +41,10 @@ def cluster() -> None:
     """Try a cluster on this host, or seed one with data."""
 
 
-@cluster.command(
-    epilog=example(
-        "dengine-sm cluster up --log postgres",
-        "dengine-sm cluster up --nodes 2 --backend file --backend sqlite --json",
-    )
+@command(
+    "dengine-sm cluster up --log postgres",
+    "dengine-sm cluster up --nodes 2 --backend file --backend sqlite --json",
+    group=cluster,
 )
 @click.option(
     "--log",
@@ -145,11 +144,10 @@ def check() -> None:
     )
 
 
-@cluster.command(
-    epilog=example(
-        "dengine-sm cluster seed --config node.toml --from /var/lib/single-node",
-        "dengine-sm cluster seed --config node.toml --archive backup.tar",
-    )
+@command(
+    "dengine-sm cluster seed --config node.toml --from /var/lib/single-node",
+    "dengine-sm cluster seed --config node.toml --archive backup.tar",
+    group=cluster,
 )
 @click.option(
     "--config", "file", required=True, type=EXISTING_FILE, help="Of any node of the new cluster."

@@ -9,7 +9,8 @@ import attrs
 import click
 
 from dengine_sm._base.inputs import printable
-from dengine_sm.cli._app import example
+from dengine_sm._base.structuring import HIDDEN, masked
+from dengine_sm.cli._app import command, main
 from dengine_sm.cli._output import print_json
 from dengine_sm.cli._target import json_option
 from dengine_sm.cli._types import InputFile, as_typed
@@ -18,12 +19,12 @@ from dengine_sm.errors import ConfigError, PluginError
 _file = click.argument("file", required=False, type=InputFile(dir_okay=False))
 
 
-@click.group()
+@main.group()
 def config() -> None:
     """Check a configuration, or show what is in effect."""
 
 
-@config.command("check", epilog=example("dengine-sm config check node.toml"))
+@command("dengine-sm config check node.toml", group=config, name="check")
 @_file
 @json_option
 def config_check(file: Path | None, as_json: bool) -> None:
@@ -62,7 +63,7 @@ def _check(file: Path | None, part: str) -> None:
         Access(loaded.server, node)
 
 
-@config.command("show", epilog=example("dengine-sm config show > node.toml"))
+@command("dengine-sm config show > node.toml", group=config, name="show")
 @_file
 @click.option("--show-secrets", is_flag=True, help="Print tokens, passwords and credentials, too.")
 @json_option
@@ -88,7 +89,6 @@ def config_show(file: Path | None, show_secrets: bool, as_json: bool) -> None:
 
 
 def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
-    from dengine_sm._base.structuring import masked
     from dengine_sm.config import NodeConfig
     from dengine_sm.plugins import Backend, LogBackend
 
@@ -102,7 +102,6 @@ def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
 
 def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, Any]:
     """Hide a plugin's secrets, and what it does not declare: that may be a misspelt secret."""
-    from dengine_sm._base.structuring import HIDDEN, masked
     from dengine_sm.plugins import NoOptions, find, installed_spelling
 
     if not options:

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from dengine_sm.cli import _exit_codes
-from dengine_sm.cli._app import example, needs_extra
+from dengine_sm.cli._app import command, needs_extra
 from dengine_sm.cli._flags import old_option, without
 from dengine_sm.cli._target import machine_option
 from dengine_sm.cli._types import OutputFile
@@ -18,20 +18,18 @@ _LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
 _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
 
 
-@click.command(
+@command(
+    "dengine-sm conformance file",
+    "dengine-sm conformance file --profile quick --report page.html",
+    "dengine-sm conformance file -- -k 'crash or snap' -n 2",
+    "dengine-sm conformance --machine shop.stock:Inventory",
+    "dengine-sm conformance --log mine --option 'table={scratch}'",
     cls=without(
         {
             "--clause": "clauses were renumbered; use -- -k snap_2 for SNAP-2",
             "--certificate": "use --json FILE",
             "--diff": "compare two files of --json FILE",
         }
-    ),
-    epilog=example(
-        "dengine-sm conformance file",
-        "dengine-sm conformance file --profile quick --report page.html",
-        "dengine-sm conformance file -- -k 'crash or snap' -n 2",
-        "dengine-sm conformance --machine shop.stock:Inventory",
-        "dengine-sm conformance --log mine --option 'table={scratch}'",
     ),
 )
 @click.argument("name", required=False)

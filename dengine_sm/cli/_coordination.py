@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm._base.platform import adopt_orphans, signal_at_parent_death
+from dengine_sm._base.retries import Backoff
 from dengine_sm.cli import _exit_codes
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command, main
 from dengine_sm.cli._client import answer_no, parse_lease
 from dengine_sm.cli._output import json_fields, print_result
 from dengine_sm.cli._target import Ask, json_option, node_options
@@ -32,7 +33,7 @@ _PAUSE_S = 0.05
 _TTL = WholeSeconds(2, 9_000_000_000)
 
 
-@click.command(epilog=example("dengine-sm watch greeting", "dengine-sm watch config/ --prefix"))
+@command("dengine-sm watch greeting", "dengine-sm watch config/ --prefix")
 @click.argument("key", type=os.fsencode)
 @click.option("--prefix", "is_prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option(
@@ -70,11 +71,9 @@ _ttl_option = click.option(
 )
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm lock nightly -- ./backup.sh --full",
-        "dengine-sm lock nightly --wait 0 -- ./backup.sh --full",
-    )
+@command(
+    "dengine-sm lock nightly -- ./backup.sh --full",
+    "dengine-sm lock nightly --wait 0 -- ./backup.sh --full",
 )
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
@@ -113,9 +112,7 @@ def lock(
     raise click.exceptions.Exit(code)
 
 
-@click.command(
-    epilog=example("dengine-sm elect scheduler 10.0.0.5:80", "dengine-sm elect scheduler --listen")
-)
+@command("dengine-sm elect scheduler 10.0.0.5:80", "dengine-sm elect scheduler --listen")
 @click.argument("name")
 @click.argument("value", type=os.fsencode, default="")
 @click.option("--listen", is_flag=True, help="Print who leads, whenever that changes.")
@@ -223,7 +220,6 @@ async def _end_children() -> None:
     A process group of its own would be simpler to end, but would lose the terminal.
     """
     from dengine_sm._base.processes import Descendants
-    from dengine_sm._base.retries import Backoff
 
     children = Descendants()
     children.send_signal(signal.SIGTERM)
@@ -235,7 +231,7 @@ async def _end_children() -> None:
         children.send_signal(signal.SIGKILL)
 
 
-@click.group()
+@main.group()
 def lease() -> None:
     """Manage leases, whose keys expire together after a TTL."""
 
@@ -254,7 +250,7 @@ def _print_lease(lease_id: int, ttl: int, as_json: bool, **more: Any) -> None:
     print_result(as_json, {"lease": f"{lease_id:x}", "ttl": ttl, **more}, [row])
 
 
-@lease.command(epilog=example("dengine-sm lease grant 60", "dengine-sm put a 1 --lease 1f0c..."))
+@command("dengine-sm lease grant 60", "dengine-sm put a 1 --lease 1f0c...", group=lease)
 @click.argument("ttl", type=_TTL)
 @node_options
 @json_option
@@ -264,7 +260,7 @@ def grant(ttl: int, ask: Ask, as_json: bool) -> None:
     print_result(as_json, {"lease": f"{answer.ID:x}", "ttl": answer.TTL}, f"{answer.ID:x}")
 
 
-@lease.command("keep-alive", epilog=example("dengine-sm lease keep-alive 1f0c... --once"))
+@command("dengine-sm lease keep-alive 1f0c... --once", group=lease, name="keep-alive")
 @_lease_id
 @click.option("--once", is_flag=True, help="Renew it once, instead of until Ctrl-C.")
 @node_options
@@ -291,7 +287,7 @@ def keep_alive(lease_id: int, once: bool, ask: Ask, as_json: bool) -> None:
     ask(renew)
 
 
-@lease.command(epilog=example("dengine-sm lease revoke 1f0c..."))
+@command("dengine-sm lease revoke 1f0c...", group=lease)
 @_lease_id
 @node_options
 def revoke(lease_id: int, ask: Ask) -> None:
@@ -299,7 +295,7 @@ def revoke(lease_id: int, ask: Ask) -> None:
     ask(lambda client: _call(client, "LeaseRevoke", ID=lease_id))
 
 
-@lease.command(epilog=example("dengine-sm lease timetolive 1f0c..."))
+@command("dengine-sm lease timetolive 1f0c...", group=lease)
 @_lease_id
 @node_options
 @json_option
@@ -314,7 +310,7 @@ def timetolive(lease_id: int, ask: Ask, as_json: bool) -> None:
     _print_lease(lease_id, answer.TTL, as_json, keys=[os.fsdecode(key) for key in answer.keys])
 
 
-@lease.command("list", epilog=example("dengine-sm lease list"))
+@command("dengine-sm lease list", group=lease, name="list")
 @node_options
 @json_option
 def list_leases(ask: Ask, as_json: bool) -> None:

@@ -11,7 +11,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import Past, moment_option, past_options
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import json_option
@@ -19,11 +19,8 @@ from dengine_sm.cli._types import OutputFile, as_typed, replacing
 from dengine_sm.errors import ConfigError
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm export shop.sqlite",
-        "dengine-sm export shop.sqlite --from ./data --at '10m ago'",
-    )
+@command(
+    "dengine-sm export shop.sqlite", "dengine-sm export shop.sqlite --from ./data --at '10m ago'"
 )
 @click.argument("file", type=OutputFile(dir_okay=False), metavar="FILE.sqlite")
 @moment_option("--at", "Export an earlier state.")

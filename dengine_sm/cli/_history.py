@@ -16,7 +16,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import Past, moment_option, past_options
 from dengine_sm.cli._output import progress_display
 from dengine_sm.cli._target import json_option
@@ -52,12 +52,10 @@ class _Filters:
     has_upkeep: bool
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm history --target ./data",
-        "dengine-sm history --field orders --key 7",
-        "dengine-sm history --command cancel --since '2h ago' --limit 0 --json",
-    )
+@command(
+    "dengine-sm history --target ./data",
+    "dengine-sm history --field orders --key 7",
+    "dengine-sm history --command cancel --since '2h ago' --limit 0 --json",
 )
 @moment_option("--since", "List the commits from this moment on.")
 @moment_option("--until", "List the commits up to this moment.")

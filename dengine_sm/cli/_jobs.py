@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command, example, main
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Ask, json_option, node_options
 
@@ -18,18 +18,18 @@ if TYPE_CHECKING:
 _TASK_ID = "6f1c2a9e-54d7-4b0a-9c3e-8d27f0b1a645"
 
 
-@click.group(epilog=example("dengine-sm tasks list --target ./data --json"))
+@main.group(epilog=example("dengine-sm tasks list --target ./data --json"))
 def tasks() -> None:
     """List, retry and cancel the tasks of an application; needs the role root."""
 
 
-@click.group(epilog=example("dengine-sm timers list --target ./data --json"))
+@main.group(epilog=example("dengine-sm timers list --target ./data --json"))
 def timers() -> None:
     """List, retry and cancel the timers of an application; needs the role root."""
 
 
 def _add_list(group: click.Group, summary: str, *columns: str) -> None:
-    @group.command("list", help=summary, epilog=example(f"dengine-sm {group.name} list --json"))
+    @command(f"dengine-sm {group.name} list --json", group=group, name="list", help=summary)
     @node_options
     @json_option
     def list_jobs(as_json: bool, ask: Ask) -> None:
@@ -57,9 +57,7 @@ def _call(job: dict[str, Any]) -> str:
 
 
 def _add_change(group: click.Group, action: str, done: str, summary: str, sample: str) -> None:
-    @group.command(
-        action, help=summary, epilog=example(f"dengine-sm {group.name} {action} {sample}")
-    )
+    @command(f"dengine-sm {group.name} {action} {sample}", group=group, name=action, help=summary)
     @click.argument("ids", metavar="ID...", nargs=-1, required=True)
     @node_options
     @json_option

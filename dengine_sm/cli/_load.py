@@ -30,7 +30,7 @@ from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import structure
 from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import _exit_codes
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command
 from dengine_sm.cli._backup import write_backup
 from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._history_options import Past, moment_option, past_options
@@ -57,7 +57,7 @@ _OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
 _GZIP = b"\x1f\x8b"
 
 
-@click.command(epilog=example("dengine-sm load examples/data/raft-history.ndjson.gz"))
+@command("dengine-sm load examples/data/raft-history.ndjson.gz")
 @click.argument("file", type=EXISTING_FILE, metavar="FILE.ndjson[.gz]")
 @click.option("--until-line", type=click.IntRange(min=1), help="Stop after this line.")
 @click.option(
@@ -265,12 +265,10 @@ def _command_of(text: bytes) -> bytes:
     return command
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm dump config/ > config.ndjson",
-        "dengine-sm dump --from monday.tar > all.ndjson",
-        "dengine-sm dump orders --from ./data --at '10m ago'",
-    )
+@command(
+    "dengine-sm dump config/ > config.ndjson",
+    "dengine-sm dump --from monday.tar > all.ndjson",
+    "dengine-sm dump orders --from ./data --at '10m ago'",
 )
 @click.argument("prefix", type=os.fsencode, default="")
 @moment_option("--at", "Print an earlier state.")

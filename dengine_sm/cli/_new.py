@@ -12,7 +12,7 @@ from string import Template
 import click
 
 from dengine_sm._base.installation import install_command
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command
 from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._output import print_json
 from dengine_sm.cli._target import json_option
@@ -20,7 +20,7 @@ from dengine_sm.cli._types import UserPath
 from dengine_sm.files import storage_errors
 
 
-@click.command(epilog=example("dengine-sm new my-shop", "dengine-sm new my-storage --engine"))
+@command("dengine-sm new my-shop", "dengine-sm new my-storage --engine")
 @click.argument("name")
 @click.option("--engine", "is_engine", is_flag=True, help="A storage engine for keys and values.")
 @click.option(

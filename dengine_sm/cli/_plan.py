@@ -14,7 +14,7 @@ from click.core import ParameterSource
 from dengine_sm._base import inputs
 from dengine_sm.application import Machine
 from dengine_sm.cli import _exit_codes
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command
 from dengine_sm.cli._backup import fetch_backup
 from dengine_sm.cli._history_options import Past, past_options
 from dengine_sm.cli._output import print_result, progress_display
@@ -30,12 +30,10 @@ if TYPE_CHECKING:
 _SHOWN_PROBLEMS = 20
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm plan --machine shop:Shop --from ./data",
-        "dengine-sm plan --machine shop:Shop monday.tar --json --require-rollback",
-        "dengine-sm plan --machine shop:Shop --target 127.0.0.1:9081",
-    )
+@command(
+    "dengine-sm plan --machine shop:Shop --from ./data",
+    "dengine-sm plan --machine shop:Shop monday.tar --json --require-rollback",
+    "dengine-sm plan --machine shop:Shop --target 127.0.0.1:9081",
 )
 @click.argument("source", type=InputFile(exists=True), required=False)
 @machine_option("The class to deploy.", required=True)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import click
 
 from dengine_sm.cli import _exit_codes
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command
 from dengine_sm.cli._flags import without
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._target import json_option
 from dengine_sm.errors import PluginError
 
 
-@click.command(epilog=example("dengine-sm backends"))
+@command("dengine-sm backends")
 @json_option
 def backends(as_json: bool) -> None:
     """List the installed backends and commit logs.
@@ -39,13 +39,11 @@ def backends(as_json: bool) -> None:
         raise click.exceptions.Exit(_exit_codes.CONFIG)
 
 
-@click.command(
+@command(
+    "dengine-sm check file",
+    "dengine-sm check mine --option size=4",
+    "dengine-sm check --log mine",
     cls=without({"--certificate": "run 'dengine-sm conformance NAME'"}),
-    epilog=example(
-        "dengine-sm check file",
-        "dengine-sm check mine --option size=4",
-        "dengine-sm check --log mine",
-    ),
 )
 @click.argument("name", required=False)
 @click.option("--log", metavar="NAME", help="Instead of a backend: a commit log.")

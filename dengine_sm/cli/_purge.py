@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from click.core import ParameterSource
 
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Ask, json_option, node_options
 
@@ -21,7 +21,7 @@ _OF_A_CLUSTER = [
 _NO_LIMIT_S = 10**8
 
 
-@click.command(epilog=example("dengine-sm purge --target ./data --yes"))
+@command("dengine-sm purge --target ./data --yes")
 @click.confirmation_option(
     prompt="All history is erased, so no earlier change can be undone. Go on?"
 )

@@ -20,7 +20,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.platform import raise_descriptor_limit
-from dengine_sm.cli._app import example, run_async
+from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._service import (
     LEVELS,
@@ -29,8 +29,15 @@ from dengine_sm.cli._service import (
     set_up_logging,
     sharing_the_interpreter,
 )
-from dengine_sm.cli._target import Function, config_options, file_name, json_option, machine_option
-from dengine_sm.cli._types import InputFile, OutputFile, UserPath, as_typed
+from dengine_sm.cli._target import (
+    Function,
+    config_options,
+    data_dir_option,
+    file_name,
+    json_option,
+    machine_option,
+)
+from dengine_sm.cli._types import InputFile, OutputFile, as_typed
 from dengine_sm.errors import ConfigError, DEngineError
 
 _FAREWELL_S = 0.1
@@ -52,12 +59,10 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
     )
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm run --data-dir /var/lib/dengine",
-        "dengine-sm run --config node.toml --listen 127.0.0.1:0 --json",
-        "dengine-sm run --machine shop.stock:Inventory --backend sqlite",
-    )
+@command(
+    "dengine-sm run --data-dir /var/lib/dengine",
+    "dengine-sm run --config node.toml --listen 127.0.0.1:0 --json",
+    "dengine-sm run --machine shop.stock:Inventory --backend sqlite",
 )
 @config_options
 @click.option("--name", help="Overrides [node] name.")
@@ -242,11 +247,8 @@ def _announce(node: Node, address: str | None, as_json: bool) -> None:
     print_result(as_json, {**facts, "last_applied": index, "pid": os.getpid()}, text)
 
 
-@click.command(
-    epilog=example(
-        "dengine-sm recover --config node.toml",
-        "dengine-sm recover --config node.toml --from log",
-    )
+@command(
+    "dengine-sm recover --config node.toml", "dengine-sm recover --config node.toml --from log"
 )
 @config_options
 @click.option(
@@ -289,16 +291,9 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
         )
 
 
-@click.command(
-    epilog=example("dengine-sm record --machine shop.stock:Inventory --data-dir shop may.history")
-)
+@command("dengine-sm record --machine shop.stock:Inventory --data-dir shop may.history")
 @machine_option("The Machine class that the node runs.", required=True)
-@click.option(
-    "--data-dir",
-    type=UserPath(file_okay=False),
-    required=True,
-    help="Of a node that is not running, or a copy.",
-)
+@data_dir_option("Of a node that is not running, or a copy.", required=True)
 @click.argument("file", type=OutputFile(dir_okay=False))
 @json_option
 def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
@@ -310,11 +305,8 @@ def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
     from dengine_sm.conformance._application.history import record as write
 
     recorded = write(import_machine(machine), data_dir, file)
-    if as_json:
-        print_json(
-            {"entries": recorded.entries, "file": as_typed(file), "unchecked": recorded.unchecked}
-        )
-    else:
-        click.echo(f"recorded {recorded.entries} entries in {as_typed(file)}")
-        for name, count in recorded.unchecked.most_common():
-            click.echo(f"{name}: {count} calls are not reproducible, and will not be compared")
+    text = f"recorded {recorded.entries} entries in {as_typed(file)}"
+    for name, count in recorded.unchecked.most_common():
+        text += f"\n{name}: {count} calls are not reproducible, and will not be compared"
+    facts = {"entries": recorded.entries, "file": as_typed(file), "unchecked": recorded.unchecked}
+    print_result(as_json, facts, text)

@@ -166,21 +166,20 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
     return wrapped
 
 
+def data_dir_option(help_text: str, *, required: bool = False) -> Callable[[Function], Function]:
+    """Add `--data-dir`."""
+    directory = UserPath(file_okay=False)
+    return click.option("--data-dir", type=directory, required=required, help=help_text)
+
+
+def config_option(help_text: str) -> Callable[[Function], Function]:
+    """Add `--config`."""
+    return click.option("--config", "config_file", type=InputFile(dir_okay=False), help=help_text)
+
+
 def config_options(command: Function) -> Function:
     """Add `--config`, `--data-dir` and `--backend`, for commands that open a data directory."""
-    for option in (
-        click.option("--backend", metavar="NAME", help="Overrides [state_machine] backend."),
-        click.option(
-            "--data-dir",
-            type=UserPath(file_okay=False),
-            help="Where log, state and snapshots are; overrides [node] data_dir.",
-        ),
-        click.option(
-            "--config",
-            "config_file",
-            type=InputFile(dir_okay=False),
-            help="A TOML file; `dengine-sm config show` prints one.",
-        ),
-    ):
-        command = option(command)
-    return command
+    config = config_option("A TOML file; `dengine-sm config show` prints one.")
+    data_dir = data_dir_option("Where log, state and snapshots are; overrides [node] data_dir.")
+    backend = click.option("--backend", metavar="NAME", help="Overrides [state_machine] backend.")
+    return config(data_dir(backend(command)))

@@ -10,7 +10,7 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm.cli._app import example
+from dengine_sm.cli._app import command, main
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Ask, json_option, node_options
 from dengine_sm.errors import ConfigError
@@ -52,7 +52,7 @@ def _find(users: Users, name: str) -> User:
     return users.users[name]
 
 
-@click.group()
+@main.group()
 def user() -> None:
     """Manage users, their roles and their tokens.
 
@@ -60,11 +60,10 @@ def user() -> None:
     """
 
 
-@user.command(
-    epilog=example(
-        "dengine-sm user add shop --role write:shop/ --role read:prices/",
-        "dengine-sm user add ann --role root --password",
-    )
+@command(
+    "dengine-sm user add shop --role write:shop/ --role read:prices/",
+    "dengine-sm user add ann --role root --password",
+    group=user,
 )
 @_name
 @click.option(
@@ -104,7 +103,7 @@ def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> No
     _change(ask, change)
 
 
-@user.command(epilog=example("dengine-sm user token shop"))
+@command("dengine-sm user token shop", group=user)
 @_name
 @node_options
 def token(name: str, ask: Ask) -> None:
@@ -125,7 +124,7 @@ def token(name: str, ask: Ask) -> None:
     click.echo(new)
 
 
-@user.command(epilog=example("dengine-sm user remove shop"))
+@command("dengine-sm user remove shop", group=user)
 @_name
 @node_options
 def remove(name: str, ask: Ask) -> None:
@@ -133,7 +132,7 @@ def remove(name: str, ask: Ask) -> None:
     _change(ask, lambda users: users.without_user(_find(users, name).name))
 
 
-@user.command("list", epilog=example("dengine-sm user list"))
+@command("dengine-sm user list", group=user, name="list")
 @node_options
 @json_option
 def list_users(as_json: bool, ask: Ask) -> None:
