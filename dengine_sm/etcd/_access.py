@@ -51,10 +51,6 @@ def _queue(request: Any) -> Iterable[Right]:
     return [Right(kind, prefix, end_of_prefix(prefix)) for kind in ("write", "read")]
 
 
-def _unlock(request: Any) -> Iterable[Right]:
-    return [Right("write", request.key)]
-
-
 def _leader(request: Any) -> Iterable[Right]:
     return [Right("write", request.leader.key)]
 
@@ -79,7 +75,7 @@ NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     ),
     "/etcdserverpb.Lease/LeaseLeases": no_rights,
     "/v3lockpb.Lock/Lock": _queue,
-    "/v3lockpb.Lock/Unlock": _unlock,
+    "/v3lockpb.Lock/Unlock": lambda request: [Right("write", request.key)],
     "/v3electionpb.Election/Campaign": _queue,
     "/v3electionpb.Election/Proclaim": _leader,
     "/v3electionpb.Election/Resign": _leader,

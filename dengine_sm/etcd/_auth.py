@@ -63,9 +63,9 @@ class Auth:
         def change(users: Users) -> Users:
             root = users.users.get("root")
             if root is None:
-                raise error("etcdserver: root user does not exist")
+                raise error(Status.FAILED_PRECONDITION, "root user does not exist")
             if ROOT not in root.roles:
-                raise error("etcdserver: root user does not have root role")
+                raise error(Status.FAILED_PRECONDITION, "root user does not have root role")
             return attrs.evolve(users, is_enabled=True)
 
         return await self._change(pb.AuthEnableResponse, change)
@@ -84,15 +84,15 @@ class Auth:
     async def Authenticate(self, request: Any) -> Any:
         """Check a password, and return a token that is valid until it changes, on all nodes."""
         if not self._logins.needs_login():
-            raise error("etcdserver: authentication is not enabled")
+            raise error(Status.FAILED_PRECONDITION, "authentication is not enabled")
         credentials = f"{request.name}:{request.password}".encode()
         try:
             login = await self._logins.log_in(f"Basic {base64.b64encode(credentials).decode()}")
         except RpcError as exc:
             if exc.status is not Status.UNAUTHENTICATED:
                 raise
-            text = "etcdserver: authentication failed, invalid user ID or password"
-            raise error(text) from exc
+            text = "authentication failed, invalid user ID or password"
+            raise error(Status.INVALID_ARGUMENT, text) from exc
         return await self._answer(pb.AuthenticateResponse, token=f"Bearer {login.token}")
 
     # Users
@@ -105,9 +105,9 @@ class Auth:
 
         def change(users: Users) -> Users:
             if not request.name:
-                raise error("etcdserver: user name is empty")
+                raise error(Status.INVALID_ARGUMENT, "user name is empty")
             if request.name in users.users:
-                raise error("etcdserver: user name already exists")
+                raise error(Status.FAILED_PRECONDITION, "user name already exists")
             return users.with_user(User(request.name, (), password))
 
         return await self._change(pb.AuthUserAddResponse, change)
@@ -161,7 +161,7 @@ class Auth:
                 _keep_root(users, request.name)
             user = _user(users, request.name)
             if request.role not in user.roles:
-                raise error("etcdserver: role is not granted to the user")
+                raise error(Status.FAILED_PRECONDITION, "role is not granted to the user")
             return users.with_user(user.without_role(request.role))
 
         return await self._change(pb.AuthUserRevokeRoleResponse, change)
@@ -173,9 +173,9 @@ class Auth:
 
         def change(users: Users) -> Users:
             if not request.name:
-                raise error("etcdserver: role name is empty")
+                raise error(Status.INVALID_ARGUMENT, "role name is empty")
             if request.name in users.roles:
-                raise error("etcdserver: role name already exists")
+                raise error(Status.FAILED_PRECONDITION, "role name already exists")
             return users.with_role(request.name, ())
 
         return await self._change(pb.AuthRoleAddResponse, change)
@@ -210,9 +210,9 @@ class Auth:
         """Let a role do something for a range."""
         one = request.perm
         if not request.HasField("perm"):
-            raise error("etcdserver: permission not given")
+            raise error(Status.INVALID_ARGUMENT, "permission not given")
         if not one.key or (one.range_end > b"\0" and one.range_end <= one.key):
-            raise error("etcdserver: invalid auth management")
+            raise error(Status.INVALID_ARGUMENT, "invalid auth management")
 
         def change(users: Users) -> Users:
             others = _others(users, request.name, one.key, one.range_end)
@@ -227,7 +227,7 @@ class Auth:
         def change(users: Users) -> Users:
             others = _others(users, request.role, request.key, request.range_end)
             if len(others) == len(users.roles[request.role]):
-                raise error("etcdserver: permission is not granted to the role")
+                raise error(Status.FAILED_PRECONDITION, "permission is not granted to the role")
             return users.with_role(request.role, others)
 
         return await self._change(pb.AuthRoleRevokePermissionResponse, change)
@@ -235,13 +235,13 @@ class Auth:
 
 def _user(users: Users, name: str) -> User:
     if name not in users.users:
-        raise error("etcdserver: user name not found")
+        raise error(Status.FAILED_PRECONDITION, "user name not found")
     return users.users[name]
 
 
 def _permissions(users: Users, role: str) -> tuple[Permission, ...]:
     if role not in users.roles:
-        raise error("etcdserver: role name not found")
+        raise error(Status.FAILED_PRECONDITION, "role name not found")
     return users.roles[role]
 
 
@@ -253,4 +253,4 @@ def _others(users: Users, role: str, key: bytes, end: bytes) -> list[Permission]
 def _keep_root(users: Users, name: str) -> None:
     """Refuse to change the user or role `root` while clients have to log in."""
     if users.is_enabled and name == "root":
-        raise error("etcdserver: invalid auth management")
+        raise error(Status.INVALID_ARGUMENT, "invalid auth management")

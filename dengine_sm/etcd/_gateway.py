@@ -19,7 +19,7 @@ from dengine_sm.etcd._services import VERSION
 from dengine_sm.etcd._space import Space
 from dengine_sm.etcd.messages import SERVICES
 from dengine_sm.rpc import Handler, RpcError, Status, StreamHandler, WebHandler
-from dengine_sm.rpc._web import url_query
+from dengine_sm.rpc._web import Answer, url_query
 
 _PATHS = {
     "KV": "kv/range kv/put kv/deleterange kv/txn kv/compaction",
@@ -71,8 +71,6 @@ _SPACE = re.compile(r"\s*")
 _LINE_BREAK = re.compile(r"[\r\n]")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 _JSON = {"content-type": "application/json", "cache-control": "no-store"}
-
-Answer = tuple[int, Mapping[str, str], Any]
 
 
 def _methods() -> Iterator[tuple[str, Any]]:
@@ -210,9 +208,9 @@ async def _stream(handler: StreamHandler, call: Any, called: Any) -> AsyncIterat
     task = asyncio.create_task(run())
     try:
         while type(response := await call.responses.get()) is bytes:
-            yield _line({"result": _decode(called.output_type, response)})
+            yield _dumps({"result": _decode(called.output_type, response)}) + b"\n"
         if response is not None:
-            yield _line({"error": _describe(response)})
+            yield _dumps({"error": _describe(response)}) + b"\n"
     finally:
         task.cancel()
 
@@ -265,7 +263,7 @@ def _decode(kind: Any, data: bytes) -> dict[str, Any]:
 def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
     """Yield a message as JSON. At once, a long one would take eight times its size."""
     if len(data) <= _LONG_BYTES:
-        yield _line(_decode(kind, bytes(data)))[:-1]
+        yield _dumps(_decode(kind, bytes(data)))
         return
     plain, at = bytearray(), 0
     inner: dict[int, list[tuple[int, int]]] = {}
@@ -278,7 +276,7 @@ def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
             plain += data[first:at]
         else:
             inner.setdefault(tag >> 3, []).append((start, at))
-    members = _line(_decode(kind, bytes(plain)))[1:-2]
+    members = _dumps(_decode(kind, bytes(plain)))[1:-1]
     yield b"{" + members
     for count, (number, places) in enumerate(sorted(inner.items())):
         field = kind.fields_by_number[number]
@@ -300,12 +298,12 @@ def _varint(data: memoryview, at: int) -> tuple[int, int]:
     return number | data[at] << shift, at + 1
 
 
-def _line(value: Any) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode() + b"\n"
+def _dumps(value: Any) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
 
 
 def _json(status: int, value: Any) -> Answer:
-    return status, _JSON, _line(value)[:-1]
+    return status, _JSON, _dumps(value)
 
 
 def _describe(error: RpcError) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from dengine_sm.api import encode_long
-from dengine_sm.etcd._errors import error
+from dengine_sm.etcd._errors import error, rejection
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import (
     Compare,
@@ -22,7 +22,7 @@ from dengine_sm.kv import (
     TransactionAnswer,
 )
 from dengine_sm.kv._commands import Operation
-from dengine_sm.kv._results import Answer
+from dengine_sm.kv._results import KEY_NOT_FOUND, LEASE_NOT_FOUND, Answer
 from dengine_sm.rpc import RpcError, Status
 
 _MOST_OPERATIONS = 128
@@ -43,14 +43,14 @@ _RESPONSE_FIELDS = {RangeAnswer: 1, PutAnswer: 2, DeleteAnswer: 3, TransactionAn
 def check_key(request: Any) -> None:
     """Refuse a request without a key."""
     if not request.key:
-        raise error("etcdserver: key is not provided")
+        raise error(Status.INVALID_ARGUMENT, "key is not provided")
 
 
 def _chosen(choices: tuple[str, ...], number: int, what: str) -> Any:
     """Return what a number of an enumeration means; clients may send any."""
     if 0 <= number < len(choices):
         return choices[number]
-    raise error(f"etcdserver: invalid {what}")
+    raise error(Status.INVALID_ARGUMENT, f"invalid {what}")
 
 
 def range_of(request: Any) -> Range:
@@ -87,11 +87,11 @@ def put_of(request: Any) -> Put:
     """Return a PutRequest as the machine's."""
     check_key(request)
     if request.ignore_value and request.value:
-        raise error("etcdserver: value is provided")
+        raise error(Status.INVALID_ARGUMENT, "value is provided")
     if request.ignore_lease and request.lease:
-        raise error("etcdserver: lease is provided")
+        raise error(Status.INVALID_ARGUMENT, "lease is provided")
     if request.lease < 0:
-        raise error("etcdserver: requested lease not found")
+        raise rejection(LEASE_NOT_FOUND)
     return Put(
         request.key,
         None if request.ignore_value else request.value,
@@ -109,7 +109,7 @@ def delete_of(request: Any) -> Delete:
 def transaction_of(request: Any) -> Transaction:
     """Return a TxnRequest as the machine's."""
     if max(map(len, (request.compare, request.success, request.failure))) > _MOST_OPERATIONS:
-        raise error("etcdserver: too many operations in txn request")
+        raise error(Status.INVALID_ARGUMENT, "too many operations in txn request")
     return Transaction(
         tuple(map(_compare_of, request.compare)),
         tuple(map(_operation_of, request.success)),
@@ -138,7 +138,7 @@ def _operation_of(operation: Any) -> Operation:
             return delete_of(operation.request_delete_range)
         case "request_txn":
             return transaction_of(operation.request_txn)
-    raise error("etcdserver: key not found")
+    raise rejection(KEY_NOT_FOUND)
 
 
 # Answers
@@ -174,6 +174,11 @@ def _key_values(entries: Iterable[KeyValue]) -> list[Any]:
     return [key_value(one) for one in entries]
 
 
+def range_chunk(answer: RangeAnswer, header: Any = None) -> Any:
+    """Return an answer as a message of RangeStream."""
+    return pb.RangeStreamResponse(range_response=range_response(answer, header))
+
+
 def range_response(answer: RangeAnswer, header: Any = None) -> Any:
     """Return an answer as etcd's."""
     return pb.RangeResponse(
@@ -181,50 +186,18 @@ def range_response(answer: RangeAnswer, header: Any = None) -> Any:
     )
 
 
-def range_chunk(answer: RangeAnswer, header: Any = None) -> Any:
-    """Return an answer as a message of RangeStream."""
-    return pb.RangeStreamResponse(range_response=range_response(answer, header))
-
-
 def encode_range(response: Any, entries: list[KeyValue]) -> bytes:
     """Return a `RangeResponse` with more entries, encoded; the list is empty afterwards."""
     return encode_long(response, entries, lambda some: pb.RangeResponse(kvs=_key_values(some)))
 
 
-def put_response(answer: PutAnswer, header: Any = None) -> Any:
-    """Return an answer as etcd's."""
-    return pb.PutResponse(header=header, prev_kv=key_value(answer.previous))
+def encode_answer(answer: Answer, header: Any) -> bytes:
+    """Return an answer as etcd's, encoded. Inner headers have a revision at most."""
+    return b"".join(_parts(answer, header))
 
 
-def delete_response(answer: DeleteAnswer, header: Any = None) -> Any:
-    """Return an answer as etcd's."""
-    return pb.DeleteRangeResponse(
-        header=header, deleted=answer.deleted, prev_kvs=_key_values(answer.previous)
-    )
-
-
-def transaction_response(answer: TransactionAnswer, header: Any = None) -> Any:
-    """Return an answer as etcd's. Inner headers have a revision at most."""
-    responses = []
-    for one in answer.answers:
-        inner = pb.ResponseHeader(revision=one.revision)
-        match one:
-            case RangeAnswer():
-                response = pb.ResponseOp(response_range=range_response(one, inner))
-            case PutAnswer():
-                response = pb.ResponseOp(response_put=put_response(one, inner))
-            case DeleteAnswer():
-                response = pb.ResponseOp(response_delete_range=delete_response(one, inner))
-            case TransactionAnswer():
-                response = pb.ResponseOp(
-                    response_txn=transaction_response(one, pb.ResponseHeader())
-                )
-        responses.append(response)
-    return pb.TxnResponse(header=header, succeeded=answer.succeeded, responses=responses)
-
-
-def encode_in_parts(answer: Answer, header: Any) -> list[bytes]:
-    """Return a long answer as etcd's, encoded. As one message it would be copied at each level."""
+def _parts(answer: Answer, header: Any) -> list[bytes]:
+    """Encode an answer in parts. As one message, a long one would be copied at each level."""
     match answer:
         case RangeAnswer():
             rest = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
@@ -239,11 +212,11 @@ def encode_in_parts(answer: Answer, header: Any) -> list[bytes]:
             rest, parts = pb.TxnResponse(header=header, succeeded=answer.succeeded), []
             for one in answer.answers:
                 revision = 0 if isinstance(one, TransactionAnswer) else one.revision
-                inner = encode_in_parts(one, pb.ResponseHeader(revision=revision))
+                inner = _parts(one, pb.ResponseHeader(revision=revision))
                 parts += _as_field(3, _as_field(_RESPONSE_FIELDS[type(one)], inner))
         case _:
             assert isinstance(answer, PutAnswer)
-            rest, parts = put_response(answer, header), []
+            rest, parts = pb.PutResponse(header=header, prev_kv=key_value(answer.previous)), []
     return [rest.SerializeToString(), *parts]
 
 

@@ -14,7 +14,6 @@ from typing import Any
 
 from dengine_sm.errors import RevisionError
 from dengine_sm.etcd._access import check_again
-from dengine_sm.etcd._errors import error
 from dengine_sm.etcd._feed import Watcher
 from dengine_sm.etcd._kv import check_key, key_value
 from dengine_sm.etcd._store import Store
@@ -30,6 +29,7 @@ from dengine_sm.kv import (
     RangeAnswer,
 )
 from dengine_sm.kv._state import end_of_prefix
+from dengine_sm.rpc import RpcError, Status
 
 _DEFAULT_TTL_MS = 60_000
 
@@ -72,7 +72,7 @@ class Recipes:
                 await checking
             now = await self._store.node.range(Range(mine.key))
             if not now.entries:
-                raise error("mutex: session is expired")
+                raise RpcError(Status.UNKNOWN, "mutex: session is expired")
         except BaseException:
             await asyncio.shield(self._store.execute(Delete(mine.key)))
             raise
@@ -125,7 +125,7 @@ class Recipes:
             compares=(Compare(leader.key, "create", "=", leader.rev),),
         )
         if not answer.succeeded:
-            raise error("election: not leader")
+            raise RpcError(Status.UNKNOWN, "election: not leader")
         return answer.revision
 
     async def Proclaim(self, request: Any) -> Any:
@@ -138,7 +138,7 @@ class Recipes:
         """Return the leader's key."""
         found = await self._store.first_created(request.name + b"/")
         if not found.entries:
-            raise error("election: no leader")
+            raise RpcError(Status.UNKNOWN, "election: no leader")
         header = self._store.header(found.revision)
         return pb.LeaderResponse(header=header, kv=key_value(found.entries[0]))
 
@@ -170,4 +170,4 @@ class Recipes:
 
 def _check_leader(request: Any) -> None:
     if not request.HasField("leader"):
-        raise error('"leader" field must be provided')
+        raise RpcError(Status.UNKNOWN, '"leader" field must be provided')

@@ -21,18 +21,15 @@ from dengine_sm.etcd._auth import Auth, Logins
 from dengine_sm.etcd._errors import error, rejection
 from dengine_sm.etcd._kv import (
     delete_of,
-    delete_response,
+    encode_answer,
     encode_entry,
-    encode_in_parts,
     encode_range,
     put_of,
-    put_response,
     range_chunk,
     range_of,
     range_response,
     streamed_range_of,
     transaction_of,
-    transaction_response,
 )
 from dengine_sm.etcd._large_responses import LongAnswers, repeats_keys, transact_and_read
 from dengine_sm.etcd._recipes import Recipes
@@ -42,22 +39,19 @@ from dengine_sm.etcd._watch import WatchStream
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import (
     Compact,
-    DeleteAnswer,
     GrantLease,
     KeepAlive,
     LeaseAnswer,
-    PutAnswer,
     Range,
     RangeAnswer,
     RevokeLease,
     Transaction,
-    TransactionAnswer,
     decode_answer,
     revision_of,
 )
 from dengine_sm.kv._commands import encode_put
 from dengine_sm.kv._reads import operations_in
-from dengine_sm.kv._results import TOO_LARGE, Answer
+from dengine_sm.kv._results import LEASE_NOT_FOUND, TOO_LARGE, Answer
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import Later, RpcError, Status
@@ -100,7 +94,7 @@ class Etcd(Recipes, Auth):
         logins: Logins,
         max_answer_bytes: int,
         wait_for_room: Callable[[], Awaitable[None]],
-        max_range_bytes: int = 1 << 30,
+        max_range_bytes: int,
     ) -> None:
         self._long = LongAnswers(max_answer_bytes, wait_for_room)
         self._max_answer_bytes = max_answer_bytes
@@ -222,9 +216,8 @@ class Etcd(Recipes, Auth):
             is_missing = exc.status in (Status.NOT_FOUND, Status.INVALID_ARGUMENT)
             if not (is_missing and command.lease) or await self._node.lease(command.lease):
                 raise
-            raise error("etcdserver: requested lease not found") from exc
-        assert isinstance(answer, PutAnswer)
-        return put_response(answer, self._store.header(answer.revision))
+            raise rejection(LEASE_NOT_FOUND) from exc
+        return self._encode(answer)
 
     async def DeleteRange(self, request: Any) -> Any:
         """Delete keys."""
@@ -233,8 +226,7 @@ class Etcd(Recipes, Auth):
             (answer,) = (await self._store.transact(delete)).answers
         except RpcError as exc:
             return await self._transact_large(exc, Transaction((), (delete,)), is_delete=True)
-        assert isinstance(answer, DeleteAnswer)
-        return delete_response(answer, self._store.header(answer.revision))
+        return self._encode(answer)
 
     async def _transact_large(
         self, refusal: RpcError, transaction: Transaction, *, is_delete: bool = False
@@ -247,16 +239,18 @@ class Etcd(Recipes, Auth):
             answer = await transact_and_read(self._store, transaction, max_bytes)
             if answer is None:
                 return None
-            return await self._encode(answer.answers[0] if is_delete else answer)
+            return await self._encode_long(answer.answers[0] if is_delete else answer)
 
         if encoded := await self._long.make_oversized(encode, self._max_range_bytes):
             return encoded
         raise refusal
 
-    async def _encode(self, answer: Answer) -> bytes:
+    def _encode(self, answer: Answer) -> bytes:
+        return encode_answer(answer, self._store.header(answer.revision))
+
+    async def _encode_long(self, answer: Answer) -> bytes:
         """Encode a long answer in a thread."""
-        header = self._store.header(answer.revision)
-        return await asyncio.to_thread(lambda: b"".join(encode_in_parts(answer, header)))
+        return await asyncio.to_thread(encode_answer, answer, self._store.header(answer.revision))
 
     async def Txn(self, request: Any) -> Any:
         """Execute a transaction; one that only reads bypasses the log."""
@@ -270,19 +264,18 @@ class Etcd(Recipes, Auth):
             answer = decode_answer(await self._store.execute(transaction))
         except RpcError as exc:
             return await self._transact_large(exc, transaction)
-        assert isinstance(answer, TransactionAnswer)
-        return transaction_response(answer, self._store.header(answer.revision))
+        return self._encode(answer)
 
     async def _read_transaction(
         self, transaction: Transaction, consistency: ReadConsistency
     ) -> Any:
         read = partial(self._node.read_transaction, transaction, consistency=consistency)
         if answer := await read(_SHORT_RANGE_BYTES):
-            return transaction_response(answer, self._store.header(answer.revision))
+            return self._encode(answer)
 
         async def encode(max_bytes: int) -> bytes | None:
             answer = await read(max_bytes)
-            return None if answer is None else await self._encode(answer)
+            return None if answer is None else await self._encode_long(answer)
 
         most = self._max_answer_bytes if repeats_keys(transaction) else self._max_range_bytes
         if encoded := await self._long.make(encode, max(most, _TRANSACTION_BYTES)):
@@ -305,6 +298,8 @@ class Etcd(Recipes, Auth):
     # Lease
 
     async def _change_lease(self, command: GrantLease | KeepAlive | RevokeLease) -> LeaseAnswer:
+        if not isinstance(command, GrantLease) and command.lease <= 0:
+            raise rejection(LEASE_NOT_FOUND)
         answer = decode_answer(await self._store.execute(command))
         assert isinstance(answer, LeaseAnswer)
         return answer
@@ -312,7 +307,7 @@ class Etcd(Recipes, Auth):
     async def LeaseGrant(self, request: Any) -> Any:
         """Create a lease."""
         if request.TTL > _LONGEST_TTL_S:
-            raise error("etcdserver: too large lease TTL")
+            raise error(Status.OUT_OF_RANGE, "too large lease TTL")
         # By chance: a number that comes again could be taken for the lease that had it before.
         lease = request.ID or secrets.randbits(62) + 1
         ttl_ms = max(_SHORTEST_TTL_S, request.TTL) * 1000
@@ -322,8 +317,6 @@ class Etcd(Recipes, Auth):
 
     async def LeaseRevoke(self, request: Any) -> Any:
         """End a lease."""
-        if request.ID <= 0:
-            raise error("etcdserver: requested lease not found")
         answer = await self._change_lease(RevokeLease(request.ID))
         return pb.LeaseRevokeResponse(header=self._store.header(answer.revision))
 
@@ -331,8 +324,6 @@ class Etcd(Recipes, Auth):
         """Renew leases as long as the client asks for it."""
         async for request in call:
             try:
-                if request.ID <= 0:
-                    raise error("etcdserver: requested lease not found")
                 answer = await self._change_lease(KeepAlive(request.ID))
                 header, ttl_s = self._store.header(answer.revision), answer.ttl_ms // 1000
             except RpcError as exc:

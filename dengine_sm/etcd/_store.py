@@ -23,6 +23,7 @@ from dengine_sm.kv._commands import Operation
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
+from dengine_sm.rpc import Status
 
 
 def number_of(text: str) -> int:
@@ -91,7 +92,7 @@ class Store:
         try:
             encoded = encode_command(command)
         except ValueError as exc:  # a number that etcd allows and we do not
-            raise error(f"etcdserver: {exc}") from exc
+            raise error(Status.UNKNOWN, str(exc)) from exc
         if self.space.is_limited and adds_data(command):
             self.space.admit(len(encoded))
         return value_of(await self.node.submit(encoded))
