@@ -34,6 +34,8 @@ from dengine_sm.kv._commands import Operation
 from dengine_sm.kv._state import end_of_prefix
 
 NOT_LOGGED_IN = "expected a token or a password"
+UNUSABLE_PASSWORD = f"{'0' * 32}:{'0' * 64}"
+"""A stored password that takes as long to check as a real one, and never matches."""
 ROOT = "root"
 """The role that allows everything; it need not be added."""
 READ, WRITE, READ_WRITE, CALL = range(4)

@@ -28,14 +28,12 @@ from dengine_sm.kv._state import (
 )
 from dengine_sm.snapshots import write_block_stream
 from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, blocks_of, read_rows
-from dengine_sm.users import Permission, User, Users
+from dengine_sm.users import UNUSABLE_PASSWORD, Permission, User, Users
 
 FORMAT = "kv/3"
 _NO_KEY = b"\0"
 """Outside every range of users' keys. Each kept revision needs a record, also without a change."""
 _MAX_REVISION = 1 << 62
-_UNUSABLE_PASSWORD = f"{'0' * 32}:{'0' * 64}"
-"""Never matches. etcd's API changes the password only of a user who has one."""
 
 
 def _write(directory: Path, state: State, rows: Iterable[tuple[bytes, bytes]]) -> SnapshotMetadata:
@@ -182,7 +180,8 @@ def _read_users(database: Database) -> tuple[Users, list[str]]:
     for name, value in database.bucket(b"authUsers"):
         message = Message(value)
         roles = sorted(role.decode() for role in message.repeated(3))
-        password = _UNUSABLE_PASSWORD if message.data(2) else ""
+        # etcd's API changes the password only of a user who has one.
+        password = UNUSABLE_PASSWORD if message.data(2) else ""
         users = users.with_user(User(name.decode(), tuple(roles), password))
         if password:
             passwords.append(name.decode())

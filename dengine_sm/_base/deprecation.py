@@ -132,7 +132,7 @@ def old_parameters(
     dropped: Mapping[str, tuple[Any, str]] | None = None,
     convert: Callable[[dict[str, Any], dict[str, Any]], None] | None = None,
 ) -> Callable[[Decorated], Decorated]:
-    """Make a function, or the constructor of a class, accept old keywords.
+    """Make a function accept old keywords.
 
     Args:
         renamed: the new name of each old one.
@@ -158,10 +158,6 @@ def old_parameters(
         return keywords
 
     def decorate(function: Any) -> Any:
-        if isinstance(function, type):
-            cls = cast("Any", function)
-            cls.__init__ = decorate(cls.__init__)
-            return cls
         what = function.__qualname__.removesuffix(".__init__")
 
         def call(*args: Any, **keywords: Any) -> Any:

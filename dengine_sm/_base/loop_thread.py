@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from dengine_sm._base.greenlets import separate_loops, stay_in
-from dengine_sm._base.loop_guard import running_loop
+from dengine_sm._base.loop_guard import running_loop, settle
 from dengine_sm._base.threads import Worker
 from dengine_sm.errors import ClientError
 
@@ -187,7 +187,7 @@ class LoopThread:
         in_time: asyncio.Future[bool] = loop.create_future()
         call = _Call(work, partial(self._after_turn, _answer, loop, in_time))
         self._after_turn(self._send, loop, (call, in_time))
-        timer = timeout_s and loop.call_later(timeout_s + _GRACE_S, _settle, [in_time], False)
+        timer = timeout_s and loop.call_later(timeout_s + _GRACE_S, settle, [in_time], False)
         try:
             if not await in_time:
                 raise too_late(timeout_s, writes)
@@ -209,7 +209,7 @@ class LoopThread:
 
     def _send(self, _: object, calls: list[tuple[_Call[Any], asyncio.Future[bool]]]) -> None:
         if not self.call_soon(*[call.start for call, _ in calls]):
-            _settle([in_time for _, in_time in calls], True)
+            settle([in_time for _, in_time in calls], True)
 
     def _result(self, call: _Call[T]) -> T:
         if call.task is None:
@@ -223,13 +223,7 @@ class LoopThread:
 
 def _answer(callers: asyncio.AbstractEventLoop, futures: list[asyncio.Future[bool]]) -> None:
     with suppress(RuntimeError):  # their event loop is closed
-        callers.call_soon_threadsafe(_settle, futures, True)
-
-
-def _settle(futures: list[asyncio.Future[bool]], is_in_time: bool) -> None:
-    for future in futures:
-        if not future.done():
-            future.set_result(is_in_time)
+        callers.call_soon_threadsafe(settle, futures, True)
 
 
 def too_late(timeout_s: float | None, writes: bool) -> ClientError:

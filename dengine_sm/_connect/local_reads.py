@@ -184,10 +184,8 @@ class LocalReader:
             config = self._directory.config if self._directory.is_configured else None
             self._has_shared = True
             if shared := open_shared_rows(path, config):
-                self.shared, state = (
-                    shared,
-                    TailedState(machine, path, shared.view, shared.is_current),
-                )
+                state = TailedState(machine, path, shared.view, shared.is_current)
+                self.shared = shared
                 return lambda: state
         if ON in backend and not self._is_forced:
             raise ConfigError(f"this process has no shared reader for {backend!r}")

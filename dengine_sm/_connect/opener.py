@@ -135,11 +135,8 @@ class Opener:
         return self._code.loaded_ns < other._code.loaded_ns
 
     def _origin(self) -> object:
-        return (
-            self._machine.__module__,
-            self._machine.data_name,
-            self._directory and self._directory.path,
-        )
+        path = self._directory and self._directory.path
+        return self._machine.__module__, self._machine.data_name, path
 
     def enter(self) -> None:
         """Note that a `with` block begins."""

@@ -9,7 +9,6 @@ from typing import Generic, TypeVar
 from dengine_sm._base.loop_guard import settle
 from dengine_sm.errors import ClientError
 
-Q = TypeVar("Q", bound=bytes)
 A = TypeVar("A")
 
 _MAX_ITEMS = 1024
@@ -17,7 +16,7 @@ _MAX_BYTES = 1 << 20
 _OF_ONE_CALLER = {"INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED"}
 
 
-class Batcher(Generic[Q, A]):
+class Batcher(Generic[A]):
     """Sends what is asked in one turn of the event loop as one request.
 
     Args:
@@ -26,14 +25,14 @@ class Batcher(Generic[Q, A]):
     """
 
     def __init__(
-        self, send: Callable[[list[Q]], Awaitable[Sequence[A]]], *, is_read: bool = False
+        self, send: Callable[[list[bytes]], Awaitable[Sequence[A]]], *, is_read: bool = False
     ) -> None:
         self._send = send
         self._of_one_caller = _OF_ONE_CALLER | {"INTERNAL"} if is_read else _OF_ONE_CALLER
-        self._waiting: list[_Caller[Q, A]] = []
+        self._waiting: list[_Caller[A]] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def ask(self, items: Sequence[Q]) -> Sequence[A]:
+    async def ask(self, items: Sequence[bytes]) -> Sequence[A]:
         """Return the answers to consecutive items.
 
         Raises:
@@ -55,7 +54,7 @@ class Batcher(Generic[Q, A]):
     def _begin(self) -> None:
         """Send all waiting items, in as few requests as the size limits allow."""
         waiting, self._waiting = self._waiting, []
-        batch: list[_Caller[Q, A]] = []
+        batch: list[_Caller[A]] = []
         count = size_bytes = 0
         for caller in waiting:
             more_bytes = sum(map(len, caller[0]))
@@ -69,12 +68,12 @@ class Batcher(Generic[Q, A]):
             size_bytes += more_bytes
         self._start(batch)
 
-    def _start(self, batch: list[_Caller[Q, A]]) -> None:
+    def _start(self, batch: list[_Caller[A]]) -> None:
         task = asyncio.create_task(self._run(batch))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _run(self, batch: list[_Caller[Q, A]]) -> None:
+    async def _run(self, batch: list[_Caller[A]]) -> None:
         try:
             answers = await self._send([item for items, _ in batch for item in items])
         except Exception as exc:
@@ -92,4 +91,4 @@ class Batcher(Generic[Q, A]):
             start = stop
 
 
-_Caller = tuple[Sequence[Q], "asyncio.Future[Sequence[A]]"]
+_Caller = tuple[Sequence[bytes], "asyncio.Future[Sequence[A]]"]

@@ -9,6 +9,7 @@ import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Self
+from urllib.parse import unquote
 
 import attrs
 
@@ -16,7 +17,7 @@ from dengine_sm.rpc import _frames, _unix
 from dengine_sm.rpc._connection import Connection
 from dengine_sm.rpc._frames import END_STREAM, MAX_FRAME, ErrorCode, FrameError
 from dengine_sm.rpc._limits import Limits, Total
-from dengine_sm.rpc._messages import RpcError, Status, decode_message, encode_timeout, pack
+from dengine_sm.rpc._messages import RpcError, Status, encode_timeout, pack
 from dengine_sm.rpc._stream import Stream
 
 
@@ -52,7 +53,7 @@ def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
     return Response(
         http_status=fields.get(b":status", b"200").decode("latin-1"),
         status=None if status is None else _STATUSES.get(status, Status.UNKNOWN),
-        message=decode_message(fields.get(b"grpc-message", b"").decode("latin-1")),
+        message=unquote(fields.get(b"grpc-message", b"").decode("latin-1")),
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import struct
 import zlib
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 PREFIX = struct.Struct(">?I")  # whether a message is compressed, and its length
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -54,11 +54,6 @@ def encode_message(message: str) -> bytes:
     return quote(message, safe=" !\"#$&'()*+,/:;<=>?@[\\]^`{|}").encode()
 
 
-def decode_message(value: str) -> str:
-    """Return what `encode_message` encoded."""
-    return unquote(value, errors="replace")
-
-
 def decode_timeout(value: str) -> float:
     """Return a `grpc-timeout` in seconds."""
     if not (value[:-1].isdecimal() and len(value) <= 9 and value[-1] in _UNITS):
@@ -77,6 +72,5 @@ def encode_timeout(seconds: float) -> str:
 def pack(message: bytes, gzip: bool = False) -> bytes:
     """Return a message as DATA frames carry it."""
     if gzip:
-        compressor = zlib.compressobj(1, wbits=31)
-        message = compressor.compress(message) + compressor.flush()
+        message = zlib.compress(message, 1, wbits=31)
     return PREFIX.pack(gzip, len(message)) + message

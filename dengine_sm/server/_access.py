@@ -42,6 +42,7 @@ from dengine_sm.server._monitoring import ETCD_CHECKS
 from dengine_sm.users import (
     NOT_LOGGED_IN,
     ROOT,
+    UNUSABLE_PASSWORD,
     Login,
     Right,
     User,
@@ -55,8 +56,6 @@ from dengine_sm.users import (
 _ROOT, _SESSION = Right(ROOT), Right("session")
 _CHECKS, _CHECKS_OF_HOST = 512, 64
 """Passwords that may wait to be checked, in all and from one address."""
-_NO_PASSWORD = f"{'0' * 32}:{'0' * 64}"
-"""Takes as long to check as a real one, and is never right."""
 _OPEN_PAGES = {"/livez", "/readyz", "/health", *ETCD_CHECKS}
 """For load balancers and supervisors, which cannot log in."""
 _REFRESH_S = 1.0
@@ -407,7 +406,7 @@ class Access:
         except ValueError:
             return None
         login = self._users.get(name)
-        stored = (login and login.user.password) or _NO_PASSWORD
+        stored = (login and login.user.password) or UNUSABLE_PASSWORD
         async with self._turns.setdefault(host, asyncio.Lock()), self._one_at_a_time:
             token = await asyncio.to_thread(check_password, password, stored)
         if login is not None and token is not None:

@@ -34,9 +34,7 @@ from dengine_sm._base.histogram import BOUNDS_S, Durations
 from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node
 from dengine_sm.rpc import Status
-
-Answer = tuple[int, Mapping[str, str], bytes]
-"""Status, headers and body."""
+from dengine_sm.rpc._web import Answer
 
 ETCD_CHECKS = {
     "/livez/serializable_read": "/livez",
@@ -116,12 +114,10 @@ class Monitoring:
         return 200, {"content-type": kind, "content-security-policy": policy}, page
 
     async def _livez(self) -> Answer:
-        failure = self._node.status().failure
-        return (503, _PLAIN, f"{failure}\n".encode()) if failure else (200, _PLAIN, b"ok\n")
+        return _verdict(self._node.status().failure)
 
     async def _readyz(self) -> Answer:
-        problem = await self._problem()
-        return (503, _PLAIN, f"{problem}\n".encode()) if problem else (200, _PLAIN, b"ok\n")
+        return _verdict(await self._problem())
 
     async def is_ready(self) -> bool:
         """Tell whether commands are committed now."""
@@ -178,6 +174,10 @@ class Monitoring:
         registry.register(_Families(families))
         kind = "text/plain; version=0.0.4; charset=utf-8"
         return 200, {**_PLAIN, "content-type": kind}, generate_latest(registry)
+
+
+def _verdict(problem: object) -> Answer:
+    return (503, _PLAIN, f"{problem}\n".encode()) if problem else (200, _PLAIN, b"ok\n")
 
 
 def _to_json(_instance: Any, _field: Any, value: Any) -> Any:
