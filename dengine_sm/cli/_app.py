@@ -17,6 +17,7 @@ from dengine_sm._base.installation import install_command
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._types import as_typed
 from dengine_sm.errors import ConfigError, DEngineError, PluginError
+from dengine_sm.plugins import CliCommand, find, installed
 
 T = TypeVar("T")
 
@@ -48,16 +49,12 @@ class CommandGroup(click.Group):
         # In earlier releases a plugin brought `cluster`; its log has no `local_servers`.
         may_be_added = found is None or cmd_name == "cluster"
         if may_be_added and entry_points(group="dengine_sm", name=cmd_name):
-            from dengine_sm.plugins import CliCommand, find
-
             with contextlib.suppress(*([PluginError] if found else [])):
                 found = find(CliCommand, cmd_name).factory()
         return found
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the built-in commands, then those of plugins; a broken plugin with its error."""
-        from dengine_sm.plugins import CliCommand, installed
-
         super().format_commands(ctx, formatter)
         rows = [(one.name, str(one.error or one.plug.summary)) for one in installed(CliCommand)]
         if rows:

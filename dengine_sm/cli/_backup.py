@@ -8,10 +8,11 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from dengine_sm._base.points_in_time import Moment
 from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, run_async
@@ -28,13 +29,11 @@ from dengine_sm.cli._target import (
     node_options,
 )
 from dengine_sm.cli._types import InputFile, OutputFile, as_typed, replacing
+from dengine_sm.config import NodeConfig
+from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageLockedError
 from dengine_sm.files import storage_errors
-
-if TYPE_CHECKING:
-    from dengine_sm._base.points_in_time import Moment
-    from dengine_sm.config import NodeConfig
-    from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.node._formats import Finding
 
 
 @command("dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml")
@@ -112,7 +111,6 @@ def verify(path: Path, as_json: bool) -> None:
     Changes nothing. Exit code 4 if something is damaged, or of an unknown format.
     """
     from dengine_sm._admin.backup import verify_directory
-    from dengine_sm.node._formats import Finding
 
     findings: Iterable[Finding]
     if path.is_dir():

@@ -5,8 +5,9 @@ from __future__ import annotations
 import signal
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import attrs
 import click
 
 from dengine_sm._base.signatures import offered
@@ -16,12 +17,14 @@ from dengine_sm.cli._output import open_with_progress, print_json, print_result
 from dengine_sm.cli._run import load_node_config, machine_of_stopped
 from dengine_sm.cli._target import json_option, machine_option
 from dengine_sm.cli._types import EXISTING_FILE, UserPath, as_typed
+from dengine_sm.config import LogSection, NodeConfig
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
-
-if TYPE_CHECKING:
-    from dengine_sm.config import NodeConfig
-    from dengine_sm.snapshots import PublishedSnapshot
+from dengine_sm.log._embedded import check_log, segment_paths
+from dengine_sm.log._optional import SupportsSeeding
+from dengine_sm.node._builder import ON
+from dengine_sm.node._directory import reached_in, stored_by
+from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _STOP_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 _TEXTS = {
@@ -176,7 +179,6 @@ def seed(
 ) -> None:
     """Seed a new shared log with a backup, or with the data of a stopped node."""
     from dengine_sm._admin.backup import seed_log, unopened_log, with_bumped_revision
-    from dengine_sm.log._optional import SupportsSeeding
 
     origin = source or archive
     if origin is None or (source and archive):
@@ -218,14 +220,6 @@ def _of_directory(
     source: Path, config: NodeConfig, machine: str | None, work: Path
 ) -> PublishedSnapshot:
     """Return all that a stopped node has, if its log can be replayed; else its newest snapshot."""
-    import attrs
-
-    from dengine_sm.config import LogSection
-    from dengine_sm.log._embedded import check_log, segment_paths
-    from dengine_sm.node._builder import ON
-    from dengine_sm.node._directory import reached_in, stored_by
-    from dengine_sm.snapshots import SnapshotStore
-
     newest = next(iter(SnapshotStore(source / "snapshots").list()), None)
     if newest is None and (archives := sorted(source.glob("snapshots/*.dsnap"))):
         return unpack_backup(archives[-1], work)

@@ -12,6 +12,8 @@ from dengine_sm.cli._app import command, needs_extra
 from dengine_sm.cli._flags import old_option, without
 from dengine_sm.cli._target import machine_option
 from dengine_sm.cli._types import OutputFile
+from dengine_sm.config import parse_options
+from dengine_sm.node._builder import backend_source
 
 _LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
 """Longest time for one check, by profile. A machine that blocks would stop the run for ever."""
@@ -125,9 +127,7 @@ def conformance(
 
 def _backend_arguments(name: str, options: tuple[str, ...]) -> list[str]:
     """Check a backend or class as a node does; return what makes pytest test it."""
-    from dengine_sm.config import parse_options
     from dengine_sm.conformance._application.discovery import machine_tests_of, names_a_class
-    from dengine_sm.node._builder import backend_source
 
     if names_a_class(name):
         machine_tests_of(name)

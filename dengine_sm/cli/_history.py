@@ -16,6 +16,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment, shown
+from dengine_sm.application._internal import History
 from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import Past, moment_option, past_options
 from dengine_sm.cli._output import progress_display
@@ -162,7 +163,6 @@ def _of_application(
     log_range: LogRange, scratch: Path, filters: _Filters, report: Callable[[int], object]
 ) -> Iterator[Found]:
     from dengine_sm._history.replay import empty_rows, replay
-    from dengine_sm.application._internal import History
 
     if filters.key is not None and filters.field is None:
         raise click.UsageError("--key: expected --field as well")

@@ -18,12 +18,12 @@ from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._run import load_node_config
 from dengine_sm.cli._target import Ask, node_options
 from dengine_sm.cli._types import InputFile
+from dengine_sm.config import NodeConfig
 from dengine_sm.files import storage_errors
 
 if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
     from dengine_sm.client import Client
-    from dengine_sm.config import NodeConfig
 
 
 def moment_option(name: str, help_text: str) -> Callable[[Any], Any]:

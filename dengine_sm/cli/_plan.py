@@ -13,6 +13,7 @@ from click.core import ParameterSource
 
 from dengine_sm._base import inputs
 from dengine_sm.application import Machine
+from dengine_sm.application._internal import Limits, Plan, plan_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._backup import fetch_backup
@@ -25,7 +26,6 @@ from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
-    from dengine_sm.application._internal import Plan
 
 _SHOWN_PROBLEMS = 20
 
@@ -59,7 +59,6 @@ def plan(
     else the node at --target is asked for a backup. Every row that a converter or a new index
     concerns is checked. Exit code 1 if the deploy would fail.
     """
-    from dengine_sm.application._internal import Limits, plan_of
     from dengine_sm.cli._dump import rows_of
 
     context = click.get_current_context()

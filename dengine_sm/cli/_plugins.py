@@ -9,7 +9,10 @@ from dengine_sm.cli._app import command
 from dengine_sm.cli._flags import without
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._target import json_option
+from dengine_sm.config import parse_options
 from dengine_sm.errors import PluginError
+from dengine_sm.node._builder import backend_source
+from dengine_sm.plugins import Backend, LogBackend, installed
 
 
 @command("dengine-sm backends")
@@ -19,8 +22,6 @@ def backends(as_json: bool) -> None:
 
     Exit code 3 if a plugin does not load.
     """
-    from dengine_sm.plugins import Backend, LogBackend, installed
-
     logs = [one for one in installed(LogBackend) if one.error is None]
     found = [("state_machine.backend", one) for one in installed(Backend)]
     found += [("log.engine", one) for one in logs]
@@ -57,9 +58,7 @@ def check(name: str | None, log: str | None, options: tuple[str, ...], as_json: 
     Prints everything that is wrong with it; exit code 3 if anything is.
     A node does the same before it starts; `conformance` looks much closer.
     """
-    from dengine_sm.config import parse_options
     from dengine_sm.conformance._log_store.subject import installed_log
-    from dengine_sm.node._builder import backend_source
 
     if (name is None) == (log is None):
         raise click.UsageError("expected either NAME or --log NAME")

@@ -13,8 +13,9 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import attrs
 import click
 
 from dengine_sm._base import inputs
@@ -38,15 +39,16 @@ from dengine_sm.cli._target import (
     machine_option,
 )
 from dengine_sm.cli._types import InputFile, OutputFile, as_typed
+from dengine_sm.config import NodeConfig, StateMachineSection, load_config
 from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._builder import ON, with_installed_names
+from dengine_sm.node._directory import stored_by
+from dengine_sm.plugins import GROUP
 
 _FAREWELL_S = 0.1
 _SWITCH_S = 0.0001
 """After this time, a thread that scans yields to the event loop."""
-
-if TYPE_CHECKING:
-    from dengine_sm.config import NodeConfig
-    from dengine_sm.node import Node
 
 
 def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
@@ -142,9 +144,6 @@ def load_node_config(
     **server: str | None,
 ) -> NodeConfig:
     """Load the configuration that `config_options` and others ask for."""
-    from dengine_sm.config import load_config
-    from dengine_sm.node._builder import with_installed_names
-
     config = load_config(
         config_file,
         overrides={
@@ -175,13 +174,6 @@ def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeCon
 
     The configured backend may be another one. It would replace the state.
     """
-    import attrs
-
-    from dengine_sm.config import StateMachineSection
-    from dengine_sm.node._builder import ON
-    from dengine_sm.node._directory import stored_by
-    from dengine_sm.plugins import GROUP
-
     section, installed = config.state_machine, installed_entry_points(GROUP).names
     backend, _, storage = stored_by(config.node.data_dir).partition(ON)
     if storage in installed and storage not in (section.backend, section.storage):
@@ -192,7 +184,6 @@ def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeCon
 
 
 async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None:
-    from dengine_sm.node import NodeBuilder
 
     builder = NodeBuilder(config)
     if machine is not None:

@@ -13,11 +13,11 @@ from dengine_sm._base import inputs
 from dengine_sm.cli._app import command, main
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Ask, json_option, node_options
+from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
-    from dengine_sm.contract import ApplyResult
     from dengine_sm.users import User, Users
 
 _KEPT_TOKENS = 2
