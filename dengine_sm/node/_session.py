@@ -109,6 +109,11 @@ class Session:
             result = send(self._newest)
         except ProposalOutcomeUnknown:
             return resend(self.settle)
+        except BaseException:
+            # The caller was interrupted, and will not ask again. The next sequence number
+            # supersedes this one, so the session stays usable.
+            self._is_settled = True
+            raise
         self._conclude(result, is_first_attempt=True)
         return result
 

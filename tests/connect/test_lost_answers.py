@@ -9,6 +9,7 @@ import pytest
 from support.site import site
 
 from dengine_sm import ClientError, connect, connect_async
+from dengine_sm._base.codec import decode
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
 from dengine_sm.client import BlockingClient, Client
@@ -128,3 +129,24 @@ def test_the_host_does_not_repeat_its_own_command_without_a_session(host, monkey
 
     assert not raised.value.outcome_known
     assert payments(host) == 2
+
+
+def test_an_interrupted_caller_keeps_its_session(host, tmp_path, monkeypatch):
+    sessions = set()
+
+    def interrupt(*args):
+        monkeypatch.undo()
+        CommandClient.send(*args)
+        sessions.add(decode(args[1])[-2])
+        raise KeyboardInterrupt
+
+    with connect(SITE, tmp_path) as caller:
+        caller.execute(SITE.pay)
+        for _ in range(3):
+            monkeypatch.setattr(CommandClient, "send", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                caller.execute(SITE.pay)
+
+            assert caller.execute(SITE.pay) == payments(host)
+
+    assert len(sessions) == 1
