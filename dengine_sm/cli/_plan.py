@@ -22,7 +22,7 @@ from dengine_sm.cli._output import print_result, progress_display
 from dengine_sm.cli._run import import_machine, load_node_config
 from dengine_sm.cli._target import config_options, json_option, machine_option
 from dengine_sm.cli._types import InputFile
-from dengine_sm.errors import ConfigError
+from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
@@ -110,7 +110,7 @@ def _read_in_place(
 
     if options["config_file"] or options["data_dir"]:
         past = Past(None, config=load_node_config(**options, require_data=True))
-        with suppress(NoHistoryError):
+        with suppress(NoHistoryError, StorageError):
             log_range, scratch = stack.enter_context(past.log_range(None, None))
             if log_range.data_name == data_name:
                 return log_range, scratch
