@@ -14,8 +14,6 @@ from dengine_sm._base.retries import Backoff
 from dengine_sm._connect.election import Action, Happened
 from dengine_sm._connect.fingerprint import GivesWay
 from dengine_sm._connect.host import Hosting
-from dengine_sm.application import Machine
-from dengine_sm.application._internal import calls
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
 from dengine_sm.client._client import (
@@ -25,7 +23,7 @@ from dengine_sm.client._client import (
     send_keyed,
     sessions_of,
 )
-from dengine_sm.client._servers import NOTHING_DONE
+from dengine_sm.client._servers import NOTHING_DONE, ArgumentRefusedError
 from dengine_sm.client.watch import watch_query
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown
@@ -180,9 +178,10 @@ class Router:
         _report(hosting, Happened.QUERY_FORWARDED)
         try:
             result = await ask()
+        except ArgumentRefusedError:
+            raise  # the service's rules apply to a script that only reads
         except ClientError as exc:
-            is_refused = exc.code == "INVALID_ARGUMENT" and hosting.own.has_other_code
-            if is_refused and _accepts(hosting.machine, query):
+            if exc.code == "INVALID_ARGUMENT" and hosting.own.has_other_code:
                 _report(hosting, Happened.OWN_CODE_NEEDED)
             raise
         if hosting.own.has_newer_code and not _is_readable(result, decode):
@@ -265,15 +264,6 @@ def _report(hosting: Hosting, event: Happened) -> None:
     """Report the event of a call; if this process now claims the node, make the call try again."""
     if hosting.report(event) is Action.REJOIN:
         raise ClientError("the host runs other code", code="UNAVAILABLE")
-
-
-def _accepts(machine: type[Machine], query: bytes) -> bool:
-    """Tell whether this process would accept a query as the host; its validators may refuse it."""
-    try:
-        calls.query_in(machine, query)
-    except TypeError:
-        return False
-    return True
 
 
 def _is_readable(result: ApplyResult, decode: Decode) -> bool:

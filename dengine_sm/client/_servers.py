@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from dengine_sm._base.loop_guard import require_loop
 from dengine_sm._base.retries import Backoff
+from dengine_sm.application.failures import REFUSED_BY_VALIDATORS, InvalidCallError
 from dengine_sm.errors import ClientError
 from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
 
@@ -48,6 +49,10 @@ _CUT_OFF = (_NO_LEADER, "this node is cut off from the log")
 
 class NodeCutOffError(ClientError):
     """A node is up, but has refused a call because it cannot reach its log."""
+
+
+class ArgumentRefusedError(InvalidCallError):
+    """The server has the command or query, but its validators have refused an argument."""
 
 
 def new_backoff(longest_s: float = _LONGEST_PAUSE_S) -> Backoff:
@@ -272,6 +277,10 @@ class Servers:
         is_known = is_known or error.message == _NO_LEADER
         doubt = "" if is_known else "; the write may or may not have happened"
         kind = NodeCutOffError if is_known and error.message in _CUT_OFF else ClientError
+        if error.status is Status.INVALID_ARGUMENT and error.message.endswith(
+            REFUSED_BY_VALIDATORS
+        ):
+            kind = ArgumentRefusedError
         result = kind(
             f"server {self.targets[index]!r}: {error}{doubt}",
             code=error.status.name,

@@ -9,7 +9,7 @@ from decimal import Decimal
 
 import pytest
 from support.applications import program
-from support.site import site, version_2
+from support.site import site, source, version_2
 
 from dengine_sm import IdempotencyKeyReused, Rejected, UniqueViolation, UnreadableResult, connect
 from dengine_sm.application import SchemaError
@@ -300,3 +300,22 @@ def test_an_old_caller_catches_the_rejections_of_a_new_host(tmp_path, monkeypatc
             caller.execute(old.Till.pay, old.Payment(-1))
 
     assert raised.value.cents == 1
+
+
+def test_a_query_that_the_validators_of_the_host_refuse_causes_no_takeover(data):
+    def with_limit(most):
+        find = "@query\n    def find(self, page: Size) -> int:\n        return page.limit"
+        size = f"class Size(pydantic.BaseModel):\n    limit: int = pydantic.Field(le={most})\n"
+        return program(source(("class Seat", f"{size}\nclass Seat"), Site=find))
+
+    strict, lenient = with_limit(10), with_limit(100)
+
+    with connect(strict.Site, data) as service:
+        do(service, "pass")
+        with connect(lenient.Site, data, local_queries=False) as script:
+            with pytest.raises(TypeError, match="validators"):
+                script.query(lenient.Site.find, lenient.Size(limit=50))
+
+            do(service, "self.named['most'] = User(str(Size.model_fields['limit'].metadata[0].le))")
+
+        assert show(service, "self.named['most'].name") == "'10'"

@@ -39,6 +39,7 @@ from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Structure, Type, call_codec, type_of
 from dengine_sm.application._types.wire_compat import without_defaults
 from dengine_sm.application.failures import (
+    REFUSED_BY_VALIDATORS,
     Rejected,
     UnreadableResult,
     answer_of,
@@ -242,8 +243,7 @@ class Operation(Generic[M_contra, P, R_co]):
                 if were_sent or isinstance(
                     exc.__cause__ or exc, ValueError | AssertionError | Rejected
                 ):
-                    text = f"{self.name}: {exc} (the validators of an argument run again)"
-                    raise TypeError(text) from exc
+                    raise TypeError(f"{self.name}: {exc} {REFUSED_BY_VALIDATORS}") from exc
 
     def encode(self, args: Sequence[Any]) -> list[Any]:
         """Return all arguments as CBOR's data; raise TypeError for a wrong one."""
