@@ -5,7 +5,7 @@ import pytest
 
 from dengine_sm._base import retries
 from dengine_sm._base.retries import Backoff
-from dengine_sm.client._servers import new_backoff, pause_after
+from dengine_sm.client._servers import NodeCutOffError, new_backoff, pause_after
 from dengine_sm.errors import ClientError
 
 
@@ -31,14 +31,12 @@ async def test_pauses_double_up_to_the_longest(slept, longest_s, expected):
     assert slept == expected
 
 
-@pytest.mark.parametrize(
-    ("text", "longest_s"), [("no server", 8), ("this node is cut off from the log", 1)]
-)
-async def test_clients_spread_out_even_after_hours_of_failures(slept, monkeypatch, text, longest_s):
+@pytest.mark.parametrize(("kind", "longest_s"), [(ClientError, 8), (NodeCutOffError, 1)])
+async def test_clients_spread_out_even_after_hours_of_failures(slept, monkeypatch, kind, longest_s):
     monkeypatch.setattr(retries, "random", random.Random(1))
     backoff = new_backoff()
     for _ in range(2000):
-        await pause_after(ClientError(text, code="UNAVAILABLE"), backoff)
+        await pause_after(kind("no server", code="UNAVAILABLE"), backoff)
 
     assert min(slept[10:]) < 0.1 * longest_s < 0.9 * longest_s < max(slept) <= longest_s
 
