@@ -1,10 +1,12 @@
 from __future__ import annotations
 
+import pytest
 from jobs import MAX_ATTEMPTS, Jobs
 
 from dengine_sm.conformance import MachineTests
 
 
+@pytest.mark.slow
 class TestJobs(MachineTests):
     machine = Jobs
 

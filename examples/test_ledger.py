@@ -2,12 +2,14 @@ from __future__ import annotations
 
 from decimal import Decimal
 
+import pytest
 from hypothesis import strategies as st
 from ledger import Ledger
 
 from dengine_sm.conformance import MachineTests
 
 
+@pytest.mark.slow
 class TestLedger(MachineTests):
     machine = Ledger
     strategies = {Decimal: st.decimals(-1, 100, places=2)}  # noqa: RUF012 - never changed

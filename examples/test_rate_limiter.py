@@ -1,10 +1,12 @@
 from __future__ import annotations
 
+import pytest
 from rate_limiter import RateLimiter
 
 from dengine_sm.conformance import MachineTests
 
 
+@pytest.mark.slow
 class TestRateLimiter(MachineTests):
     machine = RateLimiter
 

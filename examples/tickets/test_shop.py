@@ -27,6 +27,7 @@ def test_only_the_first_buyer_of_a_seat_gets_a_receipt(
     assert receipt.read_text().startswith("To: first@example.org\nSubject: Ticket 1\n")
 
 
+@pytest.mark.slow
 class TestShop(MachineTests):
     machine = Shop
 

@@ -76,6 +76,7 @@ def test_a_damaged_backup_leaves_room_for_a_sound_one(tmp_path: Path, backup: by
         restore(io.BytesIO(backup), directory)
 
 
+@pytest.mark.slow
 async def test_what_is_verified_as_sound_starts_with_everything(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     for start in (0, 12, 24):

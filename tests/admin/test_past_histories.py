@@ -60,6 +60,7 @@ def log(request, tmp_path):
         yield "\n".join(["[log]", f"engine = '{name}'", "[log.options]", *lines])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize(
     ("backend", "log"),

@@ -64,6 +64,7 @@ def write_and_delete(live, directory):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ENGINES)
 def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
     config = configured(tmp_path, backend)
@@ -88,6 +89,7 @@ def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
     cli("verify", tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "step"),
     [

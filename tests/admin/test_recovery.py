@@ -65,6 +65,7 @@ async def check(node: Node, acknowledged: int, where: object) -> None:
     assert entries == {b"key %d" % number: b"%d" % number * 50 for number in range(last)}, where
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "journal"])
 async def test_power_failure_at_any_step_loses_nothing(tmp_path: Path, backend: str) -> None:
     disk = Disk(tmp_path)
@@ -78,6 +79,7 @@ async def test_power_failure_at_any_step_loses_nothing(tmp_path: Path, backend: 
             await check(node, max(disk.promised(step), default=0), step)
 
 
+@pytest.mark.slow
 async def test_what_a_killed_node_goes_on_with_survives_a_power_failure(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     with disk:
@@ -96,6 +98,7 @@ async def test_what_a_killed_node_goes_on_with_survives_a_power_failure(tmp_path
             await check(node, max(1, written), step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "journal"])
 async def test_damage_anywhere_is_mended_or_refused(tmp_path: Path, backend: str) -> None:
     disk = Disk(tmp_path)
@@ -115,6 +118,7 @@ async def test_damage_anywhere_is_mended_or_refused(tmp_path: Path, backend: str
             assert "dengine-sm recover" in str(exc), what
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "journal"])
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
 async def test_a_failing_disk_loses_nothing(tmp_path: Path, backend: str, error: int) -> None:
@@ -212,6 +216,7 @@ async def test_the_log_output_says_whether_there_was_data(
             await put(node, 0)
 
 
+@pytest.mark.slow
 async def test_an_interrupted_recovery_can_be_repeated(tmp_path: Path) -> None:
     directory = tmp_path / "node"
     async with node_on(directory) as node:

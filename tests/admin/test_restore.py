@@ -44,6 +44,7 @@ def exported(entries: list[KeyValue], leases: list[Lease], revision: int) -> byt
     return data + hashlib.sha256(data).digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("revision", [2001, 3000])
 async def test_our_own_export_is_restored(tmp_path: Path, revision: int) -> None:
     entries = [KeyValue(b"\1%04d" % n, b"x" * 9 * n, 2, n + 2, 3, 9 * (n % 2)) for n in range(2000)]
@@ -138,6 +139,7 @@ def of_etcd(tmp_path: Path) -> bytes:
     return b"".join(base64.b64decode(piece["result"]["blob"]) for piece in pieces)
 
 
+@pytest.mark.slow
 async def test_a_snapshot_of_etcd_has_history_leases_and_users(
     tmp_path: Path, of_etcd: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:

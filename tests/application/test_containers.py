@@ -151,6 +151,7 @@ def content(container: Any, kind: type) -> Any:
     return len(container), sorted(items) if kind is set else items
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(rng=st.randoms(use_true_random=True))

@@ -13,6 +13,7 @@ from support.shops import Code
 from dengine_sm import connect_async
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 async def test_some_code_always_serves_every_value(tmp_path, seed):
     history, data_dir = History(seed, Code()), tmp_path / "0"

@@ -93,6 +93,7 @@ async def test_older_code_fails_where_it_would_lose_a_field(tmp_path, change):
     assert before == await run(new, tmp_path, show=each("one"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -164,6 +165,7 @@ async def test_older_code_maintains_an_index_on_a_field_that_it_lacks(tmp_path, 
     assert await run(new, tmp_path, show=found) == "[[1], [2]]"
 
 
+@pytest.mark.slow
 async def test_only_a_class_that_was_in_force_may_lack_something(tmp_path):
     first, second = site(), site(User=NICK)
     for machine in (first, second, site(User=NICK, Site="motto: str = ''")):
@@ -196,6 +198,7 @@ async def test_an_addition_is_stored_with_the_first_command(tmp_path):
 # Removals, renames and wider types
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_converted", [True, False])
 async def test_a_dropped_record_field_is_deleted_and_its_name_is_free(
     tmp_path, monkeypatch, is_converted
@@ -230,6 +233,7 @@ async def test_a_drop_ends_the_way_back(tmp_path, before, after, text):
         await run(before, tmp_path)
 
 
+@pytest.mark.slow
 async def test_a_rollback_repeats_no_drop(tmp_path):
     dropping = site(("(Machine)", "(Machine, dropped=['a'])"), User="__dropped__ = 'nick'")
     again = site(Site="a: str = ''", User="nick: int = 0")
@@ -295,6 +299,7 @@ async def test_a_widened_value_has_the_wider_type_and_keeps_its_index(tmp_path, 
 # Keys, indexes and cursors
 
 
+@pytest.mark.slow
 async def test_rows_and_cursors_outlast_a_field_in_their_key(tmp_path):
     edits = ("table()", "table(indexes=['seat'])"), ("#User", "seat: 'Seat | None' = None")
     old, new = site(*edits), site(*edits, Seat="letter: str = 'M'")
@@ -327,6 +332,7 @@ async def test_a_tuple_among_others_in_a_key_keeps_its_fields(tmp_path):
     assert await run(site(union), tmp_path, show="[*self.seats.values()]") == "[3]"
 
 
+@pytest.mark.slow
 async def test_a_rollback_builds_an_index_over_keys_that_it_cannot_read(tmp_path):
     old, new = site(UNIQUE), site(("Table[int, User]", "Table[int | str, User]"))
     await run(old, tmp_path, "self.users[1] = User('ann')")
@@ -339,6 +345,7 @@ async def test_a_rollback_builds_an_index_over_keys_that_it_cannot_read(tmp_path
         await run(old, tmp_path)
 
 
+@pytest.mark.slow
 async def test_a_version_keeps_the_indexes_that_it_does_not_declare(tmp_path):
     await run(site(UNIQUE), tmp_path, "self.users[1] = User('ann')")
     alone = site(("(Machine)", "(Machine, version=2)"), (" = table()", ""))
@@ -351,6 +358,7 @@ async def test_a_version_keeps_the_indexes_that_it_does_not_declare(tmp_path):
         await run(site(UNIQUE, more=version_2()), tmp_path)
 
 
+@pytest.mark.slow
 async def test_a_version_cannot_lose_a_unique_index_unless_it_says_so(tmp_path):
     await run(site(UNIQUE), tmp_path, "self.users[1] = User('ann')")
 
@@ -361,6 +369,7 @@ async def test_a_version_cannot_lose_a_unique_index_unless_it_says_so(tmp_path):
     )
 
 
+@pytest.mark.slow
 async def test_an_index_has_the_values_that_were_stored_when_a_converter_varies(tmp_path):
     await run(site(UNIQUE), tmp_path, "for n in range(600): self.users[n] = User(str(n))")
     new = site(UNIQUE, more=version_2("User(str(uuid.uuid4()))"))
@@ -476,6 +485,7 @@ LATER = "self.call_later(timedelta(seconds=1), Site.%s)"
 RING = "@command\n    def ring(self) -> None:\n        self.queue.append(User('rung'))"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edits", "call"),
     [

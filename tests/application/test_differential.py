@@ -153,6 +153,7 @@ def play(state, seed, depth, aliases):
     return [*seen, shown(state)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("backend", [one for one in BACKENDS if one != "journal"])
 async def test_commands_give_what_plain_objects_give(tmp_path, backend, seed):

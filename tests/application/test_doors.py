@@ -257,6 +257,7 @@ async def by_shell(address, name, arguments):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["command", "query"])
 @pytest.mark.parametrize("case", CALLS)
 async def test_all_doors_agree(doors, kind, case):

@@ -263,6 +263,7 @@ def run_worker(directory: Path, *names: str, source: str = HANGING) -> str:
     return shown
 
 
+@pytest.mark.slow
 def test_a_hanging_command_is_reported_and_gone_after_a_restart(tmp_path: Path) -> None:
     shown = run_worker(tmp_path, "note", "spin")
 
@@ -271,6 +272,7 @@ def test_a_hanging_command_is_reported_and_gone_after_a_restart(tmp_path: Path) 
     assert run_worker(tmp_path).endswith("['before'] None\n")
 
 
+@pytest.mark.slow
 def test_a_hanging_timer_is_parked_after_two_kills_until_it_is_edited(tmp_path: Path) -> None:
     killed = [run_worker(tmp_path, "plan"), run_worker(tmp_path)]
     parked = [run_worker(tmp_path, "note"), run_worker(tmp_path)]
@@ -282,6 +284,7 @@ def test_a_hanging_timer_is_parked_after_two_kills_until_it_is_edited(tmp_path: 
     assert edited.endswith("['before', 'spun'] None\n")
 
 
+@pytest.mark.slow
 def test_a_timer_that_is_fixed_after_two_kills_is_not_parked(tmp_path: Path) -> None:
     run_worker(tmp_path, "plan")
     run_worker(tmp_path)
@@ -291,6 +294,7 @@ def test_a_timer_that_is_fixed_after_two_kills_is_not_parked(tmp_path: Path) -> 
     assert edited.endswith("['spun'] None\n")
 
 
+@pytest.mark.slow
 def test_a_command_that_hangs_in_a_regular_expression_is_reported(tmp_path: Path) -> None:
     (tmp_path / "mail.py").write_text(
         IMPORTS + "import re\nclass Mail(Machine):\n    @command\n    def accept(self) -> None:\n"

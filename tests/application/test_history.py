@@ -156,6 +156,7 @@ async def change(node: Node, ledger: Any, rng: random.Random, shown: str) -> str
     return shown
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("backend", BACKENDS)
 async def test_every_acknowledged_effect_stays(tmp_path: Path, backend: str, seed: int) -> None:
@@ -224,6 +225,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 async def test_a_process_that_is_killed_under_load_loses_no_effect(
     tmp_path: Path, backend: str

@@ -580,6 +580,7 @@ async def test_recent_calls_are_few_and_short_and_only_calls(shop: Served) -> No
     assert calls[1]["arguments"]["order"].endswith("xx…")
 
 
+@pytest.mark.slow
 async def test_the_browser_shows_stored_text_as_text(shop: Served, tmp_path: Path) -> None:
     await shop.add_user("ann", "root", has_password=True)
     await shop.ask("commands/fill", {"count": 30})
@@ -601,6 +602,7 @@ async def test_the_browser_shows_stored_text_as_text(shop: Served, tmp_path: Pat
         assert (page.count("<script"), page.count("<img")) == (1, 0)
 
 
+@pytest.mark.slow
 async def test_the_browser_shows_others_nothing(shop: Served, tmp_path: Path) -> None:
     await shop.add_user("bob", "read:", "call:", has_password=True)
     await shop.ask("commands/place", {"order": {"email": "private"}})
@@ -616,6 +618,7 @@ async def test_the_browser_shows_others_nothing(shop: Served, tmp_path: Path) ->
 # Dump
 
 
+@pytest.mark.slow
 async def test_dumps_a_node_and_its_backup_alike(tmp_path: Path) -> None:
     async with serving(tmp_path, run_tasks=False) as shop:
         await shop.ask("commands/fill", {"count": 3000})
@@ -658,6 +661,7 @@ async def test_a_dump_is_of_one_point_in_time(shop: Served) -> None:
         assert len([*lines]) == 1 + 4 * 2
 
 
+@pytest.mark.slow
 async def test_a_dump_that_fails_says_so(shop: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.ask("commands/fill", {"count": 9000})
     dump = dumping.dump
@@ -686,6 +690,7 @@ async def test_dump_needs_root_and_load_refuses_it(shop: Served, tmp_path: Path)
     assert (refused.exit_code, "has no role for root" in refused.stderr) == (5, True)
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_guide_print_what_it_says(tmp_path: Path) -> None:
     text = (Path(__file__).parents[2] / "docs/howto/inspect-an-application.md").read_text()
     (tmp_path / "shop.py").write_text(re.findall(r"```python\n(.*?)```", text, re.S)[0])

@@ -210,6 +210,7 @@ with connect(Photos, "./data") as photos:
 """
 
 
+@pytest.mark.slow
 def test_a_task_that_kills_its_process_is_parked_until_it_is_edited(tmp_path):
     runs = []
     for number, source in enumerate([*[WORKER] * 4, WORKER.replace("os.kill(os.getpid(), 9)", "")]):
@@ -245,6 +246,7 @@ threading.Event().wait(50)
 """
 
 
+@pytest.mark.slow
 def test_a_script_that_exits_at_sigterm_counts_no_death(tmp_path):
     (tmp_path / "worker.py").write_text(STOPPED)
 

@@ -247,6 +247,7 @@ with connect(Repair, sys.argv[1]) as shop:
 """
 
 
+@pytest.mark.slow
 def test_a_script_adds_a_command_while_the_service_runs(tmp_path):
     (tmp_path / "repair.py").write_text(SCRIPT)
     with connect(Inventory, tmp_path / "data") as service:

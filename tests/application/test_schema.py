@@ -305,6 +305,7 @@ INCOMPATIBLE: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INCOMPATIBLE)
 async def test_another_edit_is_refused_by_name_and_changes_nothing(
     tmp_path: Path, name: str

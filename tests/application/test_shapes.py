@@ -66,6 +66,7 @@ def random_type(seed, edit=None):
     return type_of(record("", 0), names)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_pending", [False, True])
 def test_parsing_and_serializing_keep_a_stored_shape(is_pending):
     kinds = set()

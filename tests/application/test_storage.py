@@ -133,6 +133,7 @@ def test_the_entry_point_of_another_class_only_warns(
     assert "backend 'shop' has no effect: the program has chosen Other" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_entry_point", [False, True])
 async def test_offline_commands_keep_the_stored_backend(
     tmp_path: Path, by_entry_point: bool

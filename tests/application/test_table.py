@@ -85,6 +85,7 @@ ORDERS = st.builds(
 KEYS = st.integers(-30, 30)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(KEYS, st.none() | ORDERS), min_size=30, max_size=150), KEYS, KEYS)
 def test_a_table_agrees_with_a_sorted_dict(changes, start, stop):
     shop, model = Shop(), {}
@@ -149,6 +150,7 @@ def test_a_bad_limit_or_cursor_is_rejected(limit, after):
         Shop().of_show(1, limit, after)
 
 
+@pytest.mark.slow
 def test_a_page_reads_few_rows_of_a_large_table(monkeypatch):
     shop, reads, get = Shop(), [], Overlay.get
     shop.place({number: Order(number % 7) for number in range(5000)})
@@ -158,6 +160,7 @@ def test_a_page_reads_few_rows_of_a_large_table(monkeypatch):
     assert len(reads) < 35
 
 
+@pytest.mark.slow
 def test_a_count_and_an_offset_read_no_row_that_they_pass(monkeypatch):
     shop, reads, get = Shop(), [], Overlay.get
     shop.place({number: Order(number % 2) for number in range(6000)})

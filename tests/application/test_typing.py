@@ -74,12 +74,14 @@ def check(directory, *arguments):
     ).stdout
 
 
+@pytest.mark.slow
 def test_mypy_finds_the_wrong_calls(tmp_path):
     report = check(tmp_path, "mypy")
 
     assert {*map(int, re.findall(r"^till.py:(\d+): error", report, re.M))} == WRONG, report
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("node"), reason="pyright needs Node.js")
 def test_pyright_finds_the_wrong_calls(tmp_path):
     report = check(tmp_path, "pyright", "--outputjson", "--pythonpath", sys.executable)

@@ -95,6 +95,7 @@ async def described(node: Node, name: str) -> Any:
     return (await node.describe_machine() or {}).get(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_new_version_is_in_force_at_once_and_converts_across_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

@@ -146,6 +146,7 @@ def test_https_is_never_sent_in_plain_text(shell: Shell) -> None:
     assert call(shell, "status", "--target", f"https://{target}", "--timeout", "1s").exit_code == 5
 
 
+@pytest.mark.slow
 def test_a_password_may_come_from_a_file(shell: Shell) -> None:
     call(shell, "user", "add", "ann", "--role", "root", "--password", "\ufeffa b\r")
 
@@ -153,6 +154,7 @@ def test_a_password_may_come_from_a_file(shell: Shell) -> None:
         assert client.status()["name"] == "one"
 
 
+@pytest.mark.slow
 def test_a_stored_password_may_end_with_a_line_break() -> None:
     assert check_password("a\n", hash_password("a\n"))
 
@@ -196,6 +198,7 @@ def test_load_refuses_single_lines_and_splits_batches(shell: Shell) -> None:
     assert call(shell, "scan", "s/").stdout.split()[::2] == ["s/a", "s/c", "s/d"]
 
 
+@pytest.mark.slow
 def test_files_may_be_pipes(shell: Shell) -> None:
     call(shell, "put", "p/1", "1")
 
@@ -207,11 +210,13 @@ def test_files_may_be_pipes(shell: Shell) -> None:
     assert call(shell, "get", "q/1").stdout == "1\n", output
 
 
+@pytest.mark.slow
 def test_standard_input_must_be_there_and_serves_one_file(shell: Shell) -> None:
     assert "stdin is closed" in shell.run("dengine-sm load - <&-", code=2)
     assert "two files" in call(shell, "load", "-", "--tls-ca", "-").stderr
 
 
+@pytest.mark.slow
 def test_a_machine_may_be_named_by_its_file(tmp_path: Path) -> None:
     jobs = Path(__file__).parents[2] / "examples" / "jobs.py"
     shell = Shell(tmp_path, Path(sys.executable).parent)
@@ -220,6 +225,7 @@ def test_a_machine_may_be_named_by_its_file(tmp_path: Path) -> None:
         assert call(shell, "call").exit_code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "cause"),
     [
@@ -295,6 +301,7 @@ def test_letter_case_counts_between_two_similar_names(
     assert plugins.installed_spelling(plugins.Backend, name) == name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "expected"),
     [

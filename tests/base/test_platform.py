@@ -39,12 +39,14 @@ def test_only_one_module_makes_platform_calls():
     assert found == [ROOT / "dengine_sm/_base/platform.py"]
 
 
+@pytest.mark.slow
 def test_macos_falls_back_to_fsync_only_where_a_full_sync_is_unsupported(mac):
     assert mac.run("python readme.py") == "10"
     assert mac.run("FULLFSYNC_ERROR=ENOTSUP python readme.py") == "20"
     assert "EIO" in mac.run("FULLFSYNC_ERROR=EIO python readme.py", code=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "rocksdb"])
 def test_a_node_on_macos_syncs_fully_and_survives_a_kill(mac, backend, tmp_path):
     with mac.node(f"--backend {backend}"):
@@ -60,6 +62,7 @@ def test_a_node_on_macos_syncs_fully_and_survives_a_kill(mac, backend, tmp_path)
         assert node.wait() == 0
 
 
+@pytest.mark.slow
 def test_macos_tells_the_boot_and_open_files_and_allows_more_of_them(mac, tmp_path):
     (tmp_path / "ask.py").write_text(
         "import pathlib, resource\n"
@@ -74,6 +77,7 @@ def test_macos_tells_the_boot_and_open_files_and_allows_more_of_them(mac, tmp_pa
     assert mac.run("ulimit -Sn 256; python ask.py") == f"first {most}\n{tmp_path}/private/held"
 
 
+@pytest.mark.slow
 def test_a_lock_on_macos_kills_a_process_that_outlives_its_job(mac):
     job = "(trap '' TERM; echo; exec sleep 99) & wait"
     with mac.node(), mac.start(f'exec dengine-sm lock name -- sh -c "{job}"') as holder:

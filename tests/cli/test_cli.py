@@ -192,6 +192,7 @@ def test_check_prints_all_findings() -> None:
     assert len(as_json["findings"]) == len(missing)
 
 
+@pytest.mark.slow
 def test_ctrl_c_is_exit_code_130() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         target = "{}:{}".format(*silent.getsockname())

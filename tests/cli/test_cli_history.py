@@ -299,6 +299,7 @@ def test_the_changes_lead_to_the_state_of_a_model(tmp_path):
     ]
 
 
+@pytest.mark.slow
 async def test_a_conversion_is_a_deploy_and_no_change_by_later_commands(tmp_path):
     await run(site(), tmp_path, "for n in range(900): self.named[str(n)] = User('x')")
     newer = site(more=version_2("User('y')", "named: dict[str, User]"))

@@ -111,6 +111,7 @@ def test_keys_and_values(node: RunningNode) -> None:
     assert node.events("scan", "a/", "--json") == [{"key": "a/2", "value": "3"}]
 
 
+@pytest.mark.slow
 def test_a_large_value_is_printed_whole_without_buffers(node: RunningNode) -> None:
     node.call("put", "large", "x" * 120_000)
     command = [*DENGINE_SM, "get", "large", "--target", node.ready["listen"]]
@@ -140,6 +141,7 @@ def test_a_scan_says_when_there_is_more(node: RunningNode) -> None:
     assert shown.stderr.startswith("there are more than 1 entries")
 
 
+@pytest.mark.slow
 def test_any_bytes_survive_dump_and_load(node: RunningNode, tmp_path: Path) -> None:
     target = node.ready["listen"]
     subprocess.run([*DENGINE_SM, "put", b"c/\xff", b"\x80\xc3\xbc", "--target", target], check=True)
@@ -225,6 +227,7 @@ def test_defrag_reports_the_sizes(node: RunningNode) -> None:
     assert status["state_bytes"] == sizes["after_bytes"] > 50_000
 
 
+@pytest.mark.slow
 def test_a_load_goes_on_at_another_address(tmp_path: Path) -> None:
     with running(tmp_path / "data") as first:
         first.call("load", HISTORY, "--until-line", "700")
@@ -243,6 +246,7 @@ def test_a_load_goes_on_at_another_address(tmp_path: Path) -> None:
     assert bookmarks == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_stops_a_node_cleanly(tmp_path: Path, number: int) -> None:
     with running(tmp_path) as node:
@@ -255,6 +259,7 @@ def test_a_signal_stops_a_node_cleanly(tmp_path: Path, number: int) -> None:
         assert node.call("get", "k").stdout == "v\n"
 
 
+@pytest.mark.slow
 async def test_a_stop_under_load_leaves_clients_certain(tmp_path: Path) -> None:
     writing = set()
 
@@ -277,6 +282,7 @@ async def test_a_stop_under_load_leaves_clients_certain(tmp_path: Path) -> None:
     assert sum(not error.outcome_known for error in errors) <= 8
 
 
+@pytest.mark.slow
 def test_systemd_is_told_and_log_lines_are_json(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
@@ -294,6 +300,7 @@ def test_systemd_is_told_and_log_lines_are_json(tmp_path: Path) -> None:
     assert {(line["level"], line["logger"]) for line in lines} == {("info", "dengine_sm.node")}
 
 
+@pytest.mark.slow
 def test_a_second_node_is_refused(node: RunningNode, tmp_path: Path) -> None:
     data_dir = node.process.args[node.process.args.index("--data-dir") + 1]  # type: ignore[union-attr, index, operator]
 
@@ -310,6 +317,7 @@ def test_a_second_node_is_refused(node: RunningNode, tmp_path: Path) -> None:
     assert restarts == ["Restart=on-failure", "RestartSec=5"]  # the port can become free
 
 
+@pytest.mark.slow
 def test_a_full_disk_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
     with running(tmp_path, ulimit="-f 120") as full:
         failed = full.call("load", HISTORY, "--batch", "10")
@@ -323,6 +331,7 @@ def test_a_full_disk_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None
     assert "Traceback" not in stderr
 
 
+@pytest.mark.slow
 def test_a_bulk_write_that_fails_half_way_has_no_known_outcome(tmp_path: Path) -> None:
     commands = [encode_command(Put(b"%d" % number, bytes(1000))) for number in range(2000)]
 
@@ -339,6 +348,7 @@ def test_a_bulk_write_that_fails_half_way_has_no_known_outcome(tmp_path: Path) -
     assert 0 < status["last_applied"]["index"] < 2000
 
 
+@pytest.mark.slow
 def test_connections_leave_descriptors_for_files(tmp_path: Path) -> None:
     async def use(target: str) -> int:
         async with Client(target) as client:
@@ -354,6 +364,7 @@ def test_connections_leave_descriptors_for_files(tmp_path: Path) -> None:
         assert asyncio.run(use(node.ready["listen"])) == 1
 
 
+@pytest.mark.slow
 def test_a_lost_log_is_refused_until_the_choice_is_made(tmp_path: Path) -> None:
     with running(tmp_path) as node:
         node.call("put", "k", "1")
@@ -376,6 +387,7 @@ def test_a_lost_log_is_refused_until_the_choice_is_made(tmp_path: Path) -> None:
         assert node.call("get", "k").stdout == "1\n"
 
 
+@pytest.mark.slow
 def test_the_demonstration_finds_nothing_wrong() -> None:
     done = subprocess.run(
         [sys.executable, "-W", "error", ROOT / "examples" / "run_demo.py"],

@@ -139,6 +139,7 @@ def test_each_kind_of_field_is_a_table():
     assert Path("out.sqlite").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 def test_names_stay_data():
     names = ["key", "KEY", "key_2", 'a"); DROP TABLE x;--', "", "n\0", "É", "é"]
     odd = f"Odd = TypedDict('Odd', dict.fromkeys({names}, int))\n"
@@ -176,6 +177,7 @@ def test_secrets_are_masked_unless_asked_for():
     ]
 
 
+@pytest.mark.slow
 def test_each_position_has_the_schema_of_its_time():
     do(site(), "for n in range(-600, 3): self.users[n] = User(f'u{n}', n)")
     before = last_position()
@@ -205,6 +207,7 @@ def test_each_position_has_the_schema_of_its_time():
     assert json.loads(export("--at", 0, "--json").stdout)["tables"] == {}
 
 
+@pytest.mark.slow
 def test_values_that_await_a_converter_need_the_code():
     do(site(), "for n in range(600): self.users[n] = User('a', 1)")
     before, more = last_position(), version_2("dataclasses.replace(old, age=old.age + 10)")
@@ -257,6 +260,7 @@ async def test_a_key_value_store_is_one_table():
     assert [line["value"] for line in await asyncio.to_thread(dump)] == ["é"]
 
 
+@pytest.mark.slow
 def test_a_failed_export_leaves_the_earlier_one(monkeypatch):
     do(site(), "self.users[1] = User('a')")
     export()
@@ -290,6 +294,7 @@ def test_other_files_are_not_replaced(name, problem):
     assert {path.name: path.read_text() for path in Path().glob("out*")} == {name: "precious"}
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_guide_print_what_it_says(tmp_path):
     text = (Path(__file__).parents[2] / "docs/howto/export-to-sql.md").read_text()
     Path("shop.py").write_text(re.findall(r"```python\n(.*?)```", text, re.S)[0])

@@ -79,6 +79,7 @@ def test_exit_codes_and_json(data, plan, text, codes, kinds, problems):
     assert facts["can_deploy"] == (not problems)
 
 
+@pytest.mark.slow
 def test_reads_a_directory_in_use_a_running_node_and_a_backup(data, plan, tmp_path):
     text, file = source(more=version_2()), tmp_path / "backup.tar"
     expected, config = plan(text, data), tmp_path / "node.toml"

@@ -160,6 +160,7 @@ async def test_a_session_executes_once(client: Client) -> None:
     assert again.index > first.index
 
 
+@pytest.mark.slow
 async def test_no_answer_leaves_the_outcome_open(silent: str) -> None:
     async with Client(silent, timeout_s=1) as client:
         with pytest.raises(ClientError, match="may or may not have happened") as write:
@@ -262,6 +263,7 @@ async def test_a_key_of_a_wrong_type_does_not_harm_calls_beside_it(
     assert str(refused) == f"expected bytes, observed {wrong!r}"
 
 
+@pytest.mark.slow
 async def test_goes_on_at_the_next_address(node: Node, silent: str) -> None:
     async with NodeServer(node) as first, NodeServer(node) as second:
         targets = first.address, second.address

@@ -110,6 +110,7 @@ async def test_a_lock_is_taken_over_from_killed_and_stopped_holders(
         assert max(took_s) < 3
 
 
+@pytest.mark.slow
 async def test_a_holder_without_a_server_knows_first_that_its_lock_is_lost(
     node: Node, client: Client
 ) -> None:
@@ -246,6 +247,7 @@ async def changes(client: Client, start_revision: int, last: bytes) -> list[tupl
     return seen
 
 
+@pytest.mark.slow
 async def test_a_watch_goes_on_where_its_connection_broke(
     server: NodeServer, client: Client
 ) -> None:
@@ -408,6 +410,7 @@ def running(data_dir: Path) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
             process.kill()
 
 
+@pytest.mark.slow
 async def test_a_cancelled_holder_does_not_wait_for_a_server_that_hangs(tmp_path: Path) -> None:
     with running(tmp_path) as (process, address):
         async with Client(address) as client:
@@ -421,6 +424,7 @@ async def test_a_cancelled_holder_does_not_wait_for_a_server_that_hangs(tmp_path
             assert time.monotonic() - begin_s < client.servers.timeout_s / 2
 
 
+@pytest.mark.slow
 async def test_each_of_many_watchers_gets_each_change_once(tmp_path: Path) -> None:
     """With a thousand watchers, these are ten thousand deliveries in a second."""
     keys, rounds = 10, 100
@@ -480,6 +484,7 @@ async def test_keep_alive_goes_on_when_the_server_is_back(node: Node) -> None:
         await keeping.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("send", "number", "job", "last_words"),
     [
@@ -512,6 +517,7 @@ async def test_a_job_ends_with_the_holder_of_its_lock(
     assert await asyncio.wait_for(holder.communicate(), 30) == (last_words, None)
 
 
+@pytest.mark.slow
 async def test_commands_lock_elect_watch_and_lease(server: NodeServer) -> None:
     async def start(*words: str) -> asyncio.subprocess.Process:
         environment = {**os.environ, "DENGINE_SM_TARGET": f"127.0.0.1:1,{server.address}"}

@@ -12,6 +12,7 @@ from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BROKEN)
 def test_fails(name, tmp_path, conformance_server):
     trial = Trial(broken_subject(name), "quick", tmp_path, server=conformance_server)

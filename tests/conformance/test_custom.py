@@ -12,6 +12,7 @@ from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in BANKS if BANKS[name].clause])
 def test_a_mistake_is_found(name, tmp_path, conformance_server):
     trial = Trial(bank_subject(name), "quick", tmp_path, server=conformance_server)
@@ -22,6 +23,7 @@ def test_a_mistake_is_found(name, tmp_path, conformance_server):
         CHECKS[bank.clause](None, trial)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["DurableBank", "CborBank", "WordBank", "PackedBank"])
 def test_a_sound_machine_passes_with_a_derived_large_state(name, tmp_path):
     trial = Trial(bank_subject(name), "quick", tmp_path)
@@ -56,6 +58,7 @@ def test_a_durable_machine_with_small_items_passes_snap_4(grow, tmp_path):
     assert "400 characters" in untested_by_snap_4(trial)["remedy"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["BurnsANumberOnABadNote", "CachesAnOverdraft"])
 def test_the_report_of_a_trace_names_the_rejected_command(name, tmp_path):
     trial = Trial(bank_subject(name), "quick", tmp_path)

@@ -73,6 +73,7 @@ def run(command: str, directory: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_a_failure_can_be_reproduced_by_its_last_line(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(OWN_TESTS)
 
@@ -84,6 +85,7 @@ def test_a_failure_can_be_reproduced_by_its_last_line(tmp_path: Path) -> None:
     assert "APPLY-1 is broken: one result per entry" in second.stdout
 
 
+@pytest.mark.slow
 def test_the_command_writes_a_document_and_a_page(tmp_path: Path) -> None:
     options = "--profile quick --json result.json --report page.html"
 
@@ -102,6 +104,7 @@ def test_the_command_writes_a_document_and_a_page(tmp_path: Path) -> None:
         assert "entries/s at 1,200 items" in shown
 
 
+@pytest.mark.slow
 def test_reports_say_what_was_not_tested_and_what_to_supply(tmp_path: Path) -> None:
     install(tmp_path, "closing", CLOSING)
     options = "--profile quick --json result.json --report page.html"
@@ -119,6 +122,7 @@ def test_reports_say_what_was_not_tested_and_what_to_supply(tmp_path: Path) -> N
         assert "a large state; to test it, give Workload.grow" in shown
 
 
+@pytest.mark.slow
 def test_the_command_names_an_unknown_backend(tmp_path: Path) -> None:
     finished = run("dengine-sm conformance flie", tmp_path)
 
@@ -127,6 +131,7 @@ def test_the_command_names_an_unknown_backend(tmp_path: Path) -> None:
     assert "Did you mean 'file'?" in finished.stderr
 
 
+@pytest.mark.slow
 def test_a_machine_that_blocks_is_named(tmp_path: Path) -> None:
     install(tmp_path, "blocking", BLOCKING)
     kit = "dengine-sm conformance blocking -- -k apply_1"
@@ -151,6 +156,7 @@ def test_a_check_cannot_be_replaced() -> None:
                 pass
 
 
+@pytest.mark.slow
 def test_a_backend_may_have_the_name_of_a_log(tmp_path):
     pytest.importorskip("dengine_sm_postgres")
     install(tmp_path, "postgres", BLOCKING.replace('"blocking"', '"postgres"'))

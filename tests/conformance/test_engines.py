@@ -47,6 +47,7 @@ def trial_of(tmp_path, conformance_server):
     return create
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", BROKEN_ENGINES)
 def test_a_broken_engine_is_found(engine, trial_of):
     trial, part = trial_of(engine), BROKEN_ENGINES[engine]
@@ -80,6 +81,7 @@ def test_a_finding_shows_the_write_before_many_reads_and_the_read_that_fails(tri
     )
 
 
+@pytest.mark.slow
 def test_the_base_of_the_broken_engines_is_sound(trial_of):
     trial = trial_of(engines.DictEngine)
 
@@ -90,6 +92,7 @@ def test_the_base_of_the_broken_engines_is_sound(trial_of):
     assert trial.findings == {}
 
 
+@pytest.mark.slow
 def test_a_test_class_holds_views_beside_its_other_checks(tmp_path):
     tests = Path(__file__).parents[1]
     (tmp_path / "test_held.py").write_text(f"import sys; sys.path.append({str(tests)!r}){HELD}")
@@ -125,14 +128,17 @@ def test_an_engine_with_views_of_its_own_inherits_no_shared_reader(trial_of):
         CHECKS["SHARE-1"](None, trial_of(engines.Paged))
 
 
+@pytest.mark.slow
 def test_scans_may_be_paged(trial_of):
     CHECKS["SNAP-4"](None, trial_of(engines.Paged))
 
 
+@pytest.mark.slow
 def test_a_power_failure_may_break_the_very_first_open(trial_of):
     CHECKS["CRASH-3"](None, trial_of(engines.CreatedInSteps))
 
 
+@pytest.mark.slow
 def test_a_power_failure_may_not_break_a_flushed_store(trial_of):
     with pytest.raises(pytest.fail.Exception, match="CURRENT is empty"):
         CHECKS["CRASH-3"](None, trial_of(NeverOpensAfterAPowerFailure))
@@ -147,6 +153,7 @@ def test_a_slow_engine_gets_fewer_calls(trial_of):
     assert trial_of(Slow).if_fast(1000) == 200
 
 
+@pytest.mark.slow
 def test_no_state_is_left_on_a_server(tmp_path, monkeypatch):
     server, root = tmp_path / "server", tmp_path / "root"
     server.mkdir()

@@ -269,6 +269,7 @@ def test_another_class_is_refused(tmp_path: Path) -> None:
         recorded(Orders, tmp_path)
 
 
+@pytest.mark.slow
 def test_recording_needs_no_package_of_the_kit() -> None:
     code = "import sys, dengine_sm.conformance._application.history\n"
     code += "print({'hypothesis', 'pytest'} & {*sys.modules})"

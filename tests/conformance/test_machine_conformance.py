@@ -64,6 +64,7 @@ def run(tmp_path: Path):
     return run
 
 
+@pytest.mark.slow
 def test_a_failing_command_of_an_installed_machine_is_in_every_report(run, tmp_path) -> None:
     reports = "--report r.json --report r.xml --report r.html"
 
@@ -80,6 +81,7 @@ def test_a_failing_command_of_an_installed_machine_is_in_every_report(run, tmp_p
         assert re.search("never.succeeded", text)
 
 
+@pytest.mark.slow
 def test_a_test_class_gives_the_command_its_invariants(run) -> None:
     options = "--machine shop:TestAccounts --profile quick"
 
@@ -92,6 +94,7 @@ def test_a_test_class_gives_the_command_its_invariants(run) -> None:
     assert "invariant_never_holds()" in run(command).stdout
 
 
+@pytest.mark.slow
 def test_pytest_names_a_command_that_never_succeeded_and_passes(run) -> None:
     finished = run("pytest shop.py -q -p no:asyncio -W error -k do_not_fail")
 

@@ -61,6 +61,7 @@ class Accounts(Machine):
 ADDRESS = st.just("a@b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategies", "expected"),
     [
@@ -89,6 +90,7 @@ def test_commands_are_named_until_a_strategy_reaches_them(run, strategies, expec
     assert expected == never_succeeded(run(Accounts, strategies=strategies))
 
 
+@pytest.mark.slow
 def test_the_workload_of_the_contract_checks_uses_the_strategies(run) -> None:
     trial = run(Accounts, strategies={"sign_up.email": ADDRESS})
 
@@ -133,10 +135,12 @@ class Tickets(Machine):
             raise Rejected("no such key")
 
 
+@pytest.mark.slow
 def test_literals_results_and_stored_keys_become_arguments(run) -> None:
     assert never_succeeded(run(Tickets)) == {}
 
 
+@pytest.mark.slow
 def test_a_large_stored_number_is_no_count(run) -> None:
     class Random(Machine):
         ids: set[int]
@@ -154,6 +158,7 @@ def test_a_large_stored_number_is_no_count(run) -> None:
     assert never_succeeded(run(Random)) == {}
 
 
+@pytest.mark.slow
 def test_a_failure_with_a_random_id_shrinks_to_the_calls_that_it_needs(run) -> None:
     class Orders(Machine):
         open: dict[str, int]
@@ -196,6 +201,7 @@ def asserts_a_limit(self: object, counter: Counter) -> None:
     assert counter.count < 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("invariant", [asserts_a_limit, lambda self, counter: counter.count < 3])
 def test_a_broken_invariant_shows_the_shortest_sequence(run, invariant) -> None:
     trial = run(Counter, "test_invariants_hold", invariant_is_small=invariant)
@@ -211,10 +217,12 @@ class Catalog(Machine):
         return self.prices[item]
 
 
+@pytest.mark.slow
 def test_a_query_may_raise_and_is_named_if_it_always_does(run) -> None:
     assert never_succeeded(run(Catalog))["price"].startswith("KeyError")
 
 
+@pytest.mark.slow
 def test_a_query_must_not_write(run) -> None:
     class Caching(Catalog, version=2):
         @query

@@ -91,6 +91,7 @@ class Inventory(Machine):
             self.stock[hold.item] += hold.quantity
 
 
+@pytest.mark.slow
 class TestInventory(MachineTests):
     machine = Inventory
 
@@ -123,10 +124,12 @@ class Impure(Inventory, version=2):
         self.tags[:] = COMMON_TAGS | set(tags)
 
 
+@pytest.mark.slow
 class TestImpure(MachineTests):
     machine = Impure
 
 
+@pytest.mark.slow
 class TestApplication(StateMachineTests):
     workload = machine_workload(Impure)
 
@@ -135,6 +138,7 @@ class TestApplication(StateMachineTests):
         return partial(Application, Impure)
 
 
+@pytest.mark.slow
 class TestApplicationOnSQLite(StateMachineTests):
     survives = Survives.KILL
     workload = machine_workload(Impure)
@@ -207,6 +211,7 @@ def findings(tmp_path):
     return fail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "message"),
     [
@@ -223,6 +228,7 @@ def test_names_the_line_that_fails(findings, machine, message) -> None:
     assert re.search(message, found)
 
 
+@pytest.mark.slow
 def test_a_finding_about_effects_shows_their_calls(findings) -> None:
     class Forgetful(Application):
         async def apply_snapshot_from_file(self, metadata, snapshot_path) -> None:
@@ -261,6 +267,7 @@ def test_a_type_that_cannot_be_stored_is_refused_when_the_class_is_defined() -> 
             items: dict[str, list[complex]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("convert", "message"),
     [

@@ -94,6 +94,7 @@ class Tally(BaseStateMachine):
         self.state = metadata.last_included, dict(sorted(counts.items(), reverse=True))
 
 
+@pytest.mark.slow
 class TestTally(StateMachineTests):
     workload = WORKLOAD
 
@@ -140,6 +141,7 @@ def _get(key, machine):
     return machine.get(key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "clause"),
     [

@@ -13,6 +13,7 @@ from dengine_sm.conformance._faults.power_loss import _syncs, _trace
 from dengine_sm.conformance._suite import StateMachineTests
 
 
+@pytest.mark.slow
 class TestJournal(StateMachineTests):
     survives = Survives.POWER_LOSS
 
@@ -39,6 +40,7 @@ for name in "abcd":
 """
 
 
+@pytest.mark.slow
 def test_power_fails_at_each_sync_of_concurrent_threads(tmp_path):
     """RocksDB syncs like this while it compacts."""
     command = [sys.executable, "-c", SYNCS_IN_THREADS]

@@ -56,6 +56,7 @@ def install(directory, code=PLUGIN):
     (directory / "sqlite_log.py").write_text(code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BROKEN)
 def test_a_broken_store_fails_its_clause(name, tmp_path):
     clause, store = BROKEN[name]
@@ -101,6 +102,7 @@ def test_a_log_in_use_is_refused_and_left_as_it_is(tmp_path):
     assert before == contents()
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_how_to_pass(tmp_path):
     install(tmp_path)
     check, conformance = re.findall(r"^dengine-sm .*", PAGE.read_text(), re.M)
@@ -116,6 +118,7 @@ def test_the_commands_of_the_how_to_pass(tmp_path):
     assert "the servers were not killed" in (tmp_path / "page.html").read_text()
 
 
+@pytest.mark.slow
 def test_a_failure_is_reported_without_secrets(tmp_path):
     install(tmp_path, PLUGIN + LEAKING)
     options = "--option 'path={scratch}' --option url=db://ann:s3cret@host --option pin=x9z"
@@ -134,6 +137,7 @@ def test_a_failure_is_reported_without_secrets(tmp_path):
         assert not re.search("s3cret|x9z", text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -182,6 +182,7 @@ def test_the_server_of_a_config_moves_with_the_host(tmp_path: Path, data: Path) 
     assert refusal.value.code == "UNAUTHENTICATED"
 
 
+@pytest.mark.slow
 def test_the_command_line_reaches_the_host(data: Path) -> None:
     def first_line(*words: str) -> Any:
         command = [sys.executable, "-m", "dengine_sm.cli", *words, "--target", str(data)]
@@ -283,6 +284,7 @@ async def test_watching_a_query_needs_a_login(data: Path) -> None:
 # Workers
 
 
+@pytest.mark.slow
 def test_no_command_is_lost_or_repeated_when_hosts_are_killed(start: Start, data: Path) -> None:
     tickets, results, is_over = connect(Tickets, data), [], False
 
@@ -312,6 +314,7 @@ def test_no_command_is_lost_or_repeated_when_hosts_are_killed(start: Start, data
     assert sorted(results) == [*range(1, last)]
 
 
+@pytest.mark.slow
 def test_timers_and_tasks_continue_without_a_call(start: Start, tmp_path: Path) -> None:
     host, standby = start(), start()
     file, gate = tmp_path / "pid", tmp_path / "gate"
@@ -326,6 +329,7 @@ def test_timers_and_tasks_continue_without_a_call(start: Start, tmp_path: Path) 
     assert int(file.read_text()) == standby.pid
 
 
+@pytest.mark.slow
 def test_edited_code_takes_over_and_equal_code_does_not(start: Start) -> None:
     old = start()
     assert old.ask("price") == 10
@@ -335,6 +339,7 @@ def test_edited_code_takes_over_and_equal_code_does_not(start: Start) -> None:
     assert equal.ask("host") == edited.pid
 
 
+@pytest.mark.slow
 def test_code_that_cannot_start_raises_and_the_old_code_continues(start: Start) -> None:
     old = start()
     old.ask("sell", 1)
@@ -345,6 +350,7 @@ def test_code_that_cannot_start_raises_and_the_old_code_continues(start: Start) 
     assert broken.ask("total") == "SchemaError"
 
 
+@pytest.mark.slow
 def test_a_host_closes_the_node_at_exit(start: Start, data: Path) -> None:
     worker = start(stderr=subprocess.PIPE)
     worker.ask("sell", 1)
@@ -356,6 +362,7 @@ def test_a_host_closes_the_node_at_exit(start: Start, data: Path) -> None:
 # Forks
 
 
+@pytest.mark.slow
 def test_a_child_of_a_killed_host_holds_nobody_up(start: Start, data: Path) -> None:
     reading, writing = os.pipe()
     with open(reading), open(writing, "w"):

@@ -39,6 +39,7 @@ def data(tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edited", "query", "expected"),
     [
@@ -64,6 +65,7 @@ def test_a_host_that_only_queries_changes_no_schema(data, edited, query, expecte
 COUNT = "@query\n    def count(self) -> int:\n        return len(self.users)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", ["", version_2()])
 def test_code_that_would_drop_a_field_gives_way_until_its_first_command(data, more):
     edited = site(("age: int = 0", "__dropped__ = 'age'"), Site=COUNT, more=more)
@@ -90,6 +92,7 @@ def test_a_script_gives_way_when_anothers_call_needs_its_addition(data):
         do(next_deploy, "pass")
 
 
+@pytest.mark.slow
 def test_a_script_that_has_given_way_leaves_the_node_to_rolled_back_code(data, caplog):
     with connect(site(Site="motto: str = ''"), data) as new:
         do(new, "pass")
@@ -128,6 +131,7 @@ def report_back() -> None:
 """
 
 
+@pytest.mark.slow
 def test_the_tasks_that_a_script_runs_deploy_nothing(data):
     old, edited = site(more=REPORT), site(more=version_2())
 
@@ -157,6 +161,7 @@ def test_an_index_on_a_new_field_has_the_default_that_is_stored(data):
         assert show(new, f"[*self.users.index('token').find(uuid.{token}).keys()]") == "[1]"
 
 
+@pytest.mark.slow
 def test_older_code_hosts_only_when_no_newer_process_is_left(data):
     with connect(site(User="nick: str = ''"), data) as new:
         do(new, "self.users[1].nick = 'a'")
@@ -168,6 +173,7 @@ def test_older_code_hosts_only_when_no_newer_process_is_left(data):
             do(old, "assert not hasattr(self.users[1], 'nick')")
 
 
+@pytest.mark.slow
 def test_the_command_of_any_worker_with_the_new_code_deploys(data):
     new = site(UNIQUE)
 
@@ -186,6 +192,7 @@ def test_a_deploy_that_fails_after_the_start_leaves_the_old_code_serving(data):
         assert show(old, "len(self.users)") == "3"
 
 
+@pytest.mark.slow
 def test_older_code_keeps_an_index_until_no_process_declares_it(data):
     new = site(("table()", "table(unique=['name'], indexes=['nick'])"), User="nick: str = 'none'")
     with connect(new, data) as deploy:

@@ -98,6 +98,7 @@ def operations_in(file):
             yield Operation("read", arguments[0], began, ended, result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite", "lmdb", "rocksdb"])
 def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
     rng, starts = random.Random(backend), itertools.count()

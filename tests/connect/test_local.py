@@ -175,6 +175,7 @@ def test_newer_code_that_does_not_fit_learns_so_at_its_start(tmp_path):
             connect(site(("table()", "table(unique=['name'])")), tmp_path).__enter__()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
 def test_a_new_version_converts_only_the_rows_that_change_until_it_deploys(tmp_path, backend):
     new = site(more="converted = []" + version_2("converted.append(1) or User(old.name.upper())"))
@@ -237,6 +238,7 @@ def test_a_signal_handler_may_close_the_host_during_a_query(tmp_path):
         do(host, "pass")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_a_child_shares_no_storage_that_was_open_at_the_fork(tmp_path, is_busy):
@@ -348,6 +350,7 @@ def timeouts():
         sys.unraisablehook = hook
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite", "lmdb"])
 def test_the_exception_of_a_signal_handler_reaches_the_caller_and_harms_nothing(
     tmp_path, backend, caplog

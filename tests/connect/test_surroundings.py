@@ -88,6 +88,7 @@ with connect(Counter, "data/"), connect(Counter, "data/") as standby:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -115,6 +116,7 @@ def test_a_program_runs_without_a_message(tmp_path, text, expected):
     assert (ran.stdout, ran.stderr) == (expected, "")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="starts no thread at exit")
 def test_a_process_takes_over_while_it_exits(tmp_path):
     test_a_program_runs_without_a_message(tmp_path, COUNTER + AT_EXIT, "1 None\n")

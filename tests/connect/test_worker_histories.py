@@ -155,6 +155,7 @@ class Service:
             script.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 async def test_old_and_new_workers_lose_no_value(tmp_path, seed):
     history = History(f"workers {seed}", Code(indexes={("email",): True}))

@@ -70,6 +70,7 @@ def left_in(directory: Path, *written: str) -> set[str]:
     return {path.name for path in directory.iterdir()} - {*written} - TOOL_CACHES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", pages_with("."), ids=lambda page: page.stem)
 def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text(code_of(page))
@@ -93,6 +94,7 @@ def test_tests_of_a_page_pass(page: Path, tmp_path: Path) -> None:
     assert left_in(tmp_path, "test_page.py") == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", ["jobs", "ledger", "rate_limiter"])
 def test_an_example_runs(example: str, tmp_path: Path) -> None:
     program = ROOT / f"examples/{example}.py"

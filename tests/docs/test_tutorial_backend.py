@@ -7,6 +7,7 @@ import re
 import sys
 from pathlib import Path
 
+import pytest
 from support.shell import Shell
 
 PAGE = (Path(__file__).parents[2] / "docs/tutorial-backend.md").read_text()
@@ -16,6 +17,7 @@ def blocks(language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.S | re.M)
 
 
+@pytest.mark.slow
 def test_the_engine_is_selected_by_name_and_takes_its_options(tmp_path: Path) -> None:
     paths = filter(None, [str(tmp_path / "site"), os.environ.get("PYTHONPATH")])
     shell = Shell(tmp_path, Path(sys.executable).parent, PYTHONPATH=os.pathsep.join(paths))

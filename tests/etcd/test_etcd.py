@@ -147,6 +147,7 @@ def changes_of(answer: Any) -> list[tuple[int, bytes]]:
     return [(event.kv.mod_revision, event.kv.key) for event in answer.events]
 
 
+@pytest.mark.slow
 async def test_requests_wait_while_the_client_reads_no_answers(
     server: NodeServer, watching: Watching
 ) -> None:
@@ -181,6 +182,7 @@ async def test_progress_is_told_after_the_changes_before_it(
     assert told
 
 
+@pytest.mark.slow
 async def test_an_idle_watch_gets_notices(client: Client, watching: Watching) -> None:
     await watching.create(key=b"a", progress_notify=True, start_revision=99)  # not before then
     await watching.create(key=b"a", progress_notify=True)

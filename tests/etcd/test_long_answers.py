@@ -185,6 +185,7 @@ async def test_clients_that_give_up_do_not_multiply_the_work(tmp_path, monkeypat
             await first
 
 
+@pytest.mark.slow
 async def test_a_client_that_stops_reading_does_not_keep_the_next_answer_waiting():
     async def page(*_):
         return 200, {}, bytes(20 << 20)

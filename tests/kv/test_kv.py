@@ -215,6 +215,7 @@ def check_reads(machine: KeyValueStateMachine, model: KeyValueModel, requests: l
         assert paged == model.events
 
 
+@pytest.mark.slow
 @settings(max_examples=120 * EFFORT, deadline=None)
 @given(LOGS, st.data())
 def test_every_cut_of_a_log_gives_what_the_model_says(

@@ -2,6 +2,7 @@
 
 import time
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -56,6 +57,7 @@ def test_a_key_is_not_put_beside_its_deletion(key, deletes, are_nested):
     assert changes_a_key_twice(Transaction((), (*operations, Put(key, b"")))) == expected
 
 
+@pytest.mark.slow
 def test_a_long_transaction_is_checked_in_a_short_time():
     numbers = [b"%d" % number for number in range(30_000)]
     puts = [Put(b"put " + number, b"") for number in numbers]

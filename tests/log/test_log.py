@@ -72,6 +72,7 @@ def read_log(directory: Path) -> dict[int, bytes]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stale", [False, True])
 async def test_damage_anywhere_is_refused_or_harmless(tmp_path: Path, is_stale: bool) -> None:
     log = await opened(tmp_path / "first")
@@ -139,6 +140,7 @@ async def use_log(disk: Disk, directory: Path) -> list[bytes]:
     return written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choose", [oldest, torn(random.Random(1)), torn(random.Random(2))])
 async def test_power_failure_loses_no_acknowledged_entry(tmp_path: Path, choose: Choice) -> None:
     disk = Disk(tmp_path)
@@ -157,6 +159,7 @@ async def test_power_failure_loses_no_acknowledged_entry(tmp_path: Path, choose:
         assert found == dict(enumerate(written[first - 1 : first - 1 + len(found)], first)), step
 
 
+@pytest.mark.slow
 async def test_what_a_killed_log_recovers_survives_a_power_failure(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     with disk:

@@ -139,6 +139,7 @@ With `either`, only what was lost counts: the newest log file may have been empt
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_a_killed_node_is_rebuilt_or_refused(
     tmp_path: Path, killed: tuple[str, Path, dict[int, int]], case: str

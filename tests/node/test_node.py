@@ -82,6 +82,7 @@ async def test_cancelled_proposals_hold_up_nobody(tmp_path: Path) -> None:
         assert (await node.propose(put(b"last"))).succeeded
 
 
+@pytest.mark.slow
 async def test_stopping_under_load_answers_every_caller_truly(tmp_path: Path) -> None:
     numbers = count()
     answers: dict[int, ApplyResult | DEngineError] = {}
@@ -111,6 +112,7 @@ async def test_stopping_under_load_answers_every_caller_truly(tmp_path: Path) ->
             assert isinstance(answer, NotRunningError) and number not in present, answer
 
 
+@pytest.mark.slow
 async def test_snapshots_under_load_hold_the_state_at_their_label(tmp_path: Path) -> None:
     """Entry n sets the key n % 50 to n: every label tells the whole state."""
     checked = 0
@@ -151,6 +153,7 @@ def damage_row(node: Node, key: bytes) -> None:
         file.write(bytes([flipped]))
 
 
+@pytest.mark.slow
 async def test_a_damaged_row_is_rebuilt_while_the_node_serves(tmp_path: Path) -> None:
     async with node_on(tmp_path, "journal") as node, asyncio.timeout(60):
         await node.propose_many([put(b"key %d" % n, b"%d" % n * 20) for n in range(2000)])
@@ -268,6 +271,7 @@ async def test_a_start_that_is_cancelled_or_stopped_leaves_nothing_open(
         assert await node.read(b"key") == b"1"
 
 
+@pytest.mark.slow
 async def test_stopping_ends_a_snapshot_without_a_failure(tmp_path: Path) -> None:
     snapshots = tmp_path / "snapshots"
     commands = [put(b"%d" % number) for number in range(50_000)]

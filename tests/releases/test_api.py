@@ -100,6 +100,7 @@ def problem_of(line):
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", RELEASES, ids=lambda file: file.stem)
 def test_the_names_of_a_release_are_kept(file):
     kept = [line for line in file.read_text().splitlines() if line[0] != "-"]

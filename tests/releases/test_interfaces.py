@@ -136,6 +136,7 @@ async def test_routes_and_fields_are_kept(release, tmp_path):
     assert [*breaks(release, "routes", served)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*is deprecated:DeprecationWarning")
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_configuration_key_is_accepted(release, tmp_path):

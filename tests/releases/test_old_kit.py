@@ -78,6 +78,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.slow
 def test_old_classes_run_todays_checks(tmp_path):
     (tmp_path / "test_old.py").write_text(CLASSES)
     chosen = " or ".join(f"({name} and {check})" for name, check in EXPECTED)

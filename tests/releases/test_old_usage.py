@@ -49,6 +49,7 @@ def test_old_keys_and_variables_are_mapped():
     assert (config.server.max_request_bytes, config.server.max_answer_bytes) == (5000, 5000)
 
 
+@pytest.mark.slow
 def test_an_operator_sees_each_warning_once():
     command = [sys.executable, "-m", "dengine_sm.cli", "config", "check", SHOWN]
 

@@ -112,6 +112,7 @@ def restore_file(path):
     assert restore(io.BytesIO(content), DATA).last_included == last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [*cases("machine"), "machine-nosnapshot-killed", "file-backup", "machine-backup"]
 )
@@ -149,6 +150,7 @@ async def test_data_of_d706cf8_opens_whole_and_the_original_is_kept(stored, case
     assert problems() == []
 
 
+@pytest.mark.slow
 async def test_replay_has_the_limits_rejections_and_evictions_of_d706cf8(stored):
     expected = stored("d706cf8/edges")
     probes = [encode([5, session, 2, [3, b"probe", b"never", None]]) for session in range(1, 60)]
@@ -185,6 +187,7 @@ async def assert_migrates(original):
     assert not (DATA / "upgrade-in-progress").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choose", [disk.newest, disk.oldest], ids=["kill", "power failure"])
 async def test_migration_survives_a_crash_at_every_step(stored, choose):
     stored("d706cf8/small")
@@ -201,6 +204,7 @@ async def test_migration_survives_a_crash_at_every_step(stored, choose):
     assert len(seen) > 10
 
 
+@pytest.mark.slow
 async def test_migration_survives_a_failing_disk_at_every_step(stored):
     stored("d706cf8/small")
     original, failures = tree(), 0
@@ -219,6 +223,7 @@ async def test_migration_survives_a_failing_disk_at_every_step(stored):
     assert failures > 30
 
 
+@pytest.mark.slow
 async def test_damaged_old_data_opens_whole_or_is_refused_untouched(stored):
     stored("d706cf8/small")
     files = {name: data for name, data in tree().items() if data is not True}

@@ -45,6 +45,7 @@ def case(request, unpacked, tmp_path, monkeypatch):
     return request.param.replace("sqlite", "lmdb")  # a backup fits every backend
 
 
+@pytest.mark.slow
 async def test_data_of_1602308_opens_whole(case):
     clock = None if "connect" in case else ManualClock(1_900_000_000_000)
 

@@ -34,6 +34,7 @@ FAST = ["kv-sqlite-stopped", "machine-connect-killed"]
 SLOW = [pytest.param(case, marks=pytest.mark.slow) for case in GO_ON + OTHERS if case not in FAST]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", FAST + SLOW)
 def test_data_of_601bf51_opens_whole(case, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -93,6 +93,7 @@ async def test_old_timers_run_once_with_their_arguments(written, tmp_path):
         assert state.count(f"{prefix}: Refund(amount=Decimal('3600'))") == 1
 
 
+@pytest.mark.slow
 async def test_a_log_whose_last_call_overflowed_the_stack_opens(old, tmp_path):
     expected = old.shop("overflow", tmp_path / "data")
     refused = old.run("-m", "shop", "write", tmp_path / "data")
@@ -102,6 +103,7 @@ async def test_a_log_whose_last_call_overflowed_the_stack_opens(old, tmp_path):
     assert refused.returncode != 0
 
 
+@pytest.mark.slow
 async def test_the_old_release_refuses_an_upgraded_directory(old, written, tmp_path):
     directory = shutil.copytree(written[0], tmp_path / "data")
     async with builder(directory).build():

@@ -109,6 +109,7 @@ async def eventually(condition: Any) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_answers_grpcio(service: Service) -> None:
     options = [("grpc.max_receive_message_length", -1)]
 
@@ -355,6 +356,7 @@ async def test_who_reads_gets_every_answer() -> None:
     assert max(waiting) < len(MEGABYTES) + 1_000_000
 
 
+@pytest.mark.slow
 async def test_pages_that_nobody_reads_take_little_memory() -> None:
     async def page(*_: Any) -> Any:
         return 200, {}, MEGABYTES * 3
@@ -373,6 +375,7 @@ async def test_pages_that_nobody_reads_take_little_memory() -> None:
             writer.close()
 
 
+@pytest.mark.slow
 async def test_many_uploads_never_wait_for_each_other(service: Service) -> None:
     limits = Limits(message_bytes=4 << 20, connection_bytes=16 << 20, total_bytes=16 << 20)
     async with serve(service, limits=limits) as server, Channel(server.address) as channel:
@@ -477,6 +480,7 @@ async def test_ends_connections_that_flood(service: Service, flood: bytes) -> No
         assert await channel.call("/t/echo", b"others") == b"others"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "part",
     [
@@ -582,6 +586,7 @@ async def test_refuses_malformed_requests(service: Service, data: bytes, error: 
             await call.only()
 
 
+@pytest.mark.slow
 async def test_ends_silent_connections(service: Service) -> None:
     limits = Limits(handshake_s=1, idle_s=2)
     async with serve(service, limits=limits) as server, Channel(server.address) as channel:
@@ -604,6 +609,7 @@ HEADER_BLOCKS = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(st.lists(st.sampled_from(HEADER_BLOCKS), max_size=30))
 def test_remembered_header_blocks_mean_what_they_say(blocks: list[bytes]) -> None:

@@ -343,6 +343,7 @@ async def test_not_even_root_can_send_an_effect(tmp_path: Path) -> None:
             await client.apply([*Effect(b"", b"id", {}, b"").entries("")])
 
 
+@pytest.mark.slow
 async def test_a_password_logs_in_until_it_changes(node: Node, address: str) -> None:
     ann = User("ann", (ROOT,), hash_password("pässword:1"))
     await add(node, ann)
@@ -362,6 +363,7 @@ async def test_a_password_logs_in_until_it_changes(node: Node, address: str) -> 
         await wrong.get(b"a")
 
 
+@pytest.mark.slow
 async def test_a_client_of_etcd_logs_in_with_a_password(
     node: Node, address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -429,6 +431,7 @@ async def test_a_lock_is_not_given_to_a_user_who_lost_the_right_to_it(
         assert await outcome(channel, path, name, TOKEN) == "OK"
 
 
+@pytest.mark.slow
 async def test_etcds_users_and_roles_decide_once_they_are_enabled(node: Node) -> None:
     async with NodeServer(node) as server, Channel(server.address) as channel:
         token = ""
@@ -499,6 +502,7 @@ async def test_users_that_cannot_be_read_let_nobody_in_but_root(node: Node) -> N
     await add_all(node)  # mends it
 
 
+@pytest.mark.slow
 async def test_many_users_log_in_together_and_may_list_alarms(node: Node, address: str) -> None:
     password = hash_password("pw")
     users = [User(f"user{number}", (), password) for number in range(6)]
@@ -525,6 +529,7 @@ def short_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dengine_sm.server._access._CHECKS_OF_HOST", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_queue")
 async def test_guesses_do_not_keep_others_waiting(address: str) -> None:
     async def guess(number: int) -> str:
@@ -544,6 +549,7 @@ async def test_guesses_do_not_keep_others_waiting(address: str) -> None:
     assert observed["RESOURCE_EXHAUSTED"] > observed["UNAUTHENTICATED"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_queue")
 async def test_guesses_from_one_address_leave_others_their_turn(address: str) -> None:
     async def guess(number: int, host: str) -> int:
@@ -638,6 +644,7 @@ async def test_a_certificate_names_who_dumps(tmp_path: Path, certificates: Path)
     assert codes == [5, 0]
 
 
+@pytest.mark.slow
 async def test_a_renewed_certificate_is_used_without_a_restart(
     node: Node, certificates: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -679,6 +686,7 @@ def test_a_client_command_refuses_an_encrypted_key(certificates: Path, tmp_path:
     assert "encrypted.key: the key is encrypted" in result.output
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_how_to_work(tmp_path: Path, certificates: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])

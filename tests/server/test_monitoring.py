@@ -129,6 +129,7 @@ async def test_a_node_that_has_failed_is_neither_ready_nor_alive(
             assert (status, "cannot sync" in text) == (503, True)
 
 
+@pytest.mark.slow
 async def test_the_status_page_shows_the_node_in_a_browser(tmp_path: Path) -> None:
     async with node_on(tmp_path / "node") as node, serving(Monitoring(node)) as port:
         await node.propose_many([PUT] * 1234)

@@ -58,12 +58,14 @@ def tables_of(*data_dirs: Path) -> set[str]:
     return {f"state_{state_id(path)}" for one in data_dirs for path in one.glob("state-*")}
 
 
+@pytest.mark.slow
 def test_the_loader_leaves_no_table(database: Database) -> None:
     backend_source("postgres", {"dsn": database.dsn})
 
     assert database.tables() == set()
 
 
+@pytest.mark.slow
 async def test_a_restart_reuses_the_table(database: Database, tmp_path: Path) -> None:
     await database.put(tmp_path / "a", b"1")
     before = database.tables()
@@ -72,6 +74,7 @@ async def test_a_restart_reuses_the_table(database: Database, tmp_path: Path) ->
     assert before == database.tables() == tables_of(tmp_path / "a")
 
 
+@pytest.mark.slow
 async def test_a_rebuild_drops_the_damaged_table(database: Database, tmp_path: Path) -> None:
     await database.put(tmp_path / "a", b"1")
     [damaged] = database.tables()
@@ -81,6 +84,7 @@ async def test_a_rebuild_drops_the_damaged_table(database: Database, tmp_path: P
     assert database.tables() == tables_of(tmp_path / "a") - {damaged}
 
 
+@pytest.mark.slow
 async def test_a_copied_data_directory_gets_its_own_table(
     database: Database, tmp_path: Path
 ) -> None:
@@ -92,6 +96,7 @@ async def test_a_copied_data_directory_gets_its_own_table(
     assert await database.put(tmp_path / "a", b"3") == [b"1", b"3"]
 
 
+@pytest.mark.slow
 async def test_a_failed_destroy_is_retried(
     database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,6 +128,7 @@ async def test_another_backend_names_the_state_that_it_cannot_destroy(
     assert f"cannot destroy the state {table[6:]} of the backend 'postgres'" in caplog.text
 
 
+@pytest.mark.slow
 async def test_recovery_keeps_only_the_table_that_it_sets_aside(
     database: Database, tmp_path: Path
 ) -> None:
@@ -136,6 +142,7 @@ async def test_recovery_keeps_only_the_table_that_it_sets_aside(
     assert before == database.tables() == tables_of(aside)
 
 
+@pytest.mark.slow
 async def test_a_migration_destroys_its_states_and_those_of_a_killed_one(
     database: Database, tmp_path: Path
 ) -> None:
@@ -186,6 +193,7 @@ class Counter(Machine):
         return self.count
 
 
+@pytest.mark.slow
 async def test_an_application_has_one_table(database: Database, tmp_path: Path) -> None:
     builder = NodeBuilder(database.config(tmp_path / "a")).state_machine(Counter)
     for expected in (1, 2):

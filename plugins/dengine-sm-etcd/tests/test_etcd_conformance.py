@@ -7,6 +7,7 @@ import pytest
 from dengine_sm.conformance import LogStoreTests
 
 
+@pytest.mark.slow
 class TestEtcdStore(LogStoreTests):
     @pytest.fixture
     def create_store(self, etcd, clause, monkeypatch):

@@ -69,6 +69,7 @@ async def test_history_is_compacted_only_if_asked(etcd):
         assert is_compacted(etcd)
 
 
+@pytest.mark.slow
 async def test_a_key_is_stored_once_across_pages_and_never_after_a_trim(etcd):
     keys = random.Random(1).sample(range(1, 2**40), 140)
     async with etcd.opened() as one, etcd.opened() as two, etcd.opened() as reader:
@@ -171,6 +172,7 @@ async def test_a_single_node_seeds_a_cluster(etcd, tmp_path):
     assert "is in use" in await asyncio.to_thread(cli, *seed, code=4)
 
 
+@pytest.mark.slow
 def test_cluster_up_goes_on_with_its_log(tmp_path, monkeypatch):
     skip_without_etcd()
     monkeypatch.setenv("ETCD_NAME", "the user's own")

@@ -53,6 +53,7 @@ def test_config_show_names_what_is_wrong_and_no_secret(tmp_path, options, messag
     assert SECRET not in output
 
 
+@pytest.mark.slow
 async def test_a_user_needs_only_the_prefix_and_renews_its_token(tmp_path):
     user = {"user": "shop", "password": SECRET}
     with members(tmp_path, 1) as etcd:
@@ -85,6 +86,7 @@ async def test_a_user_needs_only_the_prefix_and_renews_its_token(tmp_path):
         assert "readwrite on log.options.prefix" in await refusal(etcd, prefix="/other/", **user)
 
 
+@pytest.mark.slow
 async def test_tls_verifies_both_sides(tmp_path, monkeypatch):
     if not shutil.which("openssl"):
         pytest.skip("needs the command openssl")

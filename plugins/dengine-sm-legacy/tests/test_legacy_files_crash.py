@@ -302,6 +302,7 @@ def interrupted(root: Path, failing: int, error: BaseException) -> tuple[StepFil
     return fs, scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survivors", ["none", 1, 2, 3, 4, 5])
 def test_power_loss_at_every_step_loses_nothing_synced(tmp_path, survivors):
     for failing in range(steps_of_the_scenario(tmp_path)):
@@ -314,6 +315,7 @@ def test_power_loss_at_every_step_loses_nothing_synced(tmp_path, survivors):
         scenario.check(left)
 
 
+@pytest.mark.slow
 def test_a_kill_at_every_step_then_power_loss_loses_nothing_synced_since(tmp_path):
     for failing in range(steps_of_the_scenario(tmp_path)):
         fs, scenario = interrupted(tmp_path / f"{failing}", failing, PowerLossError())
@@ -368,6 +370,7 @@ def test_a_kill_at_every_step_of_recovery_changes_nothing(tmp_path, cut, steps):
             break
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 def test_an_error_at_every_step_loses_nothing_synced_and_leaks_nothing(tmp_path, number):
     for failing in range(steps_of_the_scenario(tmp_path)):

@@ -40,6 +40,7 @@ def write_part(root, backend, data, part, end):
     assert json.loads(found) == [f"{earlier}.{n}" for earlier in range(part) for n in range(10)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_the_state_survives_restart_kill_and_a_rebuild_from_the_snapshot(root, backend):
     for part, end in enumerate(["stop", "kill", "stop"]):
@@ -51,6 +52,7 @@ def test_the_state_survives_restart_kill_and_a_rebuild_from_the_snapshot(root, b
     write_part(root, backend, "new", 3, "stop")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill"])
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_data_directory_of_the_release_opens_whole(root, backend, end):
@@ -92,6 +94,7 @@ def test_a_damaged_report_is_refused(root, change, message):
         read_report(root / "missing.json")
 
 
+@pytest.mark.slow
 def test_a_report_of_todays_kit_passes_only_if_its_verdict_does(root):
     path = root / "today.json"
     kit = f"conformance shelf --profile quick --report {path.name} -- -k start_1"

@@ -127,6 +127,7 @@ def test_any_tar_program_reads_the_body(tmp_path: Path) -> None:
     assert len(FILES) == len(run.stdout.splitlines())
 
 
+@pytest.mark.slow
 def test_every_flipped_byte_is_found_and_nothing_is_left(tmp_path: Path) -> None:
     source = make_source(tmp_path / "source", {"a": b"alpha", "b": bytes(100)})
     path = tmp_path / "a"

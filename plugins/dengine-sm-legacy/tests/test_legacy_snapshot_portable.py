@@ -327,6 +327,7 @@ def test_a_full_disk_is_a_storage_error_and_leaves_nothing(tmp_path: Path) -> No
     assert run.stdout.strip() == "StorageError False"
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_snapshot(tmp_path: Path) -> None:
     """Writing, verifying and reading 200 MB."""
     child = """if True:

@@ -156,6 +156,7 @@ def test_a_snapshot_of_the_same_id_is_replaced(store: SnapshotStore) -> None:
         pytest.fail("extracted")
 
 
+@pytest.mark.slow
 def test_a_reader_never_sees_half_of_a_replacement(store: SnapshotStore, tmp_path: Path) -> None:
     sources = []
     for number in range(2):
@@ -315,6 +316,7 @@ PUBLISHER = """if True:
 """
 
 
+@pytest.mark.slow
 def test_a_killed_publisher_leaves_whole_archives_only(
     store: SnapshotStore, tmp_path: Path
 ) -> None:

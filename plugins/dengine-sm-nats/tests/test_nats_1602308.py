@@ -15,6 +15,7 @@ from dengine_sm.config import LogSection
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "is_new_node"), [*((one, False) for one in SHARED_CASES), (SHARED_CASES[-1], True)]
 )

@@ -168,6 +168,7 @@ async def until(is_true):
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 async def test_a_slow_command_keeps_its_turn_among_quick_ones(start):
     slow, quick = await start("slow"), await start("quick")
 
@@ -177,6 +178,7 @@ async def test_a_slow_command_keeps_its_turn_among_quick_ones(start):
     assert (await quick.query(Notes.all)).count("slow") == 1
 
 
+@pytest.mark.slow
 async def test_a_command_that_outlasts_the_longest_turn_fails_alone(start, monkeypatch):
     monkeypatch.setattr(commit_loop, "_LONGEST_LEASE_S", 0.3)
     slow, quick = await start("slow"), await start("quick")
@@ -201,6 +203,7 @@ async def test_an_effect_beyond_the_largest_message_commits_whole(start_with_sma
     assert {*lines[:first], *lines[first + 500 :]} <= {"quick"}
 
 
+@pytest.mark.slow
 async def test_the_parts_of_a_node_that_died_change_nothing(start_with_small_payload, monkeypatch):
     start = start_with_small_payload
     dying, other = await start("dying"), await start("other", backend="sqlite")
@@ -290,6 +293,7 @@ async def test_a_new_version_takes_force_when_all_nodes_have_it(start):
         await start("b")
 
 
+@pytest.mark.slow
 async def test_a_deploy_that_meets_a_late_duplicate_is_tried_again(start, monkeypatch):
     monkeypatch.setattr(coordinator, "ANNOUNCE_MS", 50)
     old, new = site(), site(("table()", "table(unique=['name'])"))
@@ -369,6 +373,7 @@ async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
     assert await (await start("other")).execute(Notes.add, "after the timer") == 2
 
 
+@pytest.mark.slow
 async def test_timers_that_outlast_a_turn_only_together_are_not_parked(start, monkeypatch):
     monkeypatch.setattr(commit_loop, "_LONGEST_LEASE_S", 2.0)
     node = await start("node")
@@ -394,6 +399,7 @@ class Beating(Notes, version=2):
         self.lines.append(str(round(self.now.timestamp() * 1000) // 50))
 
 
+@pytest.mark.slow
 async def test_a_periodic_command_runs_once_in_a_cluster(start):
     await start("first", Beating)
     second = await start("second", Beating)

@@ -163,6 +163,7 @@ async def test_a_stream_that_lost_a_message_and_has_grown_is_noticed(tmp_path, o
         await other.close()
 
 
+@pytest.mark.slow
 async def test_a_large_message_passes_a_slow_link_both_ways(server, open_store):
     """Each way takes longer than the pings, a request and a consumer's silence may."""
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 from dengine_sm_nats.cluster import cluster
 from nats_machinery import free_port
@@ -24,6 +25,7 @@ def dengine_sm(*arguments: str) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
+@pytest.mark.slow
 def test_cluster_up_goes_on_at_the_same_addresses_with_the_same_users(tmp_path: Path) -> None:
     port = free_port()
     seen = []
@@ -51,6 +53,7 @@ def test_cluster_up_goes_on_at_the_same_addresses_with_the_same_users(tmp_path: 
     assert seen[0] == seen[1] == [f"127.0.0.1:{port + number}" for number in range(3)]
 
 
+@pytest.mark.slow
 def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path) -> None:
     (tmp_path / "servers").mkdir()
     (tmp_path / "servers" / "cluster-name").write_text("first")
@@ -70,6 +73,7 @@ def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path) -> No
     assert (tmp_path / "node-1/data/STATE").exists()
 
 
+@pytest.mark.slow
 def test_cluster_up_stores_a_machine_in_the_backend(tmp_path: Path) -> None:
     port = free_port()
     up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port), "--json"]

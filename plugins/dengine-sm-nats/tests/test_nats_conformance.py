@@ -9,6 +9,7 @@ from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm.conformance import LogStoreTests
 
 
+@pytest.mark.slow
 class TestNatsStore(LogStoreTests):
     @pytest.fixture
     def create_store(self, server):

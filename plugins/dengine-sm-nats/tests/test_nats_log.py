@@ -70,6 +70,7 @@ async def start(stack: AsyncExitStack, *nodes: Node) -> tuple[Node, ...]:
     return nodes
 
 
+@pytest.mark.slow
 async def test_every_proposer_gets_its_own_result(server: Servers, tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         nodes = await start(stack, *(server.node(tmp_path, f"n{i}") for i in range(3)))
@@ -182,6 +183,7 @@ class Slow(KeyValueStateMachine):
         return await super().apply_chunk(chunk)
 
 
+@pytest.mark.slow
 async def test_a_node_may_take_long_to_catch_up(server: Servers, tmp_path: Path) -> None:
     async with server.node(tmp_path, "a"):  # makes the stream
         pass
@@ -196,6 +198,7 @@ async def test_a_node_may_take_long_to_catch_up(server: Servers, tmp_path: Path)
         assert slow.status().last_applied.index == 3000
 
 
+@pytest.mark.slow
 async def test_a_node_stops_cleanly_while_it_takes_snapshots(
     server: Servers, tmp_path: Path
 ) -> None:
@@ -219,6 +222,7 @@ async def when_there_is_room(call: Callable[..., Awaitable[Any]], argument: byte
                 await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow
 async def test_a_full_stream_refuses_commands_until_a_snapshot_makes_room(
     server: Servers, tmp_path: Path
 ) -> None:
@@ -247,6 +251,7 @@ async def test_a_full_stream_takes_commands_when_it_is_made_larger(
         assert (await node.propose(put(b"k"))).succeeded
 
 
+@pytest.mark.slow
 async def test_reads_alone_do_not_fill_the_stream(server: Servers, tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         nodes = await start(
@@ -365,6 +370,7 @@ async def test_a_message_is_stored_once_however_late_a_copy_comes(server: Server
     await connection.close()
 
 
+@pytest.mark.slow
 async def test_a_node_goes_on_when_its_old_messages_are_purged(
     server: Servers, tmp_path: Path
 ) -> None:
@@ -422,6 +428,7 @@ def test_a_log_is_not_kept_among_the_snapshots_of_another() -> None:
         NatsLogOptions(stream="dengine-snapshots")
 
 
+@pytest.mark.slow
 async def test_a_cluster_begins_with_the_state_of_a_node(server: Servers, tmp_path: Path) -> None:
     clock = ManualClock()
     embedded = NodeBuilder(NodeConfig(node=NodeSection(data_dir=tmp_path / "old")))
@@ -454,6 +461,7 @@ async def test_a_cluster_begins_with_the_state_of_a_node(server: Servers, tmp_pa
         await start(stack, server.node(tmp_path, "away"))
 
 
+@pytest.mark.slow
 async def test_servers_must_sync_and_let_the_node_in(tmp_path: Path) -> None:
     """One server with TLS and passwords, which syncs by its default: now and then."""
     authority = trustme.CA()
@@ -550,6 +558,7 @@ async def test_all_nodes_have_one_cluster_id(server: Servers, tmp_path: Path) ->
     assert 1 < ids.pop() < 1 << 63
 
 
+@pytest.mark.slow
 async def test_the_snapshot_board_of_6286cdb_fetches_a_snapshot(server, tmp_path):
     async with server.node(tmp_path) as node:
         await node.propose(b"")

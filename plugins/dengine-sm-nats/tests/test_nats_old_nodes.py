@@ -61,6 +61,7 @@ def cluster(server, tmp_path):
         yield Cluster(server, tmp_path, stack)
 
 
+@pytest.mark.slow
 async def test_a_key_value_cluster_upgrades_node_by_node(old, cluster):
     backends, expected = ("file", "sqlite", "lmdb"), {}
 
@@ -82,6 +83,7 @@ async def test_a_key_value_cluster_upgrades_node_by_node(old, cluster):
         await write_everywhere(number)
 
 
+@pytest.mark.slow
 async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_path):
     first, second, third = cluster.targets
     cluster.start(old, "Shop")
@@ -120,6 +122,7 @@ async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_p
     assert "machine Shop/2" in cluster.spawn(old, 0, "Second").failure()
 
 
+@pytest.mark.slow
 async def test_an_old_node_halts_at_the_switch(old, cluster):
     cluster.start(old, "Shop", ["file"] * 2)
     expected = old.shop("trade", cluster.targets[0], "before")

@@ -145,6 +145,7 @@ async def test_migrated_keys_keep_their_deadlines(old, tmp_path):
         await assert_whole(node)
 
 
+@pytest.mark.slow
 async def test_nodes_migrate_at_once_and_go_on_past_a_purge(old, tmp_path):
     nodes = [old.node(tmp_path, name) for name in ("dengine", "b", "c", "d")]
     try:
@@ -164,6 +165,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.slow
 async def test_a_migration_resumes_after_every_change_to_the_servers(tmp_path, monkeypatch):
     async def die_after(changes, servers):
         made = itertools.count(1)

@@ -67,6 +67,7 @@ def node_of(server, tmp_path):
     released.set()
 
 
+@pytest.mark.slow
 async def test_one_node_runs_a_task_and_another_takes_over(node_of, monkeypatch):
     monkeypatch.setattr(scheduler, "_FINISH_S", 0)
     for module in (scheduler, tasks):

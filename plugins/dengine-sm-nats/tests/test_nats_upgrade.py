@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import pytest
 from nats_machinery import Servers
 
 from dengine_sm.config import SnapshotSection, config_to_toml
@@ -32,6 +33,7 @@ async def start(config: Path, version: int, **pipes: Any) -> Process:
     )
 
 
+@pytest.mark.slow
 async def test_a_rolling_upgrade_loses_and_changes_nothing(server: Servers, tmp_path: Path) -> None:
     configs = []
     for number in range(3):

@@ -18,6 +18,7 @@ from dengine_sm.config import LogSection
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "is_new_node"), [*((one, False) for one in SHARED_CASES), (SHARED_CASES[-1], True)]
 )
@@ -82,6 +83,7 @@ async def test_the_upgrade_protects_a_node_of_1602308_that_is_running(database, 
     assert await old_session.fetchval(IDENTITY) == "f"
 
 
+@pytest.mark.slow
 async def test_the_functions_of_a_later_release_are_kept(database, old_session):
     await old_session.execute("COMMENT ON FUNCTION dengine.verify IS 'revision 1000'")
 

@@ -64,6 +64,7 @@ def cluster_up(directory, port, *options):
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_cluster_up_goes_on_with_its_log_and_keeps_the_password_private():
     with tempfile.TemporaryDirectory(prefix="dengine-sm-postgres-") as name:
         root, port = Path(name), free_ports()
@@ -83,6 +84,7 @@ def test_cluster_up_goes_on_with_its_log_and_keeps_the_password_private():
         assert "holds a cluster on the log 'postgres', not 'nats'" in refusal
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.getuid() != 0, reason="only root runs the servers as another user")
 def test_the_only_log_is_the_default_and_root_is_told_what_nobody_cannot_enter(tmp_path):
     tmp_path.chmod(0o700)
@@ -152,6 +154,7 @@ def nats_options(tmp_path_factory):
         server.terminate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("machine", "use"), [("file", use_keys), (Shop, use_application)])
 async def test_a_backup_moves_data_between_all_logs(database, nats_options, tmp_path, machine, use):
     logs = [
@@ -176,6 +179,7 @@ async def test_a_backup_moves_data_between_all_logs(database, nats_options, tmp_
             backup.write_bytes(b"".join([piece async for piece in node.backup()]))
 
 
+@pytest.mark.slow
 async def test_seeding_from_a_directory_keeps_what_is_newer_than_its_snapshot(database, tmp_path):
     async with NodeBuilder(config_of(tmp_path / "old", LogSection())).build() as node:
         await node.take_snapshot()

@@ -11,6 +11,7 @@ from dengine_sm_postgres._store import PostgresStore
 from dengine_sm.conformance import LogStoreTests
 
 
+@pytest.mark.slow
 class TestPostgresStore(LogStoreTests):
     @pytest.fixture
     def create_store(self, database):

@@ -77,6 +77,7 @@ async def cluster(request, database, tmp_path):
         await one.service.stop()
 
 
+@pytest.mark.slow
 async def test_a_cluster_serves_every_value_through_deploys_and_rollbacks(cluster):
     history = cluster.history
     for name in NAMES:

@@ -13,6 +13,7 @@ from dengine_sm_postgres._local import programs
 from dengine_sm import ConfigError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "uri"),
     [

@@ -23,6 +23,7 @@ def promote(pair):
     pair.primary.promote()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 async def test_writes_go_on_at_the_promoted_standby(pair, tmp_path, number):
     async with pair.node(tmp_path, "a") as first, pair.node(tmp_path, "b") as second:
@@ -36,6 +37,7 @@ async def test_writes_go_on_at_the_promoted_standby(pair, tmp_path, number):
         assert (await second.describe_log())["leader"].endswith(str(pair.primary.port))
 
 
+@pytest.mark.slow
 async def test_a_standby_and_a_deposed_primary_answer_no_read(pair, tmp_path):
     old, standby = pair.servers
     with pytest.raises(CommitLogError, match="it is a standby"):
@@ -50,6 +52,7 @@ async def test_a_standby_and_a_deposed_primary_answer_no_read(pair, tmp_path):
             await stale.read(b"new")
 
 
+@pytest.mark.slow
 async def test_a_commit_that_the_standby_lacks_is_not_acknowledged(pair, tmp_path):
     primary, standby = pair.servers
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
@@ -66,6 +69,7 @@ async def test_a_commit_that_the_standby_lacks_is_not_acknowledged(pair, tmp_pat
         assert visible != "0"
 
 
+@pytest.mark.slow
 async def test_a_stall_is_reported_with_its_cause(pair, tmp_path, caplog):
     async with pair.node(tmp_path) as node:
         pair.servers[1].send(signal.SIGSTOP)
@@ -77,6 +81,7 @@ async def test_a_stall_is_reported_with_its_cause(pair, tmp_path, caplog):
         await writing
 
 
+@pytest.mark.slow
 async def test_a_node_goes_on_after_pg_upgrade_has_reset_the_timeline(pair, tmp_path):
     def upgrade(server):
         server.stop()
@@ -97,6 +102,7 @@ async def test_a_node_goes_on_after_pg_upgrade_has_reset_the_timeline(pair, tmp_
         assert await node.read_many([b"before", b"after"]) == [b"v", b"v"]
 
 
+@pytest.mark.slow
 async def test_calls_that_were_given_up_keep_no_connection(pair, tmp_path):
     primary, standby = pair.servers
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event IN ('SyncRep', 'advisory')"
@@ -109,6 +115,7 @@ async def test_calls_that_were_given_up_keep_no_connection(pair, tmp_path):
         standby.send(signal.SIGCONT)
 
 
+@pytest.mark.slow
 async def test_a_commit_that_does_not_wait_for_the_standby_is_refused(pair, tmp_path):
     pair.set("synchronous_commit", "local")
 
@@ -116,6 +123,7 @@ async def test_a_commit_that_does_not_wait_for_the_standby_is_refused(pair, tmp_
         await pair.node(tmp_path).start()
 
 
+@pytest.mark.slow
 async def test_nodes_stop_when_commits_were_lost_though_the_log_has_grown(pair, tmp_path):
     old, standby = pair.servers
     pair.set("synchronous_standby_names", "")

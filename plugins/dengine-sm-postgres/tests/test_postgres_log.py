@@ -38,6 +38,7 @@ async def test_nodes_that_start_together_share_one_log(database, tmp_path, pgbou
     assert database.primary.sql(rows) == "t"
 
 
+@pytest.mark.slow
 async def test_trimming_bounds_the_tables_and_an_empty_disk_starts(database, tmp_path):
     async with database.node(tmp_path, "first") as node:
         for turn in range(5):
@@ -141,6 +142,7 @@ async def test_a_schema_of_another_program_is_left_alone(database, tmp_path):
         await database.node(tmp_path).start()
 
 
+@pytest.mark.slow
 async def test_a_log_that_was_dropped_or_made_again_is_refused(database, tmp_path):
     async with database.node(tmp_path, "stopped") as stopped:
         await stopped.propose(put(b"k"))

@@ -61,6 +61,7 @@ def new(database, tmp_path):
         yield process
 
 
+@pytest.mark.slow
 def test_old_nodes_understand_what_new_ones_write(old, new):
     """One history, because starting the releases costs more than all of its steps."""
 

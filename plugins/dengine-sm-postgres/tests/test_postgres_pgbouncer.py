@@ -78,6 +78,7 @@ async def test_nodes_work_through_a_pooler(database, pooler, tmp_path, caplog, m
     assert ("set pgbouncer = true" in caplog.text) == (mode == "transaction" and not is_set)
 
 
+@pytest.mark.slow
 async def test_a_pooler_s_sessions_are_overridden_and_left_as_they_were(database, pooler, tmp_path):
     with database.defaults(**AWKWARD_SETTINGS):
         await write_together(database, tmp_path, dsn=pooler + "awkward", pgbouncer=True)

@@ -127,6 +127,7 @@ async def test_a_service_may_withhold_its_timeline(database, tmp_path):
         database.primary.sql(f"GRANT EXECUTE ON {functions} TO PUBLIC")
 
 
+@pytest.mark.slow
 async def test_a_node_waits_for_a_server_that_is_slow_to_connect(database, tmp_path):
     relays = []
 
@@ -151,6 +152,7 @@ async def test_a_node_waits_for_a_server_that_is_slow_to_connect(database, tmp_p
         await asyncio.gather(*relays)
 
 
+@pytest.mark.slow
 async def test_a_server_that_ignores_its_standby_names_is_refused(database, tmp_path):
     server = database.primary
     server.stop()

@@ -8,6 +8,7 @@ from dengine_sm.conformance import StateMachineTests
 from dengine_sm.kv import KeyValueStateMachine
 
 
+@pytest.mark.slow
 class TestRocksDB(StateMachineTests):
     survives = Survives.POWER_LOSS
 
