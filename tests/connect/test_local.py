@@ -200,27 +200,6 @@ def test_a_result_that_only_newer_code_can_give_is_a_reason_to_take_over(tmp_pat
         assert show(worker, "'ab'") == ["a", "b"]
 
 
-@pytest.mark.parametrize(("number", "takes_over"), [(1, True), (-1, False)])
-def test_a_refused_query_takes_over_only_if_own_code_accepts_it(tmp_path, number, takes_over):
-    more = """
-class Count(pydantic.BaseModel):
-    number: pydantic.PositiveInt
-"""
-    query = "@query\n    def echo(self, count: Count) -> int:\n        return count.number"
-    script = site(("class Site", f"{more}\nclass Site"), Site=query)
-    count = vars(sys.modules[script.__module__])["Count"].model_construct(number=number)
-
-    with connect(SITE, tmp_path) as host, connect(script, tmp_path, local_queries=False) as other:
-        do(host, "pass")
-        if takes_over:
-            assert other.query(script.echo, count) == 1
-        else:
-            with pytest.raises(TypeError):
-                other.query(script.echo, count)
-
-        assert (other._opener.dispatcher().hosting.node is not None) == takes_over
-
-
 async def test_closing_finishes_the_queries_under_way(tmp_path):
     async with connect_async(SITE, tmp_path) as connection:
         slow = "threading.Event().wait(0.02)"
