@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.threads import in_thread
 from dengine_sm._compat.api import install
 from dengine_sm._connect.connection import (
     AsyncConnection,
@@ -131,6 +132,7 @@ __all__ = [
     "current_task",
     "every",
     "hookimpl",
+    "in_thread",
     "load_config",
     "open_session",
     "query",

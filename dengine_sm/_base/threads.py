@@ -26,9 +26,13 @@ async def awaited(result: Awaitable[T] | T) -> T:
 
 
 async def in_thread(function: Callable[..., T], *args: Any) -> T:
-    """Run a function in some thread; a cancelled caller waits for its end.
+    """Call `function(*args)` in a thread, and return its result.
 
-    What the function returns is awaited here, so a machine's `start` and `stop` may be async.
+    Unlike `asyncio.to_thread`, a cancelled call waits until the function has finished and only then
+    raises `CancelledError`, so no thread writes to files that the caller is about to close or
+    delete. A second cancellation ends that wait.
+
+    If the function returns an awaitable, the call awaits it on the event loop.
     """
 
     async def run() -> T:

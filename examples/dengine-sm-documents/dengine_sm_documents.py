@@ -1,17 +1,16 @@
 """The backend `documents`: a JSON document store that implements `StateMachine` directly."""
 
-import asyncio
 import hashlib
 import json
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from dengine_sm import (
     ApplyResult,
@@ -26,13 +25,12 @@ from dengine_sm import (
     StorageError,
     Survives,
     hookimpl,
+    in_thread,
 )
 from dengine_sm.snapshots import checksum_of
 
 if TYPE_CHECKING:
     from dengine_sm.conformance import Workload
-
-T = TypeVar("T")
 
 FILE_NAME = "documents.db"
 MAX_DEPTH = 32
@@ -135,15 +133,6 @@ def read_state(path: Path) -> State:
     rows = (line.split(b" ", 1) for line in lines)
     records = {bytes.fromhex(key.decode()): record for key, record in rows}
     return State(LogId(*json.loads(header)), records)
-
-
-async def in_thread(work: Callable[[], T]) -> T:
-    """Run blocking work in a thread; if cancelled, wait for the thread first (SNAP-5)."""
-    task = asyncio.ensure_future(asyncio.to_thread(work))
-    try:
-        return await asyncio.shield(task)
-    finally:
-        await asyncio.gather(task, return_exceptions=True)
 
 
 class DocumentStore:
@@ -268,7 +257,7 @@ class DocumentStore:
         self.last_applied()  # raises while stopped
         path = snapshot_path / FILE_NAME
         try:
-            state = await in_thread(lambda: read_state(path))
+            state = await in_thread(read_state, path)
         except StorageError as exc:
             raise SnapshotError(f"cannot load the snapshot: {exc}", path=path) from exc
         state.last_applied = metadata.last_included
