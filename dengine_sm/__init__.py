@@ -59,12 +59,14 @@ from dengine_sm.errors import (
     NotRunningError,
     PluginError,
     ProposalOutcomeUnknown,
+    QueryError,
     RevisionError,
     ServerError,
     SessionExpiredError,
     SnapshotError,
     StateDivergenceError,
     StorageError,
+    UnsupportedError,
 )
 from dengine_sm.node import Node, NodeBuilder, NodeStatus
 from dengine_sm.node._session import Once, Session, open_session
@@ -106,6 +108,7 @@ __all__ = [
     "PermanentError",
     "PluginError",
     "ProposalOutcomeUnknown",
+    "QueryError",
     "ReadConsistency",
     "Rejected",
     "RevisionError",
@@ -124,6 +127,7 @@ __all__ = [
     "Timer",
     "UniqueViolation",
     "UnreadableResult",
+    "UnsupportedError",
     "after_commit",
     "command",
     "connect",

@@ -65,6 +65,8 @@ Reading:
     READ-3: an empty value is a value. Keys and values are any bytes within the limits; more is
         `REJECTED`, never cut.
     READ-4: a storage failure raises; it is never reported as "absent".
+    READ-5: a query (`SupportsQueries`) sees one point in time and changes nothing. Equal states
+        give equal answers. A bad query raises `QueryError`, and is never reported as damage.
 
 Determinism:
     DET-1: equal logs give equal states and results, on every host, Python and hash seed.
@@ -261,7 +263,11 @@ class StateMachine(Protocol):
         ...
 
     def get(self, key: bytes) -> bytes | None:
-        """Read one value; None when the key is absent."""
+        """Read one value; None when the key is absent.
+
+        The node calls it in a thread, so it may be slow. A machine whose `get` never waits can
+        save that hand-off with the attribute `has_fast_get = True`.
+        """
         ...
 
     def len(self) -> int:
@@ -344,6 +350,24 @@ class SupportsGetMany(Protocol):
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return what `get` returns for each key, in order, at one point in time (READ-2)."""
+        ...
+
+
+@runtime_checkable
+class SupportsQueries(Protocol):
+    """A machine that answers queries in its own language. Source: dragonboat's `Lookup`."""
+
+    def handle_query(self, query: bytes) -> bytes:
+        """Answer a query from the state at one point in time, and change nothing (READ-5).
+
+        The node calls it in a thread, beside other queries and beside `apply_chunk`. It may be
+        slow, so it should not hold a lock that `apply_chunk` needs.
+
+        Raises:
+            QueryError: the query is malformed. The caller gets the message.
+            StorageError: the storage failed. After `CorruptionError`, the node rebuilds the state
+                and asks again.
+        """
         ...
 
 
@@ -602,6 +626,8 @@ class BaseStateMachine:
     """Older snapshot formats that `apply_snapshot_from_file` also reads."""
     has_reproducible_snapshots: bool = False
     """Whether equal states give identical snapshots (SNAP-3), which a cluster compares."""
+    has_fast_get: bool = False
+    """Whether `get` never waits, so that the node may call it on its event loop."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

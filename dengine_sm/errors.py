@@ -16,6 +16,8 @@ DEngineError
 ├── CommitLogError               the log refused; nothing was committed
 ├── ProposalOutcomeUnknown       the command may or may not be committed
 ├── SessionExpiredError          the state does not know a session any more
+├── QueryError                   a custom state machine cannot answer this query
+├── UnsupportedError             the state machine does not have what a call needs
 ├── RevisionError                a revision of the key-value store is too old, or in the future
 ├── ServerError                  a server could not begin to listen
 └── ClientError                  a server answered with an error, or not at all
@@ -34,6 +36,14 @@ class DEngineError(Exception):
 
 class NotRunningError(DEngineError):
     """The machine or node is stopped; nothing was read or changed."""
+
+
+class QueryError(DEngineError):
+    """A query of a custom state machine is malformed. It is the caller's error; nothing changed."""
+
+
+class UnsupportedError(DEngineError):
+    """The state machine does not have the capability that a call needs; nothing was done."""
 
 
 class StorageError(DEngineError):
