@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import attrs
@@ -54,6 +54,18 @@ class Workload:
     """
     is_bounded: bool = attrs.field(default=False)
     """The state has a small, fixed size, so tests of a large one do not apply."""
+    queries: Sequence[bytes] = attrs.field(default=(), kw_only=True)
+    """Queries for `handle_query`, such as `[b"search tea", b"count"]`; a few may be malformed.
+
+    Their answers are part of the state in every check, as those of `reads` are.
+    """
+
+    @queries.validator
+    def _check_queries(self, _: object, queries: object) -> None:
+        if not isinstance(queries, list | tuple) or any(type(one) is not bytes for one in queries):
+            raise TypeError(
+                f"workload {self.name!r}: expected queries as a list of bytes, observed {queries!r}"
+            )
 
     @is_bounded.validator
     def _check_bounded(self, _: object, is_bounded: bool) -> None:

@@ -6,10 +6,11 @@ import copy
 import json
 import re
 import struct
+import time
 from contextlib import suppress
 from datetime import date, timedelta
 from decimal import Decimal, InvalidOperation
-from functools import partial
+from functools import cache, partial
 
 import attrs
 import cbor2
@@ -18,6 +19,7 @@ from hypothesis import strategies as st
 from dengine_sm import (
     ApplyResult,
     BaseStateMachine,
+    CorruptionError,
     LogId,
     NotRunningError,
     Outcome,
@@ -25,6 +27,7 @@ from dengine_sm import (
 )
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.errors import QueryError
 from dengine_sm.snapshots import checksum_of
 
 NAMES = st.sampled_from(["ann", "bob", "cy"])
@@ -462,6 +465,67 @@ class LoadsAllFilesForASnapshot(DurableBank):
         names = [path.read_bytes() for path in self.directory.glob("*.name")]
         (new_snapshot_dir / "names").write_bytes(b"".join(names))
         return await super().generate_snapshot_data(new_snapshot_dir, last_included)
+
+
+# Queries
+
+
+class QueryBank(Bank):
+    workload = attrs.evolve(Bank.workload, queries=[b"above -1", b"above 3", b"nonsense"])
+
+    def handle_query(self, query):
+        least = self.least(query)
+        accounts = self.now()[1]
+        return json.dumps({name: one for name, one in accounts.items() if one[1] > least}).encode()
+
+    def least(self, query):
+        if not re.fullmatch(rb"above -?[0-9]{1,18}", query):
+            raise QueryError("expected: above NUMBER")
+        return int(query[6:])
+
+
+class CachesAnswersForEver(QueryBank):
+    clause, finding = "READ-5", "the state after queries"
+
+    def start(self):
+        self.handle_query = cache(super().handle_query)
+        super().start()
+
+
+class DrawsANumberForAQuery(QueryBank):
+    clause, finding = "READ-5", "the state after queries"
+
+    def handle_query(self, query):
+        self.opened += 1
+        return super().handle_query(query)
+
+
+class AnswersFromAnUnfinishedChunk(QueryBank):
+    clause, finding = "READ-5", "in another thread"
+
+    async def apply_chunk(self, chunk):
+        before = self.now()
+        self.state = before[0], {"draft": [0, 9, ""]}
+        time.sleep(0.001)
+        self.state = before
+        return await super().apply_chunk(chunk)
+
+
+class TakesABadQueryForDamage(QueryBank):
+    clause, finding = "READ-5", "bytes, or QueryError\n.*CorruptionError"
+
+    def least(self, query):
+        if not query.isascii():
+            raise CorruptionError("malformed")
+        return super().least(query)
+
+
+class ExecutesACommandAsAQuery(QueryBank):
+    clause, finding = "READ-5", "the state after a hostile query"
+
+    def least(self, query):
+        self.outcome(self.now()[1], query)
+        return super().least(query)
 
 
 # Neighbours

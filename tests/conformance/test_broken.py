@@ -6,6 +6,7 @@ import re
 
 import pytest
 from conformance.broken import BROKEN, broken_subject
+from conformance.custom import BANKS
 
 from dengine_sm.conformance._harness.findings import CLAUSES
 from dengine_sm.conformance._harness.trial import Trial
@@ -25,4 +26,4 @@ def test_fails(name, tmp_path, conformance_server):
 
 def test_every_clause_has_a_check_and_a_broken_machine():
     assert set(CLAUSES) == set(CHECKS)
-    assert set(CLAUSES) == {machine.clause for machine in BROKEN.values()}
+    assert set(CLAUSES) == {one.clause for one in [*BROKEN.values(), *BANKS.values()]} - {""}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 import pytest
-from conformance.custom import BANKS, Bank, DurableBank, bank_subject
+from conformance.custom import BANKS, Bank, DurableBank, QueryBank, bank_subject
 from hypothesis import strategies as st
 
 from dengine_sm.conformance._harness.subject import Subject
@@ -33,6 +33,25 @@ def test_a_sound_machine_passes_with_a_derived_large_state(name, tmp_path):
 
     ((kind, (small, large)),) = trial.properties
     assert (kind, large["items"] - small["items"]) == ("apply_rates", 2300)
+
+
+@pytest.mark.slow
+def test_a_sound_machine_passes_with_queries(tmp_path):
+    CHECKS["READ-5"](None, Trial(bank_subject("QueryBank"), "quick", tmp_path))
+
+
+@pytest.mark.parametrize(("bank", "reason"), [(Bank, "not bound"), (QueryBank, "not tested")])
+def test_a_workload_without_queries_leaves_read_5_out(bank, reason, tmp_path):
+    trial = Trial(Subject(bank, bank.survives, Bank.workload), "quick", tmp_path)
+
+    with pytest.raises(pytest.skip.Exception, match=f"^{reason}: "):
+        CHECKS["READ-5"](None, trial)
+
+
+@pytest.mark.parametrize("queries", [b"count", ["count"], st.just(b"count")])
+def test_queries_are_a_list_of_bytes(queries):
+    with pytest.raises(TypeError, match="expected queries as a list of bytes"):
+        attrs.evolve(Bank.workload, queries=queries)
 
 
 def untested_by_snap_4(trial):

@@ -9,24 +9,25 @@ from itertools import accumulate, compress, product
 from pathlib import Path
 from typing import Any
 
-from dengine_sm.conformance._checks import optional_methods
+from dengine_sm._base.signatures import offered
+from dengine_sm.conformance._checks import optional_methods, queries
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations, shared_readers
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.observers import matching_ends, observe
-from dengine_sm.conformance._harness.skips import not_bound
+from dengine_sm.conformance._harness.observers import expect_whole_chunks, observe
+from dengine_sm.conformance._harness.skips import not_bound, not_tested
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._key_value.workload import KEYS
-from dengine_sm.contract import LogId, ScanResult, Survives
+from dengine_sm.contract import LogId, ScanResult, SupportsQueries, Survives
 from dengine_sm.errors import StorageError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._capabilities import Capabilities
 
 
 class ReadChecks:
-    """The checks of READ-1 to READ-4, and SHARE-1."""
+    """The checks of READ-1 to READ-5, and SHARE-1."""
 
     @check("READ-1")
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
@@ -34,12 +35,7 @@ class ReadChecks:
         run_on_engine(trial, operations.other_threads)
         run_on_engine(trial, operations.concurrent_writes)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
-            for seen in observe(case):
-                if seen.error:
-                    case.expect(f"{seen.name} in another thread", "no error", seen.error)
-                elif not matching_ends(case, seen):
-                    expected = "what it is at the end of a chunk"
-                    case.expect(f"{seen.name} in another thread", expected, repr(seen.value))
+            expect_whole_chunks(case)
 
     @check("READ-2")
     def test_read_2_a_scan_is_one_point_in_time(self, trial: Trial) -> None:
@@ -147,6 +143,18 @@ class ReadChecks:
                         due = dict(case.due.state(last.index)[_SCAN])
                         wrong = [key for key in values if values[key] != due.get(key)]
                         case.expect("keys that get() reads wrongly from damaged files", [], wrong)
+
+    @check("READ-5")
+    def test_read_5_queries_change_nothing(self, trial: Trial) -> None:
+        """Ask between chunks, from threads and with hostile bytes; compare with other replicas."""
+        if not trial.workload.queries:
+            if offered(trial.unstarted, SupportsQueries) is None:
+                not_bound("the machine has no handle_query")
+            not_tested("the workload has no queries", "give Workload.queries")
+        trial.explore(queries.change_nothing)
+        for part in (queries.beside_applying, queries.hostile_queries):
+            if not trial.findings:  # a short history says more
+                part(trial)
 
     @check("SHARE-1", needs=Survives.KILL)
     def test_share_1_other_processes_read_whole_writes(self, trial: Trial) -> None:

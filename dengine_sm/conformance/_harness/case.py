@@ -173,29 +173,39 @@ class Case:
         return driver
 
     def _new_model(self) -> Model:
-        if self.trial.workload.model and not self.trial.logs_effects:
-            return self.trial.workload.model()
+        new_model = None if self.trial.logs_effects else self.trial.workload.model
+        if new_model and not self.trial.workload.queries:
+            return new_model()
         driver = self._construct()
         driver.start()
-        return _OneByOne(driver)
+        return _WithQueries(new_model(), _OneByOne(driver)) if new_model else _OneByOne(driver)
 
-    def add(self, what: str, expected: str, observed: str) -> None:
+    @property
+    def _has_model(self) -> bool:
+        return self.trial.workload.model is not None and not self.trial.logs_effects
+
+    def add(self, what: str, expected: str, observed: str, *, has_reference: bool = True) -> None:
         """Note a finding, with the calls that led to it."""
         history = self.history[-_MOST_CALLS:]
         if len(history) < len(self.history):
             history.insert(0, f"({len(self.history) - _MOST_CALLS} earlier lines)")
-        self.findings.append(Finding(what, expected, observed, tuple(history)))
+        self.findings.append(Finding(what, expected, observed, tuple(history), has_reference))
 
     def expect(self, what: str, expected: Any, observed: Any) -> None:
         """Note a finding if two values differ; the check goes on."""
         if expected != observed:
             self.add(what, shown(expected), shown(observed))
 
+    def expect_agreement(self, what: str, one: Any, other: Any) -> None:
+        """Note a finding if two answers of the plugin differ; either may be the wrong one."""
+        if one != other:
+            self.add(what, shown(one), shown(other), has_reference=False)
+
     def expect_same(self, what: str, due: Mapping[str, Any], state: Mapping[str, Any]) -> None:
         """Note the first read that differs between two states."""
         for name in due:
             if differ(due[name], state[name]):
-                self.expect(what, {name: due[name]}, {name: state[name]})
+                self.expect_agreement(what, {name: due[name]}, {name: state[name]})
                 return
 
     def apply(self, driver: Driver, *chunks: Sequence[Entry]) -> None:
@@ -208,7 +218,8 @@ class Case:
         for entry, result in zip(entries, results, strict=False):
             outcome, value = self.due.result(entry.index)
             expected = ApplyResult(entry.index, outcome, value)
-            self.expect("result of an entry", expected, result)
+            compare = self.expect if self._has_model else self.expect_agreement
+            compare("result of an entry", expected, result)
 
     def expect_state(self, what: str, driver: Driver, last: LogId | None = None) -> None:
         """Compare a machine's state with the one due at its `last_applied()`.
@@ -237,7 +248,9 @@ class Case:
                 "\n".join(f"{name} = {shown(of.get(name))}" for name in wrong)
                 for of in (due, state)
             )
-            self.add(f"{what}, compared at its last_applied()", expected, observed)
+            is_modelled = self._has_model and not wrong[0].startswith("handle_query(")
+            what = f"{what}, compared at its last_applied()"
+            self.add(what, expected, observed, has_reference=is_modelled)
 
     def id_at(self, index: int) -> LogId | None:
         """Return the id of an entry; None if the log has no such index."""
@@ -293,6 +306,21 @@ class _OneByOne:
 
     def state(self) -> Mapping[str, Any]:
         return self.driver.state()
+
+
+@attrs.frozen
+class _WithQueries:
+    """A workload's model, with another machine for the queries that the model does not answer."""
+
+    model: Model
+    machine: _OneByOne
+
+    def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
+        self.machine.apply(entry)
+        return self.model.apply(entry)
+
+    def state(self) -> Mapping[str, Any]:
+        return {**self.machine.state(), **self.model.state()}
 
 
 def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:

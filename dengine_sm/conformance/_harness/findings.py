@@ -57,6 +57,8 @@ class Finding:
     observed: str
     history: Sequence[str] = ()
     """The calls that led to the finding, oldest first, and as few as the kit could find."""
+    has_reference: bool = True
+    """False if `expected` is only another answer of the plugin, so that either may be wrong."""
 
 
 def expect(what: str, expected: object, observed: object) -> None:
@@ -127,7 +129,8 @@ def failure_text(clause: str, findings: Sequence[Finding], reproduce: str) -> st
     lines = [f"{clause} is broken{ways}: {promise}" if promise else f"broken{ways}: {clause}"]
     for finding in findings:
         lines += ["", f"  {finding.what}"]
-        lines += _field("expected", finding.expected) + _field("observed", finding.observed)
+        one, other = ("expected", "observed") if finding.has_reference else ("one run", "another")
+        lines += _field(one, finding.expected) + _field(other, finding.observed)
         if finding.history:
             lines += _field("history", "\n".join(finding.history))
     return "\n".join([*lines, "", f"reproduce: {reproduce}"])

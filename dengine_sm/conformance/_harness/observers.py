@@ -82,6 +82,16 @@ def _observation(driver: Driver, name: str, read: Callable[[Any], Any]) -> Obser
         return Observation(name, LogId.ZERO, None, LogId.ZERO, describe_error(exc))
 
 
+def expect_whole_chunks(case: Case, reads: Reads | None = None) -> None:
+    """Read from threads while the log is applied; compare with the state at the ends of chunks."""
+    for seen in observe(case, reads):
+        if seen.error:
+            case.expect(f"{seen.name} in another thread", "no error", seen.error)
+        elif not matching_ends(case, seen):
+            expected = "what it is at the end of a chunk"
+            case.expect(f"{seen.name} in another thread", expected, repr(seen.value))
+
+
 def matching_ends(case: Case, observation: Observation) -> list[int]:
     """Return the indices at which a chunk ends with what was seen; 0 is the empty state."""
     return [end for end in case.ends if case.due.state(end)[observation.name] == observation.value]

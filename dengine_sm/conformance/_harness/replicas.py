@@ -44,7 +44,7 @@ class Replicas:
         for name, other in self._others.items():
             observed = other.run(other.machine.apply_chunk(chunk))
             for pair in zip(results, observed, strict=True):
-                self._case.expect(f"result of an entry on {name}", *pair)
+                self._case.expect_agreement(f"result of an entry on {name}", *pair)
         self._last = chunk[-1]
         return results
 
@@ -95,5 +95,6 @@ class Replicas:
             case.close(self._others[_INSTALLED])
         snapshot = case.snapshot(self.steady)
         self._others[_INSTALLED] = case.open(name="another machine")
+        self._others[_INSTALLED].state()  # a cache of these answers must not outlast the install
         self._others[_INSTALLED].install(*snapshot)
         self.compare()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,10 +13,11 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.signatures import attribute
-from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._key_value.workload import READS
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine, Survives
+from dengine_sm.errors import QueryError
 from dengine_sm.plugins import Backend, find, structure_options
 from dengine_sm.storage._model import ModelledEngine
 from dengine_sm.storage.engine import ExternalEngine
@@ -41,7 +42,9 @@ class Subject:
 
     def open(self, directory: Path, *, start: bool = True) -> Driver:
         """Construct a machine, and start it."""
-        driver = Driver(self.create(directory), self.workload.reads if self.workload else READS)
+        workload = self.workload
+        reads = {**workload.reads, **query_reads(workload.queries)} if workload else READS
+        driver = Driver(self.create(directory), reads)
         if start:
             driver.start()
         return driver
@@ -57,6 +60,18 @@ class Subject:
         engine = ModelledEngine(partial(self.engine, directory), note)
         engine.open()
         return engine
+
+
+def query_reads(queries: Iterable[bytes]) -> Reads:
+    """Return a read for each query; that of a malformed one returns the class `QueryError`."""
+    return {f"handle_query({query!r})": partial(_answer, query) for query in queries}
+
+
+def _answer(query: bytes, machine: Any) -> Any:
+    try:
+        return machine.handle_query(query)
+    except QueryError:
+        return QueryError
 
 
 def engine_of(machine: Any) -> Any:
