@@ -346,7 +346,7 @@ class StateMachine(Protocol):
 
 @runtime_checkable
 class SupportsGetMany(Protocol):
-    """A machine that reads several keys at once. Without it, such a read pauses the applying."""
+    """A machine that reads several keys at once. Without it, such a read may pause applying."""
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return what `get` returns for each key, in order, at one point in time (READ-2)."""

@@ -38,7 +38,7 @@ CONTRACT = _kept(
     {
         "SupportsGetMulti": "name the method get_many",
         "SupportsScanPrefix": "use dengine_sm.contract.SupportsScan",
-        "SupportsQuery": "use a @query method of a Machine",
+        "SupportsQuery": "use dengine_sm.contract.SupportsQueries",
     },
 )
 APPLICATION = _kept("_compat.application", {"ApplicationStateMachine": "subclass Machine"})

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Iterator
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import attrs
 import click
@@ -16,6 +17,11 @@ from dengine_sm.cli._app import command
 from dengine_sm.cli._output import json_fields, print_json, print_result
 from dengine_sm.cli._target import Ask, json_option, node_options
 from dengine_sm.cli._types import Seconds
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.errors import ClientError
+
+if TYPE_CHECKING:
+    from dengine_sm.client import Client
 
 # os.fsencode gives the bytes that the shell passed, valid UTF-8 or not.
 
@@ -170,16 +176,50 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     click.echo(ask(lambda client: client.call(name, *arguments)))
 
 
-@command("dengine-sm query free chair")
+@command(
+    "dengine-sm query free chair",
+    "dengine-sm query 'invoice AND paid' --json",
+    "dengine-sm query - < query.bin",
+)
 @click.argument("name", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
+@click.option("--eventual", is_flag=True, help="Let a custom machine miss the newest commands.")
 @node_options
-def query(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
-    """Run a query of an application.
+@json_option
+def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_json: bool) -> None:
+    """Run a query of an application, or of a custom state machine.
 
-    As `call` does, but refuses a command, which might change the state.
+    For an application, it works as `call` does, but refuses a command. For a custom machine, NAME
+    is the whole query, or `-` to read it from stdin, and the answer is printed as it is.
     """
-    click.echo(ask(lambda client: client.call(name, *arguments, only_query=True)))
+    data = sys.stdin.buffer.read() if name == "-" else name.encode()
+    consistency = ReadConsistency.EVENTUAL if eventual else ReadConsistency.LINEARIZABLE
+
+    async def run(client: Client) -> str | bytes:
+        refusal = None
+        if not eventual and name != "-":
+            try:
+                return await client.call(name, *arguments, only_query=True)
+            except ClientError as exc:
+                # The server checks roles first, and a custom machine's readers have no `call:`.
+                if exc.code not in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
+                    raise
+                refusal = exc if exc.code == "PERMISSION_DENIED" else None
+        if arguments:
+            text = "expected the name of an application's query, or one quoted custom query"
+            raise refusal or click.UsageError(text)
+        try:
+            return await client.query_bytes(data, consistency=consistency)
+        except ClientError as exc:
+            raise refusal or exc from None
+
+    answer = ask(run)
+    if isinstance(answer, str):
+        click.echo(answer)  # an application's result is JSON already
+    elif as_json:
+        print_json(json_fields(answer=answer))
+    else:
+        click.echo(answer, nl=sys.stdout.isatty())
 
 
 @command("dengine-sm status --json")

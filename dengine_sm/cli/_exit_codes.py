@@ -8,8 +8,10 @@ from dengine_sm.errors import (
     DEngineError,
     PluginError,
     ProposalOutcomeUnknown,
+    QueryError,
     RevisionError,
     ServerError,
+    UnsupportedError,
 )
 
 OK = 0
@@ -44,7 +46,7 @@ def for_error(error: DEngineError) -> int:
             return UNKNOWN
         case ClientError():
             return REQUEST if error.outcome_known else UNKNOWN
-        case RevisionError():
+        case RevisionError() | QueryError() | UnsupportedError():
             return REQUEST
         case ConfigError() | PluginError() | ServerError():
             return CONFIG

@@ -34,7 +34,7 @@ from dengine_sm.contract import (
     ScanResult,
     SnapshotMetadata,
 )
-from dengine_sm.errors import ClientError, ConfigError, ProposalOutcomeUnknown
+from dengine_sm.errors import ClientError, ConfigError, ProposalOutcomeUnknown, QueryError
 from dengine_sm.kv import (
     Change,
     Compare,
@@ -107,8 +107,11 @@ class Client:
         self._commands = Batcher(self._apply)
         self._session_commands = Batcher(partial(self._apply, in_session=True))
         self._reads = {
-            consistency: Batcher(partial(self._get, consistency), is_read=True)
+            (consistency, is_single): Batcher(
+                partial(self._get, consistency, is_single), is_read=True
+            )
             for consistency in _CONSISTENCY
+            for is_single in (False, True)
         }
         self._sessions = SessionPool(self._propose, timeout_s)
 
@@ -177,10 +180,14 @@ class Client:
     ) -> list[bytes | None]:
         """Return the values at one point in time, in the order of the keys."""
         self.servers.check_loop()
-        return list(await self._reads[consistency].ask(keys))
+        return list(await self._reads[consistency, len(keys) == 1].ask(keys))
 
-    async def _get(self, consistency: ReadConsistency, keys: list[bytes]) -> list[bytes | None]:
-        request = node_pb.GetRequest(keys=keys, consistency=_CONSISTENCY[consistency])
+    async def _get(
+        self, consistency: ReadConsistency, are_independent: bool, keys: list[bytes]
+    ) -> list[bytes | None]:
+        request = node_pb.GetRequest(
+            keys=keys, consistency=_CONSISTENCY[consistency], independent=are_independent
+        )
         response = await self._call(request, node_pb.GetResponse, writes=False)
         return [value.data if value.HasField("data") else None for value in response.values]
 
@@ -319,6 +326,23 @@ class Client:
             return await self._apply(list(commands), timeout_s=timeout_s)
         self.servers.check_loop()
         return list(await self._commands.ask(commands))
+
+    async def query_bytes(
+        self, query: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> bytes:
+        """Ask a custom state machine that has `SupportsQueries`, and return its answer.
+
+        Raises:
+            QueryError: the machine has refused the query.
+            ClientError: also with the code `UNIMPLEMENTED`, if the machine has no queries.
+        """
+        if not isinstance(query, bytes):
+            raise TypeError(f"expected a query as bytes, observed {query!r:.80}")
+        request = node_pb.QueryRequest(query=query, consistency=_CONSISTENCY[consistency])
+        response = await self._call(request, node_pb.QueryResponse, writes=False)
+        if response.HasField("error"):
+            raise QueryError(response.error)
+        return response.answer
 
     async def _apply(self, commands: list[bytes], **options: Any) -> list[ApplyResult]:
         request = node_pb.ApplyCommandsRequest(commands=commands)

@@ -189,6 +189,7 @@ class BlockingClient(_Blocking[Client]):
     apply = _blocking(Client.apply)
     execute = _blocking(Client.execute)
     query = _blocking(Client.query)
+    query_bytes = _blocking(Client.query_bytes)
     call = _blocking(Client.call)
     status = _blocking(Client.status)
     take_snapshot = _blocking(Client.take_snapshot)

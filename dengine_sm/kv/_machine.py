@@ -99,6 +99,7 @@ class KeyValueStateMachine(MachineOnEngine):
     """
 
     snapshot_format = "kv/3"
+    has_fast_get = True
     repeats_settings = False
     """Nodes with different limits would overwrite each other's every minute."""
     upgrade_commands = staticmethod(upgrade_all)
@@ -300,6 +301,11 @@ class KeyValueStateMachine(MachineOnEngine):
         return None if new == limits else encode_command(Configure(*attrs.astuple(new)))
 
     # Reading
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        if "get" in vars(cls) and "has_fast_get" not in vars(cls):
+            cls.has_fast_get = False  # nothing is known about the subclass's own `get`
 
     def get(self, key: bytes) -> bytes | None:
         """Read one value."""

@@ -21,12 +21,14 @@ from dengine_sm.contract import (
     SupportsGetMany,
     SupportsOperations,
     SupportsPreparing,
+    SupportsQueries,
     SupportsScan,
     SupportsSettings,
     SupportsUsers,
+    destroy_method,
 )
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import UnsupportedError
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
 
 _OPERATIONS = ("open_evaluator", *methods_of(SupportsOperations))
@@ -88,6 +90,7 @@ _STRICT = (SupportsPreparing, SupportsDeadlines, SupportsSettings, SupportsEvalu
 _LENIENT = (
     SupportsScan,
     SupportsGetMany,
+    SupportsQueries,
     _SupportsRevisions,
     _SupportsLogHooks,
     SupportsUsers,
@@ -121,6 +124,7 @@ class Capabilities(_SupportsRevisions):
 
     machine: StateMachine
     scan_prefix: Callable[..., ScanResult]
+    handle_query: Callable[[bytes], bytes]
     query: Callable[[bytes], Any]
     """Of release d706cf8."""
     get_many: Callable[[Sequence[bytes]], list[bytes | None]] | None
@@ -134,6 +138,8 @@ class Capabilities(_SupportsRevisions):
     operations: SupportsOperations | None
     upgrade_commands: Callable[[list[bytes]], list[bytes]] | None
     renewals_during: Callable[[EntryBlock], Renewals | None] | None
+    has_fast_get: bool
+    """Whether `get` may run on the event loop."""
     repeats_settings: bool
     """Whether the node asks for `settings_command` every minute, and not only at its start."""
 
@@ -147,15 +153,18 @@ class Capabilities(_SupportsRevisions):
             return found if fits and callable(found) else None
 
         found = {method: optional(method) for method in inspect.get_annotations(cls)}
-        for read in ("scan_prefix", "query", *methods_of(_SupportsRevisions)):
+        for read in ("scan_prefix", "handle_query", "query", *methods_of(_SupportsRevisions)):
             found[read] = optional(read) or partial(_raise_missing, name, read)
         events, scan = found["events"], optional("scan_prefix")
         if scan and mismatches(SupportsScan.scan_prefix, scan):
             found["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
+        # A state that is stored outside its directory is on a server, which can be slow.
+        is_fast = attribute(machine, "has_fast_get") is True and not destroy_method(machine)
         found.update(
+            has_fast_get=is_fast,
             machine=machine,
             get_many=found["get_many"] or optional("get_multi"),
-            entry_at_once=optional("entry_at_once") or (lambda key: None),
+            entry_at_once=(is_fast and optional("entry_at_once")) or (lambda key: None),
             read_transaction=optional("read_transaction") or _not_implemented,
             events_at_once=optional("events_at_once") or events,
             events_page=optional("events_page") or (lambda at, key, end, _: events(at, key, end)),
@@ -182,4 +191,4 @@ def _not_implemented(*_: object) -> NoReturn:
 
 
 def _raise_missing(name: str, method: str, *_: object, **__: object) -> NoReturn:
-    raise DEngineError(f"the state machine {name!r} has no {method}")
+    raise UnsupportedError(f"the state machine {name!r} has no {method}")

@@ -33,6 +33,7 @@ from dengine_sm.errors import (
     DEngineError,
     NotRunningError,
     ProposalOutcomeUnknown,
+    UnsupportedError,
 )
 from dengine_sm.log._optional import SupportsLocalFiles
 from dengine_sm.log.contract import (
@@ -371,7 +372,7 @@ class NodeCore:
     def operations(self, can: Capabilities) -> SupportsOperations:
         """Return the typed commands and queries of a machine; raise unless it is a `Machine`."""
         if can.operations is None:
-            raise DEngineError(f"{self.source.name!r} is no Machine: use propose and read")
+            raise UnsupportedError(f"{self.source.name!r} is no Machine: use propose and read")
         return can.operations
 
     def entrance(self) -> Proposer | Committer:

@@ -29,12 +29,13 @@ class KeyValueMethods:
     ) -> Callable[[bytes], bytes | None] | None:
         """Return a function that reads one value without waiting; None if a read must wait.
 
-        For use at once. When it raises `CorruptionError`, `read` repairs the state.
+        A read must also wait for a thread, unless the machine declares `has_fast_get`. The function
+        is for use at once. When it raises `CorruptionError`, `read` repairs the state.
         """
-        machine = self._core.manager.machine
-        if machine is None or (self._core.shared is not None and consistency is _LINEARIZABLE):
+        can = self._core.manager.can
+        if can is None or (self._core.shared is not None and consistency is _LINEARIZABLE):
             return None
-        return machine.get
+        return can.machine.get if can.has_fast_get else None
 
     async def read(
         self, key: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
@@ -46,14 +47,15 @@ class KeyValueMethods:
             StorageError: the storage failed.
         """
         get = self.immediate_get(consistency)
-        if get is None:
+        if get is None and consistency is _LINEARIZABLE:
             await self._core.reads.barrier()
-            get = self.immediate_get(ReadConsistency.EVENTUAL)
-        assert get is not None
+            get = self.immediate_get(_EVENTUAL)
         try:
-            return get(key)
+            if get is not None:
+                return get(key)
         except CorruptionError:
-            return await self._core.reads.run(consistency, lambda can: can.machine.get(key))
+            pass  # `run` repairs the state
+        return await self._core.reads.run(_EVENTUAL, lambda can: can.machine.get(key))
 
     async def read_many(
         self, keys: Sequence[bytes], *, consistency: ReadConsistency = _LINEARIZABLE

@@ -93,7 +93,7 @@ class ProposalMethods:
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query of a `Machine`, on one state, while commands go on."""
         if isinstance(request := cast("object", call), bytes):
-            return cast("R", await cast("Any", self._query_bytes)(request, *args, **kwargs))
+            return cast("R", await cast("Any", self._old_query)(request, *args, **kwargs))
         value: R = await self._core.reads.run(
             _LINEARIZABLE,
             lambda can: self._core.operations(can).run_query(call, args, kwargs),
@@ -101,10 +101,24 @@ class ProposalMethods:
         )
         return value
 
-    async def _query_bytes(
+    async def query_bytes(
+        self, query: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
+    ) -> bytes:
+        """Ask a custom machine that has `SupportsQueries`, in a thread, while commands go on.
+
+        Raises:
+            QueryError: the machine has refused the query, or has raised an error of its own.
+            UnsupportedError: the machine has no `handle_query`.
+            StorageError: the storage failed.
+        """
+        if not isinstance(query, bytes):
+            raise TypeError(f"expected a query as bytes, observed {query!r:.80}")
+        return await self._core.reads.query_bytes(consistency, query)
+
+    async def _old_query(
         self, request: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
     ) -> Any:
-        warn("Node.query(bytes)", "use a @query method of a Machine")
+        warn("Node.query(bytes)", "use query_bytes with SupportsQueries, or a Machine")
         return await self._core.reads.run(consistency, lambda can: can.query(request))
 
     async def watch(

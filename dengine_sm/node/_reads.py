@@ -14,7 +14,14 @@ from dengine_sm._base.loop_guard import require_loop, running_loop, settle
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm.contract import ReadConsistency
-from dengine_sm.errors import CorruptionError, NotRunningError
+from dengine_sm.errors import (
+    ContractViolationError,
+    CorruptionError,
+    NotRunningError,
+    QueryError,
+    StorageError,
+    UnsupportedError,
+)
 from dengine_sm.log._optional import SupportsLocalFiles
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._applier import Applier
@@ -91,10 +98,35 @@ class Reads:
     ) -> list[bytes | None]:
         """Read values at one point in time; without `get_many`, one by one between two chunks."""
 
-        def read(can: Capabilities) -> list[bytes | None]:
-            return can.get_many(keys) if can.get_many else [*map(can.machine.get, keys)]
+        def read(can: Capabilities) -> list[bytes | None] | None:
+            if can.get_many:
+                return can.get_many(keys)
+            before, values = can.machine.last_applied(), [*map(can.machine.get, keys)]
+            return values if len(keys) < 2 or can.machine.last_applied() == before else None
 
-        return await self.run(consistency, read, pauses_applying=not self._running().get_many)
+        # Applying pauses only if a chunk has come between the keys, since `get` may be slow.
+        values = await self.run(consistency, read)
+        while values is None:
+            values = await self.run(ReadConsistency.EVENTUAL, read, pauses_applying=True)
+        return values
+
+    async def query_bytes(self, consistency: ReadConsistency, query: bytes) -> bytes:
+        """Return a custom machine's answer to a query; see `Node.query_bytes`."""
+
+        def read(can: Capabilities) -> bytes:
+            try:
+                answer: object = can.handle_query(query)
+            except (QueryError, StorageError, NotRunningError, UnsupportedError):
+                raise
+            except BaseException as exc:  # even the `SystemExit` of a parser must not stop the node
+                raise QueryError(f"{type(exc).__name__}: {exc}") from exc
+            if not isinstance(answer, bytes | bytearray | memoryview):
+                name, observed = type(can.machine).__name__, type(answer).__name__
+                text = f"{name}.handle_query breaks READ-5: expected bytes, observed {observed}"
+                raise ContractViolationError(text, name=name)
+            return bytes(answer)
+
+        return await self.run(consistency, read, is_query=True)
 
     async def run(
         self,
@@ -112,9 +144,11 @@ class Reads:
         damage: CorruptionError | None = None
         while True:
             can = self._running()
+            # Slow reads must not fill the loop's pool, which the node needs for its own files.
+            in_thread = asyncio.to_thread if can.has_fast_get and not is_query else self._query
             try:
                 async with self._manager.applying if pauses_applying else nullcontext():
-                    return await (self._query if is_query else asyncio.to_thread)(read, can)
+                    return await in_thread(read, can)
             except NotRunningError:
                 if self._manager.machine is can.machine:
                     raise  # otherwise a new state has taken its place

@@ -66,6 +66,9 @@ logger = logging.getLogger("dengine_sm.server")
 
 # What calls need
 
+READ_ALL = Right("read", b"", end_of_prefix(b""))
+"""A query of a custom machine can show any part of the state."""
+
 
 def right_to_call(name: str) -> Right:
     """Return what a command or query of an application needs."""
@@ -156,6 +159,7 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/dengine_sm.v1.NodeService/ApplyCommands": _of_commands,
     "/dengine_sm.v1.NodeService/Get": _of_keys,
     "/dengine_sm.v1.NodeService/Scan": _of_prefix,
+    "/dengine_sm.v1.NodeService/Query": lambda _: [READ_ALL],
     "/dengine_sm.v1.NodeService/CallMachine": _of_call_machine,
     "/dengine_sm.v1.NodeService/WatchQuery": lambda request: [_of_operation(request.query)],
     "/dengine_sm.v1.NodeService/Status": no_rights,

@@ -30,6 +30,7 @@ from dengine_sm.errors import (
     DEngineError,
     NotRunningError,
     ProposalOutcomeUnknown,
+    QueryError,
     RevisionError,
 )
 from dengine_sm.etcd._feed import Feed, Watcher
@@ -261,9 +262,25 @@ class Calls:
         return response
 
     def Get(self, request: node_pb.GetRequest) -> bytes | Awaitable[bytes]:
-        """Return values at one point in time."""
+        """Return values at one point in time, unless the keys are independent."""
+        keys, consistency = request.keys[:], consistency_of(request.consistency == _EVENTUAL)
+        if request.independent and not core_of(self._node).running().get_many:
+            return self._read_each(keys, consistency)
+        return self._read(keys, consistency, _pack_values, self._max_answer_bytes)
+
+    async def _read_each(self, keys: list[bytes], consistency: ReadConsistency) -> bytes:
+        """Read keys side by side; `read_many` might pause the applying for all of them."""
+        values = await asyncio.gather(*(self._node.read(k, consistency=consistency) for k in keys))
+        return _limited(_pack_values(keys, values), self._max_answer_bytes)
+
+    async def Query(self, request: node_pb.QueryRequest) -> node_pb.QueryResponse:
+        """Ask a custom state machine."""
         consistency = consistency_of(request.consistency == _EVENTUAL)
-        return self._read(request.keys[:], consistency, _pack_values, self._max_answer_bytes)
+        try:
+            answer = await self._node.query_bytes(request.query, consistency=consistency)
+        except QueryError as exc:
+            return node_pb.QueryResponse(error=brief_text(exc))
+        return node_pb.QueryResponse(answer=_limited(answer, self._max_answer_bytes))
 
     def _read(
         self,
@@ -470,6 +487,11 @@ async def show_query(node: Node, call: Any, arguments: list[Any], show: Callable
         if isinstance(exc, DEngineError) and not isinstance(exc, CommandFailed):
             raise
         raise (exc if type(exc) is CommandFailed else call.failure_of(exc)) from None
+
+
+def brief_text(error: QueryError) -> str:
+    """Return the message of a machine's error, which may quote any query, as limited UTF-8."""
+    return str(error)[:4000].encode(errors="backslashreplace").decode()
 
 
 def _may_add_data(command: bytes) -> bool:

@@ -5,6 +5,8 @@ queries/NAME    POST or GET; the same role
 openapi.json    describes these two, for every user
 fields, fields/NAME, calls, tasks, dump
                 show the state, for the role `root`
+
+`/query` asks a custom state machine: GET with `?q=`, or POST with the query as the body.
 """
 
 from __future__ import annotations
@@ -28,22 +30,32 @@ from dengine_sm.application import (
 )
 from dengine_sm.application._internal import Parsed, browse, pending_tasks
 from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
-from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.errors import (
+    CommitLogError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    QueryError,
+    UnsupportedError,
+)
 from dengine_sm.etcd._space import Space, is_disk_full
 from dengine_sm.node import Node
 from dengine_sm.node._internal import read_machine
 from dengine_sm.rpc import RpcError, Status, WebHandler
 from dengine_sm.rpc._web import Answer, url_query
 from dengine_sm.server import _arguments, _dump, _openapi
-from dengine_sm.server._access import ASKS_FOR_LOGIN, Access, right_to_call
-from dengine_sm.server._calls import show_query
+from dengine_sm.server._access import ASKS_FOR_LOGIN, READ_ALL, Access, right_to_call
+from dengine_sm.server._calls import brief_text, show_query
 from dengine_sm.server._monitoring import Counts, Traffic
 from dengine_sm.users import ROOT, Right
 
 _PREFIX = "/machine/"
+_QUERY = "/query"
 _CALLS = ("commands", "queries")
 _VIEWS = ("fields", "calls", "tasks", "dump")
 _OPENAPI = "openapi.json"
+_CONSISTENCIES = {one.value: one for one in ReadConsistency}
 _LONG_BYTES = 16 << 10
 """Longer bodies are converted in a thread."""
 _JSON = {
@@ -59,6 +71,7 @@ _CODES = {
     409: Status.ABORTED,
     429: Status.RESOURCE_EXHAUSTED,
     500: Status.INTERNAL,
+    501: Status.UNIMPLEMENTED,
     503: Status.UNAVAILABLE,
     504: Status.UNKNOWN,
     507: Status.RESOURCE_EXHAUSTED,
@@ -104,10 +117,11 @@ class MachinePages:
         self, method: str, path: str, headers: Mapping[str, str], body: bytes
     ) -> Answer:
         """Answer a request."""
-        if not path.startswith(_PREFIX):
+        if not path.startswith(_PREFIX) and path != _QUERY:
             return await self._others(method, path, headers, body)
         kind, _, name = path.removeprefix(_PREFIX).partition("/")
-        label = kind if kind in (*_CALLS, *_VIEWS, _OPENAPI) else "other"
+        kind = _QUERY if path == _QUERY else kind
+        label = kind if kind in (*_CALLS, *_VIEWS, _OPENAPI, _QUERY) else "other"
         counted = self._traffic.calls.setdefault(("unary", "http.machine", label), Counts())
         counted.started += 1
         self._traffic.received_bytes += len(body)
@@ -131,6 +145,10 @@ class MachinePages:
         # Browsers send no origin with a link or an image, but they do send the user's password.
         if headers.get("sec-fetch-site") in ("cross-site", "same-site"):
             raise _HttpError(403, "PermissionDenied", "the request comes from another site")
+        if kind == _QUERY:
+            await self._access.check_request(headers, [READ_ALL])
+            answer = await self._query_bytes(method, body)
+            return 200, _JSON | {"content-type": "application/octet-stream"}, answer
         rights = [right_to_call(name)] if kind in _CALLS else [Right(ROOT)] * (kind in _VIEWS)
         await self._access.check_request(headers, rights)
         machine = self._machine()
@@ -190,7 +208,23 @@ class MachinePages:
         return await runner.execute(call, Parsed(arguments))
 
     async def _query(self, call: Any, arguments: list[Any]) -> bytes:
-        answer = await show_query(self._node, call, arguments, partial(_encode_result, call))
+        show = partial(_encode_result, call)
+        return self._limited(await show_query(self._node, call, arguments, show))
+
+    async def _query_bytes(self, method: str, body: bytes) -> bytes:
+        _require_method(method, "GET", "HEAD", "POST")
+        # Latin-1 maps each byte to one character, so any bytes can be percent-encoded.
+        pairs = parse_qsl(url_query.get(), keep_blank_values=True, encoding="latin-1")
+        options = dict(pairs)
+        query = body if method == "POST" else options.pop("q", None)
+        consistency = _CONSISTENCIES.get(options.pop("consistency", "linearizable"))
+        if query is None or consistency is None or options or len(pairs) != len(dict(pairs)):
+            text = "expected ?q=QUERY or a POST of the query, and at most consistency=eventual"
+            raise _HttpError(400, "InvalidArguments", text)
+        query = query if isinstance(query, bytes) else query.encode("latin-1")
+        return self._limited(await self._node.query_bytes(query, consistency=consistency))
+
+    def _limited(self, answer: bytes) -> bytes:
         if len(answer) > self._max_answer_bytes:
             text = f"the answer has {len(answer)} bytes, expected at most {self._max_answer_bytes}"
             raise _HttpError(400, "AnswerTooLarge", f"{text}: ask for less")
@@ -271,6 +305,10 @@ def _http_error(error: Exception) -> _HttpError:
             return error
         case Rejected():
             return _rejection(error)
+        case QueryError():
+            return _HttpError(400, "QueryError", brief_text(error))
+        case UnsupportedError():
+            return _HttpError(501, "Unsupported", error)
         case RpcError(status=Status.UNAUTHENTICATED):
             return _HttpError(401, "Unauthenticated", error.message, **ASKS_FOR_LOGIN)
         case RpcError(status=Status.PERMISSION_DENIED):

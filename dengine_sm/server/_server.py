@@ -24,6 +24,7 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
     ServerError,
+    UnsupportedError,
 )
 from dengine_sm.etcd import SERVICES as ETCD_SERVICES
 from dengine_sm.etcd import Etcd, Gateway
@@ -378,6 +379,8 @@ def refusal_for(path: str, error: Exception) -> RpcError:
             status = Status.INVALID_ARGUMENT
         case NotRunningError() | CommitLogError():
             status = Status.FAILED_PRECONDITION
+        case UnsupportedError():
+            status = Status.UNIMPLEMENTED
         case CutOffError():
             return RpcError(Status.UNAVAILABLE, _CUT_OFF)
         case ProposalOutcomeUnknown():
