@@ -24,7 +24,7 @@ COMMANDS = [
     *(f"lease {name}" for name in lease.commands),
     *("config check", "config show", "user add", "user token", "user remove", "user list"),
 ]
-ONE_FORM = {"dump", "call", "query", "user add", "user token", "user remove", "lease revoke"}
+ONE_FORM = {"dump", "call", "user add", "user token", "user remove", "lease revoke"}
 """Commands that print JSON anyway, one text or nothing."""
 
 PLUGIN = """
