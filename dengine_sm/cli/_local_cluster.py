@@ -122,7 +122,9 @@ class LocalCluster:
         """Start the next node; without `as_json`, it prints by itself that it is ready."""
         name = f"node-{len(self._nodes) + 1}"
         file = self._configure_node(name, len(self._nodes), backend)
-        run: list[str | Path] = [sys.executable, "-m", "dengine_sm.cli", "run", "--config", file]
+        # A node imports from the present directory only if this process does, as with `python -m`.
+        flag = "-m" if sys.modules["__main__"].__spec__ and not sys.flags.safe_path else "-Pm"
+        run: list[str | Path] = [sys.executable, flag, "dengine_sm.cli", "run", "--config", file]
         if machine is not None:
             run += ["--machine", machine]
         # These variables would lead the node to the log of another cluster.
