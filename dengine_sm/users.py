@@ -18,7 +18,7 @@ import attrs
 from dengine_sm._base import inputs
 from dengine_sm._base.codec import decode, encode
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import UnsupportedError
 from dengine_sm.kv import (
     Compare,
     CompareAndSwap,
@@ -100,9 +100,10 @@ class Users:
 
     @classmethod
     def from_command(cls, data: bytes) -> Users:
-        """Return the users of an encoded `SetUsers`."""
+        """Return the users of an encoded `SetUsers`; raise ValueError for other bytes."""
         command = decode_command(data)
-        assert isinstance(command, SetUsers)
+        if not isinstance(command, SetUsers):
+            raise ValueError(f"expected SetUsers, observed {type(command).__name__}")
         if not command.users:
             return cls(revision=command.revision)
         try:
@@ -171,18 +172,18 @@ async def change_users(
         change: returns other users, or the same ones; called again if others changed them first.
 
     Raises:
-        DEngineError: the state machine keeps no users.
+        UnsupportedError: the state machine keeps no users.
     """
     result = await propose(encode_command(SetUsers()))  # always refused, with the present users
-    while not result.succeeded:
-        if result.value is None:
-            raise DEngineError("this state machine keeps no users: log in with the root_token")
-        users = Users.from_command(result.value)
+    while True:
+        try:
+            users = Users.from_command(result.value or b"")
+        except ValueError:
+            text = "this state machine keeps no users: log in with the root_token"
+            raise UnsupportedError(text) from None
         changed = change(users)
-        if changed == users:
-            break
-        result = await propose(changed.to_command())
-    return changed
+        if changed == users or (result := await propose(changed.to_command())).succeeded:
+            return changed
 
 
 # Permissions

@@ -204,7 +204,7 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
                 # The server checks roles first, and a custom machine's readers have no `call:`.
                 if exc.code not in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
                     raise
-                refusal = exc if exc.code == "PERMISSION_DENIED" else None
+                refusal = exc if arguments or exc.code == "PERMISSION_DENIED" else None
         if arguments:
             text = "expected the name of an application's query, or one quoted custom query"
             raise refusal or click.UsageError(text)

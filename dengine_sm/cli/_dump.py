@@ -16,7 +16,7 @@ from dengine_sm._history.source import LogRange
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import dump, schema_reader
 from dengine_sm.cli._output import progress_bar
-from dengine_sm.errors import ClientError, ConfigError, SnapshotError
+from dengine_sm.errors import ClientError, ConfigError, SnapshotError, UnsupportedError
 from dengine_sm.rpc import _unix
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
@@ -85,9 +85,9 @@ def _complete_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
 
 
 def is_key_value(log_range: LogRange) -> bool:
-    """Tell a key-value store from an application; raise `SnapshotError` for any other machine."""
+    """Tell a key-value store from an application; raise `UnsupportedError` for other machines."""
     if not log_range.is_key_value and log_range.data_name is None:
-        raise SnapshotError(
+        raise UnsupportedError(
             f"the data has the format {log_range.format!r}, expected keys and values, or a Machine"
         )
     return log_range.is_key_value

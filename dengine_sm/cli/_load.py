@@ -111,8 +111,10 @@ def load(
 
     try:
         ask(send)
-    except (DEngineError, KeyboardInterrupt):
-        click.echo(f"{job.lines} lines are done; run the same command again to resume", err=True)
+    except (DEngineError, KeyboardInterrupt) as exc:
+        if getattr(exc, "code", "") != "UNIMPLEMENTED":  # then no attempt would do better
+            text = f"{job.lines} lines are done; run the same command again to resume"
+            click.echo(text, err=True)
         raise
     facts = {"event": "done", "lines": job.lines, "sent": job.sent, "refused": job.refused}
     print_result(as_json, facts, f"{job.lines} lines done, {job.refused} of them refused")

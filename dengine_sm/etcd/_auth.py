@@ -46,14 +46,14 @@ class Auth:
     _logins: Logins
 
     async def _change(self, response: Any, change: Callable[[Users], Users]) -> Any:
-        await change_users(self._store.node.propose, change)
+        await change_users(self._store.commands.propose, change)
         return await self._answer(response)
 
     async def _answer(self, response: Any, **fields: Any) -> Any:
         return response(header=await self._store.header_now(), **fields)
 
     async def _users(self) -> Users:
-        return await change_users(self._store.node.propose, lambda users: users)
+        return await change_users(self._store.commands.propose, lambda users: users)
 
     # Logging in
 

@@ -9,6 +9,7 @@ from dengine_sm.errors import (
     NotRunningError,
     ProposalOutcomeUnknown,
     RevisionError,
+    UnsupportedError,
 )
 from dengine_sm.etcd._space import NO_SPACE_TEXT, is_disk_full
 from dengine_sm.kv import _results
@@ -34,7 +35,7 @@ def error(status: Status, text: str) -> RpcError:
 
 def rejection(reason: bytes | None) -> RpcError:
     """Return the error for a command that the key-value machine rejected."""
-    return error(*_REASONS.get(reason or b"", (Status.UNKNOWN, f"rejected: {reason!r}")))
+    return error(*_REASONS.get(reason or b"", (Status.INVALID_ARGUMENT, f"rejected: {reason!r}")))
 
 
 def refusal(problem: Exception) -> RpcError | None:
@@ -61,6 +62,8 @@ def refusal(problem: Exception) -> RpcError | None:
             return error(Status.UNAVAILABLE, "request timed out")
         case CorruptionError():
             return error(Status.DATA_LOSS, "corrupt cluster")
+        case UnsupportedError():
+            return RpcError(Status.UNIMPLEMENTED, str(problem))
         case DEngineError():
             return RpcError(Status.INTERNAL, str(problem))
     return None

@@ -105,6 +105,7 @@ class Etcd(Recipes, Auth):
         self._store = Store(node)
         self.feed = self._store.feed
         """Other services watch keys through it, too."""
+        self.commands = self._store.commands
         self.space = self._store.space
         """Other services obey its quota, too."""
         self._url = ""
@@ -202,7 +203,7 @@ class Etcd(Recipes, Auth):
         if key and not has_options:
             if self.space.is_limited:
                 self.space.admit(request.ByteSize())
-            return Later(self._node.submit(encode_put(key, request.value)), self._answer_put)
+            return Later(self.commands.submit(encode_put(key, request.value)), self._answer_put)
         return self._put(put_of(request))
 
     def _answer_put(self, done: asyncio.Future[ApplyResult]) -> bytes:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Awaitable
 from typing import Any
 
 from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import UnsupportedError
+from dengine_sm.etcd._commands import Commands
 from dengine_sm.etcd._errors import error, rejection
 from dengine_sm.etcd._feed import Feed
 from dengine_sm.etcd._space import Space, adds_data
@@ -51,6 +54,7 @@ class Store:
 
     def __init__(self, node: Node) -> None:
         self.node = node
+        self.commands = Commands(node)
         self.feed = Feed(node)
         self.space = Space(node)
         self.member_id = 0
@@ -77,11 +81,17 @@ class Store:
 
     async def header_now(self) -> Any:
         """Return the header of an answer that has no revision of its own."""
-        return self.header((await self.node.revisions())[0])
+        return await self._header_at(self.node.revisions())
 
     async def local_header(self) -> Any:
         """Return the header of an answer that needs no other node."""
-        return self.header((await core_of(self.node).local_revisions())[0])
+        return await self._header_at(core_of(self.node).local_revisions())
+
+    async def _header_at(self, revisions: Awaitable[tuple[int, int]]) -> Any:
+        try:
+            return self.header((await revisions)[0])
+        except UnsupportedError:  # users, members and alarms exist without revisions
+            return self.header(0)
 
     async def execute(self, command: Change) -> bytes | None:
         """Execute a command, and return the value of its result.
@@ -95,7 +105,7 @@ class Store:
             raise error(Status.UNKNOWN, str(exc)) from exc
         if self.space.is_limited and adds_data(command):
             self.space.admit(len(encoded))
-        return value_of(await self.node.submit(encoded))
+        return value_of(await self.commands.submit(encoded))
 
     async def transact(
         self,

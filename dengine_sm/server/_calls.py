@@ -32,13 +32,16 @@ from dengine_sm.errors import (
     ProposalOutcomeUnknown,
     QueryError,
     RevisionError,
+    UnsupportedError,
 )
+from dengine_sm.etcd._commands import Commands
 from dengine_sm.etcd._feed import Feed, Watcher
 from dengine_sm.etcd._kv import field_head
 from dengine_sm.etcd._services import consistency_of
 from dengine_sm.etcd._space import Space, adds_data
 from dengine_sm.kv import CompareAndSwap, Delete, Event, Put, decode_command, encode_command
 from dengine_sm.kv._commands import encode_put
+from dengine_sm.kv._results import TOO_LARGE
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
@@ -90,6 +93,7 @@ class Calls:
     """Where clients reach this node."""
 
     def __init__(self, node: Node, feed: Feed, space: Space, max_answer_bytes: int) -> None:
+        self._commands = Commands(node)
         self._space = space
         self._feed = feed
         self._node = node
@@ -107,15 +111,15 @@ class Calls:
             self._space.admit(write.ByteSize())
         match write.WhichOneof("operation"):
             case "insert":
-                return Later(self._node.submit(_encode_insert(write.insert)), _answer_write)
+                return Later(self._commands.submit(_encode_insert(write.insert)), _answer_write)
             case "delete":
                 command = encode_command(Delete(write.delete.key))
-                return Later(self._node.submit(command), _answer_write)
+                return Later(self._commands.submit(command), _answer_write)
             case "compare_and_swap":
                 swap = write.compare_and_swap
                 expected = swap.expected_value if swap.HasField("expected_value") else None
                 command = encode_command(CompareAndSwap(swap.key, expected, swap.new_value))
-                return Later(self._node.submit(command), _answer_swap)
+                return Later(self._commands.submit(command), _answer_swap)
         raise InvalidRequestError(
             "expected insert, delete or compare_and_swap, observed no operation"
         )
@@ -249,8 +253,8 @@ class Calls:
                         f"the answers have more than {self._max_answer_bytes} bytes"
                     )
                 part = commands[start : start + MAX_BATCH_COMMANDS]
-                results = [*map(_command_result, await self._node.propose_many(part))]
-            except (TypeError, NotRunningError, CommitLogError) as exc:
+                results = [*map(_command_result, await self._commands.propose_many(part))]
+            except (TypeError, NotRunningError, CommitLogError, UnsupportedError) as exc:
                 if start:
                     text = f"some of the commands may be committed: the first {start} are; {exc}"
                     raise ProposalOutcomeUnknown(text) from exc
@@ -564,6 +568,8 @@ def _encode_insert(insert: client_pb.WriteCommand.Insert) -> bytes:
 def _answer_write(done: asyncio.Future[ApplyResult]) -> bytes:
     if done.result().succeeded:
         return _SUCCEEDED
+    if (reason := done.result().value) != TOO_LARGE:  # a custom machine has reasons of its own
+        raise InvalidRequestError(f"rejected by the state machine: {reason!r:.200}")
     raise InvalidRequestError("rejected: the key or the value is too long for this state")
 
 

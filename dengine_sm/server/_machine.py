@@ -172,10 +172,8 @@ class MachinePages:
     def _machine(self) -> type[Machine]:
         try:
             return self._node.machine_class
-        except NotRunningError:
-            raise
-        except DEngineError:
-            raise _HttpError(404, "NotFound", "this node runs no application") from None
+        except UnsupportedError as exc:
+            raise _HttpError(404, "NotFound", f"this node runs no application: {exc}") from None
 
     async def _call(self, call: Any, method: str, headers: Mapping[str, str], body: bytes) -> bytes:
         _require_method(method, "POST", *(["GET", "HEAD"] if call.is_read_only else []))

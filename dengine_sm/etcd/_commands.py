@@ -1,0 +1,134 @@
+"""Commits the commands of clients, and refuses those for another kind of machine by name.
+
+A custom machine may execute key-value commands without declaring it. So when the first one arrives,
+the server tries some on a machine in a temporary directory, as the node's preflight check does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from dengine_sm._base.loop_thread import run_in_new_loop
+from dengine_sm._base.signatures import offered
+from dengine_sm._base.threads import awaited, in_thread
+from dengine_sm.application._internal import calls
+from dengine_sm.contract import (
+    ApplyResult,
+    Entry,
+    StateMachine,
+    SupportsEvaluation,
+    SupportsUsers,
+    destroy_method,
+)
+from dengine_sm.errors import UnsupportedError
+from dengine_sm.kv import Delete, Put, decode_command, encode_command
+from dengine_sm.kv._commands import NO_USERS
+from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
+
+_CHANGE = re.compile(rb"[\x81-\x86][\x01-\x03\x07\x0a-\x0d]")
+"""How a `Change` begins; other commands are spared the decoding."""
+_KEYS = "key-value commands"
+_KEY = b"dengine-sm"
+_TRIED = (encode_command(Put(_KEY, b"1")), encode_command(Delete(_KEY)), b"\xff is no command")
+
+
+class Commands:
+    """Proposes encoded commands for all services of a server."""
+
+    def __init__(self, node: Node) -> None:
+        self._node, self._source = node, core_of(node).source
+        sample = self._source.sample()
+        self._has_users = offered(sample, SupportsUsers) is not None
+        self._evaluates = offered(sample, SupportsEvaluation) is not None
+        is_builtin = getattr(sample, "snapshot_format", "").startswith("kv/")
+        # A machine that was given as an instance cannot be tried, so it gets every command.
+        self._has_keys = is_builtin or (self._source.is_one_instance and not self._evaluates)
+        self._is_trusted = self._has_keys or self._evaluates
+        """Whether the machine is expected to reject what it does not know."""
+        self._trial: asyncio.Future[bool] | None = None
+
+    def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
+        """Do what `Node.submit` does; the future raises as `propose_many` does."""
+        if self._has_keys:
+            return self._node.submit(command)
+        return asyncio.ensure_future(self.propose(command))
+
+    async def propose(self, command: bytes) -> ApplyResult:
+        """Commit one command; see `propose_many`."""
+        return (await self.propose_many([command]))[0]
+
+    async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
+        """Commit commands, some of which may be in the machine's own language.
+
+        A machine that has rejected the trial's commands may accept other keys, so it is asked.
+
+        Raises:
+            UnsupportedError: the machine would misunderstand a command, or has rejected them all.
+        """
+        needs = [] if self._is_trusted else [*map(self._need, commands)]
+        if any(needs):
+            trial = self._trial = self._trial or asyncio.ensure_future(in_thread(self._is_safe))
+            if not await asyncio.shield(trial):
+                raise self._refusal(max(needs))
+        results = await self._node.propose_many(commands)
+        if any(result.succeeded for result in results):
+            self._has_keys |= {*needs} == {_KEYS}
+        elif commands and all(map(self._need, commands)):
+            raise self._refusal(self._need(commands[0]))
+        return results
+
+    def _refusal(self, need: str) -> UnsupportedError:
+        return UnsupportedError(f"the state machine {self._source.name!r} has no {need}")
+
+    def _need(self, command: bytes) -> str:
+        """Name the capability that a command needs, unless the machine is known to have it."""
+        if command == NO_USERS:  # `change_users` begins with it
+            return "" if self._has_users else "users: log in with the root_token"
+        if not self._evaluates and command.startswith((b"\x85", b"\x86")):  # five or six items
+            call = calls.call_in(calls.decoded(command))
+            if call and call.data_name:
+                return "commands of a Machine"
+        if not self._has_keys and _CHANGE.match(command):
+            with suppress(ValueError):
+                decode_command(command)
+                return _KEYS
+        return ""
+
+    def _is_safe(self) -> bool:
+        """Tell whether the machine either executes or rejects key-value commands."""
+        with suppress(Exception):
+            return run_in_new_loop(self._try())
+        self._trial = None  # the temporary directory may be full; the next command tries again
+        return True
+
+    async def _try(self) -> bool:
+        with TemporaryDirectory(prefix="dengine-sm-check-") as scratch:
+            self._source.claim(Path(scratch))
+            machine = self._source.create(Path(scratch))
+            try:
+                await awaited(machine.start())
+                with suppress(Exception):  # such a command would stop the node
+                    return await self._try_on(machine)
+                return False
+            finally:
+                await awaited(machine.stop())
+                if destroy := destroy_method(machine):
+                    destroy()
+
+    async def _try_on(self, machine: StateMachine) -> bool:
+        applied = []
+        for index, command in enumerate(_TRIED, 1):
+            [result] = await machine.apply_chunk([Entry(index, 1, 1000, 1000, command)])
+            applied.append(result.succeeded)
+            with suppress(Exception):  # `get` may expect keys of another form
+                self._has_keys |= machine.get(_KEY) is not None and machine.get(b"other") is None
+            if self._has_keys:
+                return True
+        self._has_keys = any(applied) and not applied[-1]
+        return not applied[-1]
