@@ -78,6 +78,7 @@ nav:
       - tutorial-backend.md
       - howto/engine-on-a-server.md
       - howto/custom-state-machine.md
+      - howto/twenty-methods.md
       - howto/prove-a-backend.md
       - howto/write-a-log.md
   - Operate:

@@ -1,4 +1,4 @@
-"""The guide to custom state machines, its example plugin and the three-node examples."""
+"""The guide to the twenty methods, its example plugin and the three-node examples."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dengine_sm import BaseStateMachine, CorruptionError, Entry, LogId, StateMac
 ROOT = Path(__file__).parents[2]
 PLUGIN = ROOT / "examples/dengine-sm-documents"
 MODULE = PLUGIN / "dengine_sm_documents.py"
-PAGE = (ROOT / "docs/howto/custom-state-machine.md").read_text()
+PAGE = (ROOT / "docs/howto/twenty-methods.md").read_text()
 BLOCKS: list[str] = re.findall(r"^```python\n(.*?)^```", PAGE, re.S | re.M)
 METHODS = {
     name: method
