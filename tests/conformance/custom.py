@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import json
 import re
+import sqlite3
 import struct
+import threading
 import time
+import zlib
 from contextlib import suppress
 from datetime import date, timedelta
 from decimal import Decimal, InvalidOperation
@@ -90,7 +94,7 @@ class Bank(BaseStateMachine):
         return len(self.now()[1])
 
     def get(self, key):
-        account = self.now()[1].get(key.decode())
+        account = self.now()[1].get(key.decode("latin-1"))
         return account and json.dumps(account).encode()
 
     async def generate_snapshot_data(self, new_snapshot_dir, last_included):
@@ -220,7 +224,7 @@ class ReadsNoLargeBalance(Bank):
         return balance >= 0
 
     def get(self, key):
-        account = self.now()[1].get(key.decode())
+        account = self.now()[1].get(key.decode("latin-1"))
         return account and struct.pack(">qq", *account[:2])
 
 
@@ -512,7 +516,7 @@ class AnswersFromAnUnfinishedChunk(QueryBank):
 
 
 class TakesABadQueryForDamage(QueryBank):
-    clause, finding = "READ-5", "bytes, or QueryError\n.*CorruptionError"
+    clause, finding = "READ-5", "an answer, or QueryError\n.*CorruptionError"
 
     def least(self, query):
         if not query.isascii():
@@ -526,6 +530,185 @@ class ExecutesACommandAsAQuery(QueryBank):
     def least(self, query):
         self.outcome(self.now()[1], query)
         return super().least(query)
+
+
+class DecodesAnyKey(Bank):
+    clause, finding = "READ-3", "a hostile key\n.*\n.*UnicodeDecodeError"
+
+    def get(self, key):
+        return super().get(key.decode().encode())
+
+
+# Damage
+
+
+class CheckedBank(DurableBank):
+    """Its file has a checksum."""
+
+    def dump(self):
+        text = super().dump()
+        return f"{self.checksum(text)} {text}"
+
+    def checksum(self, text):
+        return str(zlib.crc32(text.encode()))
+
+    def start(self):
+        if self.state is None and not (self.directory / "bank").exists():
+            self.opened, self.state = 0, (LogId.ZERO, {})
+        try:
+            super().start()
+        except ValueError as exc:
+            raise CorruptionError(f"the bank is damaged: {exc}") from exc
+
+    def restore(self, text):
+        checksum, _, text = text.partition(" ")
+        if checksum != self.checksum(text):
+            raise ValueError("wrong checksum")
+        super().restore(text)
+
+
+class ChecksOnlyTheLength(CheckedBank):
+    clause, finding = "READ-4", "is flipped"
+
+    def checksum(self, text):
+        return str(len(text))
+
+
+class ChecksNoNumbers(CheckedBank):
+    clause, finding = "READ-4", "is flipped"
+
+    def checksum(self, text):
+        return super().checksum(re.sub(r"\d", "0", text))
+
+
+# Texts
+
+
+class SplitsAtAnyLineEnd(Bank):
+    clause, finding = "APPLY-5", "apply_snapshot_from_file fails"
+
+    def dump(self):
+        return super().dump().replace("\\u2028", "\u2028")
+
+    def restore(self, text):
+        super().restore(text.splitlines()[0])
+
+
+class SplitsItsJournalAtAnyLineEnd(DurableBank):
+    """Only a start after a kill reads what `flush` has written."""
+
+    clause, finding = "CRASH-2", "start fails"
+
+    def flush(self):
+        (self.directory / "bank").write_text(self.dump().replace("\\u0085", "\x85"))
+
+    def stop(self):
+        if self.state is not None:
+            super().flush()
+        self.state = None
+
+    def restore(self, text):
+        super().restore(text.splitlines()[0])
+
+    def execute(self, accounts, command):
+        super().execute(accounts, command)
+        accounts.setdefault(f"seen {command['name']}", [0, 0, ""])
+
+
+# Snapshots
+
+
+class LinksItsFileIntoASnapshot(DurableBank):
+    clause, finding = "SNAP-2", "the files of a finished snapshot"
+
+    def flush(self):
+        (self.directory / "bank").write_text(self.dump())
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        self.flush()
+        (new_snapshot_dir / "bank").hardlink_to(self.directory / "bank")
+        return checksum_of(new_snapshot_dir)
+
+
+class KeepsUsingTheSnapshot(Bank):
+    clause, finding = "SNAP-2", "FileNotFoundError"
+    installed = None
+
+    async def apply_snapshot_from_file(self, metadata, snapshot_path):
+        self.installed = snapshot_path / "bank"
+
+    def now(self):
+        if path := self.installed:
+            self.installed = None
+            self.restore(path.read_text())
+        return super().now()
+
+
+class ThreadedBank(Bank):
+    """A thread writes the pinned state."""
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        self.pinned, self.chunks = self.dump(), 0
+        await asyncio.to_thread(lambda: (new_snapshot_dir / "bank").write_text(self.pinned))
+        return checksum_of(new_snapshot_dir)
+
+
+class DropsItsPinAfterManyChunks(ThreadedBank):
+    clause, finding = "SNAP-1", "a snapshot under heavy writing"
+    chunks = 0
+
+    async def apply_chunk(self, chunk):
+        self.chunks += 1
+        if self.chunks > 1000:
+            self.pinned = self.dump()
+        return await super().apply_chunk(chunk)
+
+
+# Idle readers
+
+
+class AuditedBank(DurableBank):
+    """Each chunk also changes a row in SQLite, which readers look at."""
+
+    def start(self):
+        super().start()
+        self.readers = threading.local()
+        self.db = sqlite3.connect(self.directory / "audit", isolation_level=None)
+        self.db.executescript("PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS audit(last)")
+        self.db.execute("INSERT INTO audit VALUES (0), (0), (0)")
+
+    async def apply_chunk(self, chunk):
+        self.db.execute("UPDATE audit SET last = ?", [chunk[-1].index])
+        return await super().apply_chunk(chunk)
+
+    def stop(self):
+        self.db.close()
+        super().stop()
+
+
+class LeavesACursorOpen(AuditedBank):
+    clause, finding = "READ-1", "beside an idle reader"
+
+    def get(self, key):
+        self.readers.cursor = sqlite3.connect(self.directory / "audit").execute(
+            "SELECT * FROM audit"
+        )
+        return super().get(key)
+
+
+# Deadlines
+
+
+class ForgetsItsDeadline(Bank):
+    clause, finding = "DET-3", "next_deadline"
+    due_ms = None
+
+    async def apply_chunk(self, chunk):
+        self.due_ms = chunk[-1].elapsed_ms + 5
+        return await super().apply_chunk(chunk)
+
+    def next_deadline(self):
+        return self.due_ms
 
 
 # Neighbours

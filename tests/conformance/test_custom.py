@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import attrs
 import pytest
 from conformance.custom import BANKS, Bank, DurableBank, QueryBank, bank_subject
@@ -36,8 +38,33 @@ def test_a_sound_machine_passes_with_a_derived_large_state(name, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_sound_machine_passes_with_queries(tmp_path):
-    CHECKS["READ-5"](None, Trial(bank_subject("QueryBank"), "quick", tmp_path))
+@pytest.mark.parametrize(
+    ("name", "clause"),
+    [
+        ("QueryBank", "READ-5"),
+        ("Bank", "READ-3"),
+        ("CheckedBank", "READ-4"),
+        ("ThreadedBank", "SNAP-1"),
+        ("AuditedBank", "READ-1"),
+    ],
+)
+def test_a_sound_machine_passes(name, clause, tmp_path, conformance_server):
+    trial = Trial(bank_subject(name), "quick", tmp_path, server=conformance_server)
+
+    CHECKS[clause](None, trial)
+
+    assert not trial.findings
+
+
+@pytest.mark.slow
+def test_an_answer_of_the_machine_itself_is_not_called_expected(tmp_path):
+    trial = Trial(bank_subject("CachesAnswersForEver"), "quick", tmp_path)
+
+    with pytest.raises(pytest.fail.Exception, match=r"one run .*\n +another ") as failure:
+        CHECKS["READ-5"](None, trial)
+
+    assert "expected" not in str(failure.value)
+    assert len(re.findall(r"^ +\d+ at \d+ ms", str(failure.value), re.M)) <= 4
 
 
 @pytest.mark.parametrize(("bank", "reason"), [(Bank, "not bound"), (QueryBank, "not tested")])

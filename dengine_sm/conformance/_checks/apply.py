@@ -67,7 +67,7 @@ class ApplyChecks:
                     (last, state), (last_after, state_after) = failure.before, failure.after
                     case.expect("last_applied()", last, last_after or last)
                     for name, value in state_after.items():
-                        case.expect(name, state[name], value)
+                        case.expect_agreement(name, state[name], value)
         if not has_failed:
             not_bound("apply_chunk() does not fail when no file can grow")
 
@@ -106,7 +106,7 @@ class ApplyChecks:
                 case.expect("last_applied()", entry.index, driver.last_applied().index)
                 if is_still and (not entry.data or result.outcome is Outcome.REJECTED):
                     what = f"state after {'a rejected' if entry.data else 'an empty'} entry"
-                    case.expect(what, before, driver.state())
+                    case.expect_same(what, before, driver.state())
                 now = times
 
         trial.explore(run, commands | damaged | damaged | st.just(b""))

@@ -49,6 +49,7 @@ class CrashChecks:
                 case.history = [str(step), "the process is killed"]
                 _expect_recovered(case, directory, step.last_applied)
         size_checks.kill_after_many_chunks(trial)
+        size_checks.kill_after_odd_texts(trial)
 
     @check("CRASH-3", needs=Survives.POWER_LOSS)
     def test_crash_3_a_power_failure_is_as_a_kill(self, trial: Trial) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
 from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
@@ -45,7 +46,12 @@ class DeterminismChecks:
     def test_det_3_expiry_follows_the_log(self, trial: Trial) -> None:
         """Let keys and sessions expire, one by one and many at once, while wall clocks jump."""
         if not trial.is_key_value:
-            not_bound("the machine is not key-value")
+            if trial.logs_effects or not hasattr(trial.unstarted, "next_deadline"):
+                not_bound("the machine is not key-value, and has no deadlines of its own")
+            trial.explore(_keep_deadlines)
+            if not trial.workload.model:
+                trial.partly_tested("what expires when", "give Workload.model")
+            return
 
         def run(case: Case) -> None:
             driver, model = case.open(), KeyValueModel()
@@ -66,6 +72,15 @@ class DeterminismChecks:
         again = [(encode_command(CompareAndSwap(key, None, b"2")), 0) for key in reversed(keys)]
         with trial.case([together, [(b"", 10)], again[:100], again[100:]]) as case:
             run(case)
+
+
+def _keep_deadlines(case: Case) -> None:
+    """Expect replicas to agree on what is due next, also after a restart and an install."""
+    replicas = Replicas(case, {"next_deadline()": lambda machine: machine.next_deadline()})
+    for chunk in case.chunks:
+        case.expect_results(chunk, replicas.apply(chunk))
+        case.expect_state("the state", replicas.steady)
+        replicas.renew()
 
 
 def _replay(

@@ -25,7 +25,7 @@ def reproducible_snapshots(trial: Trial) -> None:
     def run(case: Case) -> None:
         def expect_checksum(how: str, driver: Driver) -> None:
             observed = case.snapshot(driver)[0].checksum.hex()
-            case.expect(f"checksum of a snapshot {how}", expected, observed)
+            case.expect_agreement(f"checksum of a snapshot {how}", expected, observed)
 
         first, half = case.open(), len(case.chunks) // 2
         first.apply_all(case.chunks)
@@ -50,7 +50,7 @@ def reproducible_snapshots(trial: Trial) -> None:
         run(case)
         time.sleep(1 - time.time() % 1)  # gzip and tar store the second
         (observed,) = trial.spawn(_checksum, trial.directory(), case.chunks)
-        case.expect(
+        case.expect_agreement(
             "checksum of a snapshot in another process, a second later", checksums[-1], observed
         )
 
@@ -99,7 +99,7 @@ def several_keys(trial: Trial) -> None:
             if chunk:
                 driver.apply(chunk)
             states.append([*map(driver.machine.get, keys)])
-            case.expect(
+            case.expect_agreement(
                 "get_many(), compared with get()", states[-1], [*driver.machine.get_many(keys)]
             )
         for seen in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):

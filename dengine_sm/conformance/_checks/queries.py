@@ -1,14 +1,19 @@
-"""The parts of READ-5: queries change nothing, see whole chunks, and survive any bytes."""
+"""Queries change nothing and see whole chunks; a query or a key may be any bytes."""
 
 from __future__ import annotations
 
-from dengine_sm.conformance._fuzz.mutations import FIXED, fields_of, truncations
+from collections.abc import Sequence
+from types import UnionType
+
+from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
 from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.findings import describe_error, shown
 from dengine_sm.conformance._harness.observers import expect_whole_chunks
 from dengine_sm.conformance._harness.replicas import Replicas
-from dengine_sm.conformance._harness.subject import query_reads
+from dengine_sm.conformance._harness.subject import key_reads, query_reads
 from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._scale.large_states import keys_in
 
 
 def change_nothing(case: Case) -> None:
@@ -36,30 +41,45 @@ def beside_applying(trial: Trial) -> None:
 
 
 def hostile_queries(trial: Trial) -> None:
-    """Ask damaged queries, and commands as queries; then go on with the log."""
-    queries = trial.workload.queries
-    mutants = [one for query in queries for field in fields_of(query) for one in field.mutants()]
-    trial.rng.shuffle(mutants)
-    hostile = [b"", *FIXED, *trial.commands[:50], *(x for one in queries for x in truncations(one))]
-    hostile += mutants[: trial.if_fast(trial.effort(1000, 10_000, 100_000))]
+    """Ask damaged queries, and commands as queries."""
+    hostile = query_reads(_hostile(trial, trial.workload.queries))
+    _attack(trial, "query", hostile, bytes | type)
+
+
+def hostile_keys(trial: Trial) -> None:
+    """Call `get` with damaged keys, and with commands as keys."""
+    hostile = key_reads(_hostile(trial, keys_in(trial.commands[-20:])[:20]))
+    _attack(trial, "key", hostile, bytes | type | None)
+
+
+def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:
+    fields = [field for one in originals for field in fields_of(one)]
+    mutants = [one for field in fields for one in (*field.mutants(), *field.with_odd_texts())]
+    mutants += [cut for one in originals for cut in truncations(one)]
+    count = min(trial.if_fast(trial.effort(1000, 10_000, 100_000)), len(mutants))
+    return [b"", *FIXED, *ODD_KEYS, *trial.commands[-50:], *trial.rng.sample(mutants, count)]
+
+
+def _attack(trial: Trial, kind: str, hostile: Reads, answers: UnionType) -> None:
+    """Make each hostile read, and then go on with the log."""
     with trial.case(trial.sample(60)) as case:
         replicas, half = Replicas(case), (len(case.chunks) + 1) // 2
         for chunk in case.chunks[:half]:
             replicas.apply(chunk)
         before, machine = replicas.state(), replicas.steady.machine
-        for name, read in query_reads(hostile).items():
+        for name, read in hostile.items():
             case.history = [f"entries 1 to {case.ends[half]} are applied", shown(name)]
             try:
                 answer = read(machine)
             except Exception as exc:
                 answer = describe_error(exc)
-            if not isinstance(answer, bytes | type):
-                case.expect("a hostile query", "bytes, or QueryError", answer)
-            case.expect_same("the state after a hostile query", before, replicas.state())
+            if not isinstance(answer, answers):
+                case.expect(f"a hostile {kind}", "an answer, or QueryError", answer)
+            case.expect_same(f"the state after a hostile {kind}", before, replicas.state())
             if case.findings:
                 return
-        case.history = [f"handle_query({len(hostile)} hostile queries)"]
+        case.history = [f"{len(hostile)} hostile reads are made"]
         for chunk in case.chunks[half:]:
             replicas.apply(chunk)
         replicas.renew()
-        case.expect_state("the state after hostile queries", replicas.steady, case.last_id)
+        case.expect_state("the state after hostile reads", replicas.steady, case.last_id)

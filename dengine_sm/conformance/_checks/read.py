@@ -14,12 +14,14 @@ from dengine_sm.conformance._checks import optional_methods, queries
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations, shared_readers
 from dengine_sm.conformance._engine.operations import run_on_engine
+from dengine_sm.conformance._faults import damage
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.observers import expect_whole_chunks, observe
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._key_value.workload import KEYS
+from dengine_sm.conformance._scale import idle_readers
 from dengine_sm.contract import LogId, ScanResult, SupportsQueries, Survives
 from dengine_sm.errors import StorageError
 from dengine_sm.kv import Put, encode_command
@@ -36,6 +38,7 @@ class ReadChecks:
         run_on_engine(trial, operations.concurrent_writes)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
             expect_whole_chunks(case)
+        idle_readers.files_stay_small(trial)
 
     @check("READ-2")
     def test_read_2_a_scan_is_one_point_in_time(self, trial: Trial) -> None:
@@ -89,9 +92,11 @@ class ReadChecks:
         """Put odd, empty and longest keys and values, and some that are too long."""
         run_on_engine(trial, operations.edges)
         if not trial.is_key_value:
-            if trial.has_engine:
-                return
-            not_bound("the machine is not key-value")
+            if not trial.logs_effects:
+                queries.hostile_keys(trial)
+            elif not trial.has_engine:
+                not_bound("the machine is not key-value")
+            return
         most_key, most_value = trial.limits.max_key_bytes, trial.limits.max_value_bytes
         rows = {bytes([number]) * 3: bytes([number]) for number in range(256)}
         rows |= dict.fromkeys(KEYS, b"")
@@ -119,6 +124,9 @@ class ReadChecks:
     def test_read_4_damage_is_never_read_as_data(self, trial: Trial) -> None:
         """Cut files short, and flip bits in keys and values; each read is right or raises."""
         engine_faults.fail_reads(trial)
+        if not (trial.is_key_value or trial.has_engine):
+            damage.damage_own_files(trial)
+            return
         # Engines may pass over a damaged block as a whole: there must be sound ones after it.
         # Random values cannot be compressed, and so are found in the files.
         rows = [(b"key %d" % number, trial.rng.randbytes(750)) for number in range(100, 200)]
@@ -132,7 +140,7 @@ class ReadChecks:
             driver.apply_all(written.chunks)
             driver.stop()
         targets = [rows[50][0], *(value[300:340] for _, value in rows[2::30])]
-        for event, name, content in _damages(sound, targets):
+        for event, name, content in damage.damages(sound, targets):
             copy = shutil.copytree(sound, trial.directory() / "state")
             (copy / name).write_bytes(content)
             with trial.case(written) as case:
@@ -163,18 +171,6 @@ class ReadChecks:
 
 
 _SCAN = "scan_prefix(b'')"
-
-
-def _damages(directory: Path, values: Iterable[bytes]) -> Iterator[tuple[str, Path, bytes]]:
-    """Yield each file cut short, and with a bit flipped in each value; say what was done."""
-    for path in [path for path in directory.rglob("*") if path.is_file()]:
-        name, content = path.relative_to(directory), path.read_bytes()
-        for part in (0.3, 0.9) if content else ():
-            yield f"{name} is cut to {part:.0%}", name, content[: int(len(content) * part)]
-        for value in values:
-            flipped = value[:-1] + bytes([value[-1] ^ 64])
-            if value in content:
-                yield f"a bit in {name} is flipped", name, content.replace(value, flipped)
 
 
 def _read_everything(

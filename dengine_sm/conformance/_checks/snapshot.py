@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import os
 import shutil
 import tempfile
@@ -25,8 +24,8 @@ from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject, engine_of
 from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.conformance._scale import size_checks
-from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, measure
+from dengine_sm.conformance._scale import busy_snapshots, size_checks
+from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, measure, noise
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
@@ -62,6 +61,8 @@ class SnapshotChecks:
         large = trial.large_sample(trial.effort(1000, 3000, 50_000))
         with trial.case([*large, *trial.sample(100), *large]) as case:
             run(case)
+        if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
+            busy_snapshots.snapshot_under_load(trial)
 
     @check("SNAP-2")
     def test_snap_2_a_snapshot_and_the_rest_give_the_whole(self, trial: Trial) -> None:
@@ -77,6 +78,8 @@ class SnapshotChecks:
             case.expect_state("the state", other, case.last_id)
 
         trial.explore(run)
+        if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
+            trial.explore(_share_nothing)
         with trial.case(trial.sample(40)) as case:
             small_methods.expect_reset(case)
         if not trial.findings and not trial.is_only_an_engine:  # a short history says more
@@ -180,6 +183,35 @@ def _halves(case: Case) -> tuple[list[EntryBlock], list[EntryBlock]]:
     return case.chunks[:half], case.chunks[half:]
 
 
+def _share_nothing(case: Case) -> None:
+    """Expect that no machine changes a snapshot, or needs it after the install."""
+    before, after = _halves(case)
+    source, first, second = (case.open(name=name) for name in ("the source", "one", "another"))
+    source.apply_all(before)
+    metadata, directory = case.snapshot(source)
+    first.install(metadata, directory)
+    for driver in (first, source):
+        driver.apply_all(after)
+        driver.flush()
+        case.close(driver)
+        if checksum_of(directory) != metadata.checksum:
+            case.add("the files of a finished snapshot", "no change", "they have changed")
+            return
+    second.install(metadata, directory)
+    case.history.append("the snapshot is deleted")
+    shutil.rmtree(directory)
+    if case.trial.subject.is_durable and len(case.log) % 2:
+        second.restart()
+    case.expect_state("the state without its snapshot", second, metadata.last_included)
+    third = case.open(name="a third")
+    third.install(*case.snapshot(second))
+    for driver in (second, third):
+        case.apply(driver, *after)
+        if case.trial.subject.is_durable:
+            driver.restart()
+        case.expect_state("the state after an install and more entries", driver, case.last_id)
+
+
 def _contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
@@ -213,14 +245,9 @@ def _large_items(trial: Trial) -> tuple[Growth, int] | None:
     if growth := trial.growth:
         for size in _ITEM_BYTES:
             # A snapshot may compress the text, but not to half.
-            if trial.is_key_value or measure(trial, growth, _noise(size))[1] > PROBES * size // 2:
+            if trial.is_key_value or measure(trial, growth, noise(size))[1] > PROBES * size // 2:
                 return growth, size
     return None
-
-
-def _noise(size: int) -> str:
-    """Return alphanumeric text that compresses badly."""
-    return base64.b64encode(os.urandom(size * 3 // 4), b"aA").decode()
 
 
 def _fill(
@@ -239,7 +266,7 @@ def _fill(
     times, step = first[-1].times[-1] if first else (1, 1), (1 << 20) // item_bytes
     yield anonymous_memory(os.getpid())
     for at in range(0, count, step):
-        commands = [command(at + number, _noise(item_bytes)) for number in range(step)]
+        commands = [command(at + number, noise(item_bytes)) for number in range(step)]
         last = driver.last_applied()
         driver.apply(EntryBlock(last.index + 1, last.term or 1, [times] * step, commands))
     driver.stop()

@@ -203,6 +203,10 @@ def _lost_views(case: Case, directory: Path) -> None:
         holder.wait()
         expect_reuse("a reader was killed")
         with _reader(trial.subject, directory) as reader, _reference_counting_only():
+            note("SharedReader.view(which is closed in a scan; the reader stays idle)")
+            with closing(reader.view()) as view:
+                next(iter(view.scan(b"", None)))
+            expect_reuse("a view was closed")
             note("SharedReader.view(which is dropped in a scan, without close)")
             next(iter(reader.view().scan(b"", None)))
             expect_reuse("a view was dropped")

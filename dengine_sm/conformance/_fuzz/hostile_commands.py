@@ -8,12 +8,14 @@ from itertools import chain
 
 from dengine_sm.conformance._fuzz.divergence import explain
 from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._fuzz.mutations import FIXED, fields_of, truncations
+from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.replicas import Replicas
+from dengine_sm.conformance._harness.subject import key_reads
 from dengine_sm.conformance._harness.trial import Trial
 
 _DAY_MS = 24 * 3600 * 1000
+_ODD_READS = key_reads(ODD_KEYS)
 _FOLLOWING = 14
 """Commands of the workload that meet what a hostile one has left."""
 
@@ -27,6 +29,12 @@ def attack_each_field(trial: Trial) -> None:
     commands = {one.command: one.earlier for one in examples}
     queue += [(earlier, one, deque(truncations(one))) for one, earlier in commands.items()]
     queue.appendleft((trial.commands[:8], trial.commands[0], deque(FIXED)))
+    _take_turns(trial, queue)
+    texts = [(one.earlier, one.command, deque(one.field.with_odd_texts())) for one in examples]
+    _take_turns(trial, deque(turn for turn in texts if turn[2]))
+
+
+def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[bytes]]]) -> None:
     # The fields take turns, so that one that accepts anything does not use up the runs.
     for _ in range(trial.if_fast(trial.effort(250, 2000, 100_000))):
         if trial.findings or not queue:
@@ -41,7 +49,7 @@ def attack_each_field(trial: Trial) -> None:
 
 def _attack(case: Case, original: bytes, mutants: deque[bytes]) -> None:
     """Apply mutants until one is accepted; later ones could overwrite what it has stored."""
-    replicas = Replicas(case)
+    replicas = Replicas(case, _ODD_READS)
     for chunk in case.chunks:
         replicas.apply(chunk)
     following = case.trial.rng.choices(case.trial.commands, k=_FOLLOWING)
@@ -79,7 +87,9 @@ def attack_within_chunks(trial: Trial) -> None:
         whole, single = case.open(), case.open(name="a machine that gets single entries")
         for chunk in case.chunks:
             due = [result for entry in chunk for result in single.apply([entry])]
-            case.expect("results of a chunk with hostile commands", due, whole.apply(chunk))
+            case.expect_agreement(
+                "results of a chunk with hostile commands", due, whole.apply(chunk)
+            )
             case.expect_same("the state after that chunk", single.state(), whole.state())
             if case.findings:
                 break

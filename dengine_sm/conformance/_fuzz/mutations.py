@@ -23,6 +23,13 @@ _MOST_OFFSET = 24
 
 _NUMBERS = (2**63, math.nan, -1, 2**63 - 1, math.inf, 0, 1.5, 10**400, 1e308, -(2**63) - 1, 2**32)
 _TEXTS = ("", "\0", "1", "\u00e9\u00b2\U0001f600", "a\nb\r\t c,=:|", "'\"\\%s{0}(", "a/b", ".")
+_ODD_TEXTS = (
+    *("a\u2028b\u2029c", "a\x85b", "a\x0bb\x0cc\x1cd\x1ee\x1ff", "a\rb", "a\nb", "a\tb", "a\0b"),
+    *("\ufeffa", " a\u00a0 ", "a\udc80", "a\\nb\\", '"a', "a'b;--", "#a,b=c:d|e", "007", "a*%_"),
+    "E\u0301\u0130\u00df\ufb01",
+)
+"""Texts that formats, parsers and collations alter; one that is refused must not hide another."""
+ODD_KEYS = [text.encode(errors="surrogatepass") for text in _ODD_TEXTS]
 _OTHERS: tuple[Any, ...] = (None, True, [], {}, [1, "a"], [[]], {"a": {}}, "NaN", "x" * 70_000)
 _VALUES = (*_NUMBERS, *_TEXTS, *_OTHERS)
 _NUMERAL = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")
@@ -95,6 +102,16 @@ class CommandField:
             size = len(self.value)
             return self.before + int.to_bytes(int(value) % 256**size, size) + self.after
         return self.before + _ENCODERS[self.form](value) + self.after
+
+    def with_odd_texts(self) -> list[bytes]:
+        """Return the command with each text that may break a format; none unless this is a text."""
+        if self.form == "raw" or not isinstance(self.value, str | bytes):
+            return []
+        if isinstance(self.value, bytes):
+            return [*map(self.holding, ODD_KEYS)]
+        return [
+            self.holding(one) for one in _ODD_TEXTS if self.form == "json" or "\udc80" not in one
+        ]
 
     def mutants(self) -> list[bytes]:
         """Return the command with each hostile value."""

@@ -64,12 +64,19 @@ class Subject:
 
 def query_reads(queries: Iterable[bytes]) -> Reads:
     """Return a read for each query; that of a malformed one returns the class `QueryError`."""
-    return {f"handle_query({query!r})": partial(_answer, query) for query in queries}
+    return {
+        f"handle_query({query!r})": partial(_answer, "handle_query", query) for query in queries
+    }
 
 
-def _answer(query: bytes, machine: Any) -> Any:
+def key_reads(keys: Iterable[bytes]) -> Reads:
+    """Return a `get` for each key, which the machine may refuse as it does a query."""
+    return {f"get({key!r})": partial(_answer, "get", key) for key in keys}
+
+
+def _answer(method: str, argument: bytes, machine: Any) -> Any:
     try:
-        return machine.handle_query(query)
+        return getattr(machine, method)(argument)
     except QueryError:
         return QueryError
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import base64
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 import attrs
 
 from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._fuzz.mutations import CommandField
+from dengine_sm.conformance._fuzz.mutations import CommandField, fields_of
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.kv import Put, encode_command
 
@@ -92,6 +94,18 @@ def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
         if all(result.succeeded for result in results):
             return sizes[1][0] - sizes[0][0], sizes[1][1] - sizes[0][1]
     return 0, 0
+
+
+def noise(size: int) -> str:
+    """Return alphanumeric text that compresses badly."""
+    return base64.b64encode(os.urandom(size * 3 // 4), b"aA").decode()
+
+
+def keys_in(commands: Iterable[bytes]) -> list[bytes]:
+    """Return the texts and numbers in commands: `get` may find an item under one of them."""
+    values = [field.value for one in commands for field in fields_of(one) if field.form != "raw"]
+    texts = [str(one).encode(errors="replace") for one in values if type(one) in (str, int)]
+    return sorted({*texts, *(one for one in values if type(one) is bytes)})
 
 
 def _with_key(trial: Trial, growth: Growth) -> Growth:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
@@ -86,7 +86,7 @@ def cut_a_long_log(trial: Trial) -> None:
             observed = driver.apply_all(chunks)
             case.expect(f"number of results of {name}", len(results), len(observed))
             pairs = (pair for pair in zip(results, observed, strict=False) if pair[0] != pair[1])
-            case.expect(f"result of an entry in {name}", *next(pairs, (None, None)))
+            case.expect_agreement(f"result of an entry in {name}", *next(pairs, (None, None)))
             case.expect(f"last_applied() after {name}", usual.last_applied(), driver.last_applied())
             case.expect_same(f"the state after {name}", state, _state(trial, driver))
 
@@ -168,7 +168,18 @@ def _renew(trial: Trial, history: Chunks, reads: Reads) -> None:
 
 def kill_after_many_chunks(trial: Trial) -> None:
     """Flush a large state that very many chunks have built, kill the process, and start."""
-    with trial.case(_history(trial)) as case:
+    _kill_after(trial, _history(trial), "a large state")
+
+
+def kill_after_odd_texts(trial: Trial) -> None:
+    """Do the same after texts that break a journal, which only a start after a kill may read."""
+    if not (trial.is_key_value or trial.logs_effects):
+        odd = [[*one.earlier, *one.field.with_odd_texts()] for one in trial.examples[:32]]
+        _kill_after(trial, at_once([*chain(*odd), *trial.commands[:8]]), "a state with odd texts")
+
+
+def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
+    with trial.case(history) as case:
         directory = trial.directory()
         process = trial.spawn(_apply_and_flush, directory, _many_chunks(case))
         steady = case.open()
@@ -179,8 +190,8 @@ def kill_after_many_chunks(trial: Trial) -> None:
         process.wait()
         case.history.append("the process is killed")
         driver = case.open(directory)
-        case.expect("last_applied() of a large state", steady.last_applied(), driver.last_applied())
-        case.expect_same("a large state", _state(trial, steady), _state(trial, driver))
+        case.expect(f"last_applied() of {what}", steady.last_applied(), driver.last_applied())
+        case.expect_same(what, _state(trial, steady), _state(trial, driver))
 
 
 def _apply_and_flush(
