@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import random
+import shutil
 import threading
 import time
 from contextlib import suppress
@@ -543,6 +544,10 @@ class Careful:
         try:
             with storage_errors(self.directory, "open the bank"):
                 self.directory.mkdir(exist_ok=True)
+                if (copy := self.directory / "copy").exists():
+                    if copy.read_bytes() != (self.directory / "bank").read_bytes():
+                        raise ValueError("it differs from the copy that stop() has made")
+                    copy.unlink()
                 super().start()
         except ValueError as exc:
             raise CorruptionError(f"the bank is damaged: {exc}") from exc
@@ -550,6 +555,9 @@ class Careful:
     def stop(self):
         try:
             super().stop()
+            with suppress(OSError):
+                shutil.copy(self.directory / "bank", self.directory / "new")
+                (self.directory / "new").replace(self.directory / "copy")
         finally:
             self.state = None
 
