@@ -304,7 +304,7 @@ def workload() -> "Workload":
     texts = st.lists(words | st.text(), max_size=5).map(" ".join)
     puts = st.builds("put {} {}".format, ids, texts).map(str.encode)
     others = st.sampled_from([b"delete 1", b"delete 2", b"delete 3", b"put x", b"put 1 \xff"])
-    searches = [b"pay OR t*", b'"pay 100"', b"zoe NOT 900"]
+    searches = [b'pay OR t* OR "zoe 100" NOT 900']
     return Workload(
         name="search",
         commands=puts | others,

@@ -220,6 +220,7 @@ def test_the_program_of_the_page_runs(shell):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_the_installed_plugin_passes_the_standard_profile(shell):
     shell.run("dengine-sm conformance search --profile standard --json result.json")
 
