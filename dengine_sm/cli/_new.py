@@ -1,4 +1,4 @@
-"""`new`: writes the project of a state machine that works."""
+"""`new`: writes the project of a state machine or a plugin that works."""
 
 from __future__ import annotations
 
@@ -20,9 +20,16 @@ from dengine_sm.cli._types import UserPath
 from dengine_sm.files import storage_errors
 
 
-@command("dengine-sm new my-shop", "dengine-sm new my-storage --engine")
+@command(
+    "dengine-sm new my-shop",
+    "dengine-sm new my-storage --engine",
+    "dengine-sm new my-notes --custom",
+    "dengine-sm new my-log --log",
+)
 @click.argument("name")
 @click.option("--engine", "is_engine", is_flag=True, help="A storage engine for keys and values.")
+@click.option("--custom", is_flag=True, help="A state machine with its own commands and files.")
+@click.option("--log", is_flag=True, help="The store of a shared log.")
 @click.option(
     "--directory",
     type=UserPath(file_okay=False),
@@ -35,9 +42,15 @@ from dengine_sm.files import storage_errors
 )
 @json_option
 def new(
-    name: str, is_engine: bool, directory: Path | None, kind: str | None, as_json: bool
+    name: str,
+    is_engine: bool,
+    custom: bool,
+    log: bool,
+    directory: Path | None,
+    kind: str | None,
+    as_json: bool,
 ) -> None:
-    """Write the project of a state machine NAME.
+    """Write the project of a state machine NAME: a Machine class, unless a flag says otherwise.
 
     It can be installed and passes the conformance kit as it is written.
     """
@@ -48,14 +61,17 @@ def new(
     if is_engine and kind == "custom":
         raise click.UsageError("expected only one of --engine and --kind custom")
     is_engine = is_engine or kind == "key-value"
-    distribution = f"dengine-sm-{name}" if is_engine or kind else name
+    if custom + log + bool(is_engine or kind) > 1:
+        raise click.UsageError("expected only one of --engine, --custom, --log and --kind")
+    plugin = "engine" if is_engine else "custom" if custom else "log" if log else ""
+    distribution = f"dengine-sm-{name}" if plugin or kind else name
     may_exist = directory is not None and not any(directory.glob("*"))
     directory = directory or Path(distribution)
     module = distribution.replace("-", "_")
     title = name.title().replace("-", "")
     sources = {"pyproject.toml": "pyproject.toml"}
-    if is_engine:
-        sources |= {f"{module}.py": "engine.py"}
+    if plugin:
+        sources |= {f"{module}.py": f"{plugin}.py"}
     else:
         sources |= {f"{module}.py": "application.py", f"test_{module}.py": "test.py"}
     values = {
@@ -63,7 +79,7 @@ def new(
         "directory": distribution,
         "module": module,
         "title": title,
-        "plugin": module if is_engine else f"{module}:{title}",
+        "plugin": module if plugin else f"{module}:{title}",
         "version": version("dengine-sm"),
     }
     with storage_errors(directory, "create"):
@@ -72,11 +88,16 @@ def new(
             text = (files("dengine_sm.cli") / f"templates/new/{template}.tmpl").read_text("utf-8")
             (directory / path).write_text(Template(text).substitute(values), "utf-8")
     if as_json:
-        kind = "key-value" if is_engine else "custom"
+        kind = {"engine": "key-value", "custom": "state-machine", "log": "log"}.get(
+            plugin, "custom"
+        )
         names = {"name": name, "kind": kind, "distribution": distribution, "package": module}
         print_json({**names, "directory": str(directory), "files": sorted(sources)})
         return
     place = shlex.quote(str(directory) if directory.is_absolute() else f"./{directory}")
-    click.echo(f"{install_command(extra='conformance')} -e {place}\ndengine-sm conformance {name}")
-    if not is_engine:
+    target = f"--log {name} --option 'path={{scratch}}.db'" if log else name
+    click.echo(
+        f"{install_command(extra='conformance')} -e {place}\ndengine-sm conformance {target}"
+    )
+    if not (is_engine or log):
         click.echo(f"dengine-sm run --backend {name}")

@@ -1,12 +1,17 @@
 from __future__ import annotations
 
 import importlib
+import json
+import os
+import shlex
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from conformance.stores import PLUGIN
 
 from dengine_sm.cli import main
 from dengine_sm.node._preflight import check_machine
@@ -36,6 +41,41 @@ def test_a_new_application_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
     assert result.exit_code == 0, result.output
     subprocess.run([sys.executable, "-m", "pytest", "-k", "snapshot", "my-shop"], check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flag", ["--custom", "--log"])
+def test_a_new_plugin_is_found_by_name_and_passes_its_kit(tmp_path, flag):
+    result = CliRunner().invoke(main, ["new", "mine", flag, "--directory", str(tmp_path)])
+    project = tomllib.loads((tmp_path / "pyproject.toml").read_text())["project"]
+    (info := tmp_path / "dengine_sm_mine-0.dist-info").mkdir()
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: 0\n")
+    module = project["entry-points"]["dengine_sm"]["mine"]
+    (info / "entry_points.txt").write_text(f"[dengine_sm]\nmine = {module}\n")
+    _, *advised = shlex.split(result.output.splitlines()[1])
+
+    subprocess.run(
+        [sys.executable, "-m", "dengine_sm.cli", *advised, "--profile=quick", "--json=out.json"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        check=True,
+    )
+
+    assert json.loads((tmp_path / "out.json").read_text())["verdict"] == "passed"
+
+
+def test_a_new_log_is_the_store_of_the_how_to(tmp_path):
+    CliRunner().invoke(main, ["new", "sqlite-log", "--log", "--directory", str(tmp_path)])
+
+    assert (tmp_path / "dengine_sm_sqlite_log.py").read_text().endswith(PLUGIN)
+
+
+@pytest.mark.parametrize("flags", ["--log --custom", "--log --engine", "--custom --engine"])
+def test_two_kinds_are_refused(tmp_path, flags):
+    result = CliRunner().invoke(main, ["new", "x", *flags.split(), "--directory", str(tmp_path)])
+
+    assert "expected only one of" in result.output
+    assert (result.exit_code, [*tmp_path.iterdir()]) == (2, [])
 
 
 @pytest.mark.parametrize("name", ["file", "My_Engine", "there"])
