@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+import random
 import re
 import sqlite3
 import time
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from dengine_sm import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.store import Identity, Member, Place, StoreUnavailableError
+from dengine_sm.log.store import Identity, LogStore, Member, Place, StoreUnavailableError
 
 PAGE = Path(__file__).parents[2] / "docs" / "howto" / "write-a-log.md"
 PLUGIN = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.S | re.M)[0]
@@ -63,6 +66,50 @@ class Liberal(Unsynced):
 
     async def trim(self, position):
         await super().trim(position // 8 * 8)
+
+
+class Lossy(Unsynced):
+    """Loses a share of the requests and answers of every method."""
+
+    rate = 0.3
+    chance = random.Random(0)
+
+    def lose(self):
+        if self.chance.random() < self.rate / 2:
+            raise StoreUnavailableError("the answer was lost")
+
+    def __init__(self, path):
+        super().__init__(path)
+        for name in LogStore.__dict__:
+            if inspect.iscoroutinefunction(method := getattr(self, name, None)):
+                setattr(self, name, partial(self.lossy, method))
+
+    async def lossy(self, method, *arguments):
+        if method.__name__ != "close":
+            self.lose()
+        result = await method(*arguments)
+        if method.__name__ != "close":
+            self.lose()
+        return result
+
+    async def read_blob(self, reference):
+        self.lose()
+        async for chunk in super().read_blob(reference):
+            yield chunk
+        self.lose()
+
+
+class LosesStatements(Unsynced):
+    """Loses the answers of its servers, so a blob of many chunks hardly ever gets through."""
+
+    rate = 0.1
+    chance = random.Random(0)
+
+    async def run(self, work, *arguments):
+        result = await super().run(work, *arguments)
+        if self.chance.random() < self.rate:
+            raise StoreUnavailableError("the answer was lost")
+        return result
 
 
 @breaks("STORE-1")

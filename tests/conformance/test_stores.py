@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import sqlite3
 from contextlib import closing
 
 import pytest
-from conformance.stores import BROKEN, PAGE, PLUGIN, Liberal, Unsynced
+from conformance.stores import BROKEN, PAGE, PLUGIN, Liberal, LosesStatements, Lossy, Unsynced
 from conformance.test_doors import run
 
 from dengine_sm import ConfigError
@@ -17,6 +18,7 @@ from dengine_sm.conformance._harness.findings import STORE_CLAUSES
 from dengine_sm.conformance._log_store.subject import StoreSubject
 from dengine_sm.conformance._log_store.suite import CHECKS
 from dengine_sm.conformance._log_store.trial import StoreTrial, probe
+from dengine_sm.log.store import StoreUnavailableError
 
 LEAKING = """
 @attrs.frozen
@@ -68,6 +70,51 @@ def test_a_broken_store_fails_its_clause(name, tmp_path):
         trial.busy_share = 0.01  # a busy host gives it only a part of a core
 
     assert trial.run(CHECKS[clause])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clause", ["STORE-2", "STORE-7", "STORE-8"])
+def test_a_store_that_often_loses_answers_passes(clause, tmp_path):
+    assert trial_of(Lossy, tmp_path).run(CHECKS[clause]) == []
+
+
+def test_an_unfinished_read_of_a_blob_may_fail(tmp_path):
+    class FailsFirst(Unsynced):
+        has_failed = False
+
+        async def read_blob(self, reference):
+            if not self.has_failed:
+                self.has_failed = True
+                raise StoreUnavailableError("the answer was lost")
+            async for chunk in super().read_blob(reference):
+                yield chunk
+
+    assert trial_of(FailsFirst, tmp_path).run(CHECKS["STORE-7"]) == []
+
+
+@pytest.mark.slow
+def test_a_long_blob_that_never_gets_through_is_not_tested(tmp_path, monkeypatch):
+    monkeypatch.setattr("dengine_sm.conformance._log_store.trial.PAUSE_S", 0)
+    trial = trial_of(LosesStatements, tmp_path)
+
+    assert trial.run(CHECKS["SIZE"]) == []
+    assert [part["what"] for _, part in trial.properties] == ["a blob of many chunks"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pause_s", "found"), [(0.05, []), (3600, ["store1.write_blob(...)"])])
+def test_the_time_limit_is_for_one_chunk_of_a_blob(tmp_path, pause_s, found):
+    async def chunks():
+        for _ in range(30):
+            yield b"chunk"
+            await asyncio.sleep(pause_s)
+
+    async def check(trial):
+        (connection,) = await trial.new_log(1)
+        trial.timeout_s = 1
+        await connection.write_blob(chunks)
+
+    assert [one.what for one in trial_of(Unsynced, tmp_path).run(check)] == found
 
 
 def test_every_clause_has_a_check_and_a_broken_store():

@@ -12,6 +12,7 @@ from typing import Any
 from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, own, together
 from dengine_sm.errors import DEngineError
+from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.storage._model import MismatchError
 
 
@@ -59,8 +60,9 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     with suppress(_UploadError):
         await second.write_blob(partial(chunks_of, [b"never", b"finished"], fails=True))
         raise MismatchError("write_blob whose chunks raise", "their error", "a reference")
-    async with aclosing(reader.store.read_blob(old[1][0])) as unfinished:
-        await anext(unfinished, None)
+    with suppress(StoreUnavailableError):
+        async with aclosing(reader.store.read_blob(old[1][0])) as unfinished:
+            await anext(unfinished, None)
     for blob in old:
         await compare("a blob, read by another node", *blob)
     kept = [await write(second, 500, 500, 500)]

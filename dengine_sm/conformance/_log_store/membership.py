@@ -43,12 +43,15 @@ async def identity(trial: StoreTrial) -> None:
         expect("records after reopening", [b"data"], [r.data for r in own(await first.read_all())])
     missing = trial.connection(trial.new_name())
     for _ in range(2):
+        limit = asyncio.timeout(min(trial.refusal_s, trial.timeout_s / 2))
         with suppress(CommitLogError, DataLossError, TimeoutError):
-            async with asyncio.timeout(min(trial.refusal_s, trial.timeout_s / 2)):
+            async with limit:
                 await missing.open(known.text)
             raise MismatchError(
                 "open of a missing log with an identity", "CommitLogError", "no error"
             )
+        if limit.expired():
+            trial.partly_tested("that a missing log is refused", "use a longer profile")
         await missing.close()
     other = (await missing.open()).identity
     require("identity of another log", other.text != known.text, "another text", other)

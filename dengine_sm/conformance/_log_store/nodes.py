@@ -21,16 +21,21 @@ async def nodes(trial: StoreTrial) -> None:
         store = trial.subject.create(watcher.name)
         log = SharedLog(directory / "log", store, timeout_s=trial.timeout_s)
         config = NodeConfig(node=NodeSection(name=name, data_dir=directory))
+        progress()
         return await trial.cleanup.enter_async_context(NodeBuilder(config).commit_log(log).build())
+
+    def progress() -> None:
+        limit.reschedule(asyncio.get_running_loop().time() + 3 * trial.timeout_s)
 
     async def write(number: int, value: bytes) -> bool:
         writer, reader, key = cluster[number % 3], cluster[(number + 1) % 3], b"%d" % number
         await writer.propose(encode_command(Put(key, value)))
         expect("a linearizable read on another node", value, await reader.read(key))
+        progress()
         swap = encode_command(CompareAndSwap(value[:8], None, key))
         return (await writer.propose(swap)).succeeded
 
-    async with asyncio.timeout(trial.timeout_s * (2 + trial.scale)):
+    async with asyncio.timeout(None) as limit:
         cluster = await together(map(start, "abc"))
         count = 12 * trial.scale
         for turn in range(3):
@@ -51,3 +56,4 @@ async def nodes(trial: StoreTrial) -> None:
             for key in keys:
                 expected = b"after the snapshots" if key == b"last" else value
                 expect(f"{key!r} on a node {what}", expected, await node.read(key))
+                progress()

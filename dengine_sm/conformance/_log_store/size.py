@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import AsyncIterator
 from functools import partial
@@ -16,10 +17,12 @@ from dengine_sm.conformance._log_store.records import (
     write_record,
 )
 from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, place_of, together
-from dengine_sm.log.store import Place, Record
+from dengine_sm.log.store import Place, Record, StoreUnavailableError
 
 _LEAST = 1300
 """The least number of records, and of chunks in a blob; it leaves over 1,024 between two trims."""
+_ATTEMPTS = 40
+"""A store that loses every second call still gets a blob through in this many attempts."""
 _RECORD_BYTES = 1024
 """A store needs fewer bytes than this for a small record."""
 
@@ -124,10 +127,16 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
             chunks.append(trial.rng.randbytes(16))
             yield chunks[-1]
 
-    trial.timeout_s *= 4  # each chunk may wait for a sync
-    large = await writer.write_blob(many)
-    observed = await reader.read_blob(large)
-    trial.timeout_s /= 4
+    try:
+        writer.attempts = reader.attempts = _ATTEMPTS
+        observed = await reader.read_blob(large := await writer.write_blob(many))
+    except StoreUnavailableError:  # each lost answer starts the blob again
+        trial.partly_tested("a blob of many chunks", "let the store repeat a chunk that fails")
+        writer.attempts = reader.attempts = math.inf
+        chunks[:] = [b"few", b"chunks"]
+        large = await writer.write_blob(partial(chunks_of, chunks))
+        observed = await reader.read_blob(large)
+    writer.attempts = reader.attempts = math.inf
     expect(f"a blob of {len(chunks)} chunks", digest(b"".join(chunks)), digest(observed))
     # Their numbers get one more digit. Equal chunks must not share what a trim deletes.
     small = [[b"equal", b"equal", b"%d" % number] for number in range(11 * min(trial.scale, 10))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import secrets
 import time
 from collections import deque
@@ -25,6 +26,7 @@ from dengine_sm.node._preflight import check_store
 from dengine_sm.storage._model import MismatchError
 
 T = TypeVar("T")
+Paced = Callable[[AsyncIterator[bytes]], AsyncIterator[bytes]]
 
 _HISTORY = 12
 
@@ -49,7 +51,7 @@ class StoreTrial(BaseTrial):
     """One run of a check on a log store; `BaseTrial` describes the arguments."""
 
     timeout_s = 30.0
-    """The time limit for one call with its retries, or for one wait."""
+    """The time limit for one call with its retries, one chunk of a blob, or one wait."""
     busy_share = 0.6
     """A read that uses more than this share of a core while it waits is spinning."""
 
@@ -134,18 +136,35 @@ class StoreClient:
 
     def __init__(self, trial: StoreTrial, store: LogStore, name: str, label: str) -> None:
         self.store, self.name, self.label, self._trial = store, name, label, trial
+        self.attempts = math.inf
+        """A call raises `StoreUnavailableError` when it has failed this often."""
         self.identity = Identity("", 0)
         self.place = Place()
         """The place of the record that was read last."""
 
-    async def _ask(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
+    async def _ask(self, what: str, call: Callable[[Paced], Awaitable[T]]) -> T:
+        """Repeat a call; it passes the chunks of a blob through its argument."""
         what, cause, outcome = f"{self.label}.{what}", "no answer", "was cancelled"
+        furthest = failures = 0
+
+        async def paced(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+            """Start the time limit again for each chunk that no earlier attempt has reached."""
+            nonlocal furthest
+            count = 0
+            async for chunk in chunks:
+                if (count := count + 1) > furthest and not limit.expired():
+                    furthest = count
+                    limit.reschedule(asyncio.get_running_loop().time() + self._trial.timeout_s)
+                yield chunk
+
         try:
             async with asyncio.timeout(self._trial.timeout_s) as limit:
                 while True:
                     try:
-                        result = await call()
+                        result = await call(paced)
                     except StoreUnavailableError as exc:
+                        if (failures := failures + 1) >= self.attempts:
+                            raise
                         cause = describe_error(exc)
                         await asyncio.sleep(PAUSE_S)
                     else:
@@ -165,12 +184,12 @@ class StoreClient:
     async def call(self, method: str, *arguments: Any) -> Any:
         """Call a method of the store."""
         what = f"{method}({', '.join(map(_brief, arguments))})"
-        return await self._ask(what, partial(getattr(self.store, method), *arguments))
+        return await self._ask(what, lambda _: getattr(self.store, method)(*arguments))
 
     async def open(self, identity: str = "") -> StoreClient:
         """Open the store, and check its attributes."""
 
-        async def attempt() -> Identity:
+        async def attempt(_: Paced) -> Identity:
             try:
                 return await self.store.open(identity)
             except DEngineError:
@@ -238,15 +257,17 @@ class StoreClient:
 
     async def write_blob(self, chunks: Callable[[], AsyncIterator[bytes]]) -> Any:
         """Write a blob, and return its reference as another node gets it."""
-        reference = await self._ask("write_blob(...)", lambda: self.store.write_blob(chunks()))
+        reference = await self._ask(
+            "write_blob(...)", lambda paced: self.store.write_blob(paced(chunks()))
+        )
         return decode(encode(reference))
 
     async def read_blob(self, reference: Any) -> bytes | None:
         """Return a blob; None if it was trimmed."""
 
-        async def read() -> bytes:
+        async def read(paced: Paced) -> bytes:
             async with aclosing(self.store.read_blob(reference)) as chunks:
-                return b"".join([chunk async for chunk in chunks])
+                return b"".join([chunk async for chunk in paced(chunks)])
 
         try:
             return await self._ask(f"read_blob({reference!r})", read)
