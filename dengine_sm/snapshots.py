@@ -2,6 +2,9 @@
 
     snapshots/<term>-<index>/    what the machine wrote, and a file SNAPSHOT with its metadata
 
+SNAPSHOT also holds the node's session table, if there is one. The machine's files and their
+checksum are therefore the same with and without it.
+
 `send_files` and `receive_files` carry one to another node, or into a backup, as a tar archive.
 """
 
@@ -235,8 +238,12 @@ class SnapshotStore:
             path.mkdir()
         return path
 
-    def publish(self, directory: Path, metadata: SnapshotMetadata) -> PublishedSnapshot:
+    def publish(
+        self, directory: Path, metadata: SnapshotMetadata, sessions: bytes = b""
+    ) -> PublishedSnapshot:
         """Make a written snapshot durable, verify it, and put it in place in one step.
+
+        A snapshot that was received or copied keeps its session table; a new one gets `sessions`.
 
         Raises:
             SnapshotError: what is on the disk does not match the checksum.
@@ -248,6 +255,8 @@ class SnapshotStore:
             for path in directory.iterdir():
                 sync_path(path)
             content = [metadata.format, last.term, last.index, metadata.checksum]
+            if sessions := sessions or sessions_in(directory):
+                content = [2, *content, sessions]
             write_file(directory / _METADATA, encode(content))
             if checksum_of(directory) != metadata.checksum:
                 raise _mismatch(directory)
@@ -326,17 +335,29 @@ def describe(directory: Path) -> PublishedSnapshot:
     """
     path = directory / _METADATA
     with storage_errors(path, "read"):
-        metadata = _metadata_of(path.read_bytes(), path)
+        metadata, _ = _content_of(path.read_bytes(), path)
         size = sum(path.stat().st_size for path in directory.iterdir() if path.is_file())
     return PublishedSnapshot(metadata, directory, size)
 
 
-def _metadata_of(data: bytes, path: Path) -> SnapshotMetadata:
+def sessions_in(directory: Path) -> bytes:
+    """Return the session table of a snapshot; nothing if it has none.
+
+    Raises:
+        SnapshotError, StorageError: the metadata is not readable.
+    """
+    with storage_errors(path := directory / _METADATA, "read"):
+        return _content_of(path.read_bytes(), path)[1] if path.exists() else b""
+
+
+def _content_of(data: bytes, path: Path) -> tuple[SnapshotMetadata, bytes]:
     content = b""
     with suppress(ValueError, CorruptionError):
         match decode(content := checked_content(data, path)):
             case [str(name), int(term), int(index), bytes(checksum)]:
-                return SnapshotMetadata(LogId(term, index), checksum, name)
+                return SnapshotMetadata(LogId(term, index), checksum, name), b""
+            case [2, str(name), int(term), int(index), bytes(checksum), bytes(sessions)]:
+                return SnapshotMetadata(LogId(term, index), checksum, name), sessions
     if content:
         raise SnapshotFormatError(unknown_version(path, content), path=path)
     raise SnapshotError(f"{path}: its metadata is not readable", path=path)
@@ -352,7 +373,7 @@ def unknown_version(path: Path, content: bytes) -> str:
             case other:
                 found += f", {other!r:.60}"
     advice = "use the release that wrote it; nothing was changed"
-    return f"{path}: has {found}, expected {path.name} version 1; {advice}"
+    return f"{path}: has {found}, expected {path.name} version 1 or 2; {advice}"
 
 
 class ByteStream(Protocol):
@@ -407,7 +428,7 @@ def verify_archive(stream: ByteStream) -> SnapshotMetadata:
     files, metadata = [], None
     for name, content in _read_archive(stream):
         if name == _METADATA:
-            metadata = _metadata_of(b"".join(content), Path(name))
+            metadata, _ = _content_of(b"".join(content), Path(name))
             continue
         digest, size = hashlib.sha256(), 0
         for chunk in content:

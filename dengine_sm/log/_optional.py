@@ -62,6 +62,13 @@ class SupportsLogStore(Protocol):
     store: LogStore
 
 
+class SupportsRollCall(Protocol):
+    """A shared log that can find out whether a node of an earlier release follows it."""
+
+    async def require_envelope_readers(self) -> None:
+        """Raise `CommitLogError` unless all live nodes read envelopes."""
+
+
 class SupportsSeeding(Protocol):
     """A shared log that can begin with the state of another log."""
 

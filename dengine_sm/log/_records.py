@@ -1,8 +1,10 @@
 """From the records of a store to log entries: counts them, the same on every node.
 
     log       "DSM2", CRC-32, CBOR [key, time, elapsed, [command, ...]]
+              "DSM3", the same with a fifth item: the positions of the commands that are envelopes
     mark      all nodes take a snapshot here; nothing, or the position that its node had read
     state     CBOR [node, index, checksum]: a node has taken it
+              CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
@@ -23,11 +25,12 @@ from dengine_sm._base.codec import decode, decode_prefix, encode
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, StateDivergenceError
+from dengine_sm.log._envelopes import with_envelopes
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, SnapshotMark
 from dengine_sm.log.store import Record
 
-_MAGIC = b"DSM2"
+_MAGIC, _ENVELOPES_MAGIC = _MAGICS = b"DSM2", b"DSM3"
 _CHECKSUM_BYTES = 32
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
@@ -53,16 +56,20 @@ class Position:
     """How far the servers' wall clock is ahead of the latest elapsed time there may be."""
 
 
-def pack_commands(number: int, times: tuple[int, int], commands: Sequence[bytes]) -> bytes:
+def pack_commands(
+    number: int, times: tuple[int, int], commands: Sequence[bytes], envelopes: Sequence[int] = ()
+) -> bytes:
     """Return the record for commands.
 
     Args:
         number: by which the sender knows the record again.
         times: of the entries.
         commands: all of one batch.
+        envelopes: the positions of the commands that are envelopes.
     """
-    body = encode([number, *times, commands])
-    return _MAGIC + zlib.crc32(body).to_bytes(4, "big") + body
+    fields = [number, *times, commands]
+    body = encode([*fields, envelopes] if envelopes else fields)
+    return (_ENVELOPES_MAGIC if envelopes else _MAGIC) + zlib.crc32(body).to_bytes(4, "big") + body
 
 
 def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
@@ -71,14 +78,14 @@ def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
     Raises:
         CorruptionError: it arrived damaged.
     """
-    if record.data[:4] != _MAGIC:
+    if record.data[:4] not in _MAGICS:
         logger.warning(_FOREIGN, record.position)
         return None
     body = memoryview(record.data)[8:]
     if zlib.crc32(body).to_bytes(4, "big") != record.data[4:8]:
         raise CorruptionError(f"record {record.position} of the log arrived damaged")
-    number, time_ms, elapsed_ms, commands = decode_prefix(body)
-    return number, time_ms, elapsed_ms, commands
+    number, time_ms, elapsed_ms, commands, *envelopes = decode_prefix(body)
+    return number, time_ms, elapsed_ms, with_envelopes(commands, *envelopes)
 
 
 def pack_mark(read: int) -> bytes:
@@ -93,6 +100,11 @@ def pack_state(node: str, index: int, checksum: bytes) -> bytes:
     ignores it; it would take the checksum for a sign that its own state has diverged.
     """
     return encode([node, ~index if len(checksum) > _CHECKSUM_BYTES else index, checksum])
+
+
+def pack_roll_call(node: str, *, is_question: bool) -> bytes:
+    """Return a `state` record that says that a node reads envelopes; 0.3.0 ignores it."""
+    return encode([node, _ENVELOPES_MAGIC.decode(), is_question])
 
 
 @attrs.define
@@ -142,6 +154,8 @@ class RecordDecoder:
         self.read_bytes = 0
         self.marks = {start.index: Mark(start)}
         """The newest ones, by the index of the last entry before them."""
+        self.roll_call: set[str] = set()
+        """The nodes that have said that they read envelopes, since the latest question."""
         self._first_index = first_index
         self._term = term
         self._node = node
@@ -231,7 +245,9 @@ class RecordDecoder:
         except (ValueError, TypeError):
             logger.warning(_FOREIGN, record.position)
             return
-        if mark := self.marks.get(~index if type(index) is int and index < 0 else index):
+        if index == _ENVELOPES_MAGIC.decode():
+            self.roll_call = {node} if checksum else {node, *self.roll_call}
+        elif mark := self.marks.get(~index if type(index) is int and index < 0 else index):
             mark.told[node] = checksum
             mark.uploader = mark.uploader or node
             if node == self._node:
@@ -260,7 +276,7 @@ class RecordDecoder:
 def _refuse_newer(record: Record) -> None:
     """Stop at another version: nodes that can read it would apply what this one skips."""
     magic = record.data[:4]
-    if magic != _MAGIC and magic[:3] == _MAGIC[:3] and magic[3:].isdigit():
+    if magic not in _MAGICS and magic[:3] == _MAGIC[:3] and magic[3:].isdigit():
         what = f"record {record.position} of the log"
         raise unknown_format(what, magic.decode(), _MAGIC.decode())
 

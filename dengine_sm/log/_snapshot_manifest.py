@@ -18,15 +18,17 @@ import attrs
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId, SnapshotMetadata
-from dengine_sm.errors import CommitLogError
+from dengine_sm.errors import CommitLogError, SnapshotError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log._records import Position
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.store import LogStore
-from dengine_sm.snapshots import receive_files, send_files
+from dengine_sm.snapshots import receive_files, send_files, sessions_in
 
 _CHUNK_BYTES = 512 << 10
+_WITH_SESSIONS = "snapshots with sessions/1"
+"""Begins a manifest that 0.3.0 has to refuse, because it would drop a snapshot's session table."""
 _MOST_KEPT = 200
 """So that the manifest fits into the smallest record."""
 
@@ -42,6 +44,7 @@ class Published:
     """Where the first snapshot ended; that of a seeded log has the term of another one."""
     blob: Any
     """The store's reference to its files, as a tar archive."""
+    has_sessions: bool = False
 
 
 class SnapshotManifest:
@@ -100,7 +103,8 @@ class SnapshotManifest:
                     return await self._store.write_blob(chunks(pieces))
 
         blob = await self._call("upload a snapshot", write, may_be_long=True)
-        return Published(metadata, position, metadata.last_included, blob)
+        has_sessions = bool(await in_thread(sessions_in, directory))
+        return Published(metadata, position, metadata.last_included, blob, has_sessions)
 
     async def commit(self, new: Published, *, only_as_first: bool = False) -> bool:
         """Make an uploaded snapshot the newest, unless another is at least as new; tell which."""
@@ -139,17 +143,21 @@ class SnapshotManifest:
                 await in_thread(receive_files, file, directory)
 
         await self._call("download a snapshot", download, may_be_long=True)
+        if published.has_sessions and not await in_thread(sessions_in, directory):
+            raise SnapshotError("the published snapshot has lost its session table", path=directory)
 
 
 def _pack(published: list[Published]) -> bytes:
     return encode(
-        [
+        [_WITH_SESSIONS] * any(one.has_sessions for one in published)
+        + [
             [
                 [*attrs.astuple(one.metadata.last_included)],
                 [one.metadata.checksum, one.metadata.format],
                 [*attrs.astuple(one.position)],
                 [*attrs.astuple(one.origin)],
                 one.blob,
+                *[True] * one.has_sessions,
             ]
             for one in published
         ]
@@ -160,13 +168,15 @@ def _unpack(record: bytes) -> list[Published]:
     try:
         fields = decode(record)
         match fields:
+            case [str(format), *rows] if format == _WITH_SESSIONS:
+                fields = rows
             case [str(format), *_]:
                 raise unknown_format("the record of published snapshots", format, "a list")
         return [
             Published(
-                SnapshotMetadata(LogId(*last), *rest), Position(*position), LogId(*origin), blob
+                SnapshotMetadata(LogId(*last), *rest), Position(*position), LogId(*origin), *blob
             )
-            for last, rest, position, origin, blob in fields
+            for last, rest, position, origin, *blob in fields
         ]
     except (ValueError, TypeError) as exc:
         raise CommitLogError(f"the record of published snapshots is not readable: {exc}") from exc

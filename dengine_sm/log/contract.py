@@ -28,12 +28,14 @@ MAX_BATCH_COMMANDS = 1024
 class Batch:
     """Commands that are appended together, and the callers that wait for their results."""
 
-    __slots__ = ("_ranges", "began_s", "callers", "commands", "error", "size_bytes")
+    __slots__ = ("_ranges", "began_s", "callers", "commands", "envelopes", "error", "size_bytes")
 
     def __init__(self) -> None:
         self.commands: list[bytes] = []
         self.callers: list[asyncio.Future[ApplyResult] | None] = []
         """One for each command; None where a range of commands has one caller."""
+        self.envelopes: Sequence[int] = ()
+        """Positions of the commands of the node's sessions; only the built-in logs get any."""
         self.size_bytes = 0
         self.error: BaseException | None = None
         self.began_s = time.perf_counter()

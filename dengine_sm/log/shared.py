@@ -35,7 +35,14 @@ from dengine_sm.errors import (
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._health import Outage
 from dengine_sm.log._local_metadata import LocalMetadata
-from dengine_sm.log._records import Position, RecordDecoder, pack_commands, pack_mark, pack_state
+from dengine_sm.log._records import (
+    Position,
+    RecordDecoder,
+    pack_commands,
+    pack_mark,
+    pack_roll_call,
+    pack_state,
+)
 from dengine_sm.log._retry import PAUSE_S, InDoubtError, RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Batch, Committed, PurgedError, SnapshotMark, SupportsHurry
@@ -56,6 +63,8 @@ _OVERHEAD_BYTES = 16 << 10
 _BEAT_S = 1.0
 _ANSWER_S = 2.0
 """For announcing and describing, which are not repeated."""
+_ROLL_CALL_S = 4.0
+"""Longer than a node that is gone still counts as a member."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -70,6 +79,7 @@ class SharedLog:
     """
 
     is_shared = True
+    carries_envelopes = True
     _reproducible_format: str | None = None
     has_log_store = True
     """Tells the node to check `store` as a `LogStore`, too."""
@@ -195,6 +205,9 @@ class SharedLog:
             try:
                 async with asyncio.timeout(_ANSWER_S):
                     await self._announce()
+                    if self._is_asked():
+                        answer = pack_roll_call(self.node_name, is_question=False)
+                        await self._store_own("state", answer)
                 self._outage.succeeded("announce")
             except Exception as exc:  # also a bug of the store, which must not end this loop
                 self._outage.failed(
@@ -210,6 +223,30 @@ class SharedLog:
     async def _announce(self) -> None:
         position, elapsed_ms = self._position.sequence, self._clock.elapsed_ms()
         await self.store.announce(Member(self.node_name, self._address, position, elapsed_ms))
+
+    def _is_asked(self) -> bool:
+        answered = self._decoder.roll_call if self._decoder else ()
+        return bool(answered) and self.node_name not in answered
+
+    async def require_envelope_readers(self) -> None:
+        """Ask whether all live nodes read envelopes; one of an earlier release does not answer.
+
+        Raises:
+            CommitLogError: a node has not answered.
+        """
+        asked_at = await self._store_own("state", pack_roll_call(self.node_name, is_question=True))
+        await self._until(lambda: self._position.sequence >= asked_at)
+        deadline_s = time.monotonic() + _ROLL_CALL_S
+        while self._decoder and (
+            silent := {one.name for one in await self._call("find the nodes", self.store.members)}
+            - self._decoder.roll_call
+        ):
+            if time.monotonic() > deadline_s:
+                raise CommitLogError(
+                    f"no session was opened: the node {min(silent)!r} runs a release before 0.4.0, "
+                    "which would stop at a session's entry, or does not respond; upgrade or stop it"
+                )
+            await asyncio.sleep(PAUSE_S)
 
     def announce(self, address: str) -> None:
         """Tell the other nodes where clients reach this one."""
@@ -289,7 +326,7 @@ class SharedLog:
                 )
             async with self._appending:
                 self._sent[key], is_sent = batch, True
-                data = pack_commands(key, self._clock.stamp(), batch.commands)
+                data = pack_commands(key, self._clock.stamp(), batch.commands, batch.envelopes)
                 await self._store(key, "log", data)
         except DEngineError as exc:
             if not is_sent or self._sent.pop(key, None) is batch:  # else it was read back

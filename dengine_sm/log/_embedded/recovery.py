@@ -93,7 +93,7 @@ def _read_frames(segment: Segment) -> None:
         if count:
             last = payload
     if segment.next_index > segment.first_index:
-        time_ms, elapsed_ms, _ = decode_prefix(last)
+        time_ms, elapsed_ms, *_ = decode_prefix(last)
         segment.times = (time_ms, elapsed_ms)
 
 

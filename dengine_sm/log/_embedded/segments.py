@@ -11,6 +11,9 @@ after the end in SYNCED. Everything before that end was synced: if it is not the
 the log refuses to open. Files are filled with zeros ahead of the frames, because a sync
 is faster when the file does not grow.
 
+A frame with envelopes has their positions as a fourth item. Before the first such frame of a file,
+the version in its header is raised from 3 to 4.
+
 A large command is written in pieces first. Frames of small commands may come between them, which
 then wait for one piece at most. The frame with its entry follows in the same file, and has the
 offsets of the pieces in place of the command. Pieces without an entry, as a crash may leave them,
@@ -37,10 +40,11 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, DataLossError, StorageFormatError
 from dengine_sm.files import make_directory, storage_errors, sync_path, write_at
+from dengine_sm.log._envelopes import envelopes_in, with_envelopes
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
 
 SEGMENT_BYTES = 32 << 20
-_VERSION = 3
+_VERSION, _ENVELOPES_VERSION = _VERSIONS = 3, 4
 HEADER = struct.Struct(">4sIIQQQQQI")
 FRAME = struct.Struct(">III")
 SYNCED = struct.Struct(">QQI")
@@ -71,6 +75,8 @@ class Segment:
     """Index and offset of a frame every 64 KiB."""
     is_checked: bool = True
     """If not, `end` and `next_index` come from its size and the next file's header."""
+    allows_envelopes: bool = False
+    """Whether this process has raised the version in the header."""
 
     def note_frame(self, offset: int, end: int, count: int) -> None:
         if not self.places or offset - self.places[-1][1] >= _PLACE_EVERY_BYTES:
@@ -131,6 +137,9 @@ def _write_segments(
                 ):
                     commands = [command for _, command in run]
                     payload = encode((*times, commands))
+                    if envelopes := envelopes_in(commands):
+                        allow_envelopes(segment)
+                        payload = encode((*times, commands, envelopes))
                     file.write(pack_frame(segment, file.tell(), len(commands), payload))
                 last, block = block.last_id, next(blocks, None)
             file.flush()
@@ -175,6 +184,23 @@ def create_segment(directory: Path, term: int, before: LogId, times: tuple[int, 
     return Segment(path, salt, term, first_index, before, times, next_index=first_index)
 
 
+def allow_envelopes(segment: Segment) -> None:
+    """Raise the version of a file durably, so that releases without envelopes refuse it."""
+    if segment.allows_envelopes:
+        return
+    # The header lies within one sector, so a crash leaves the old one or the new one.
+    with storage_errors(segment.path, "write"), open(segment.path, "rb+", buffering=0) as file:
+        header = _with_version(file.read(HEADER.size), _ENVELOPES_VERSION)
+        write_at(file.fileno(), header + crc32(header).to_bytes(4, "big"), 0)
+        sync(file.fileno())
+    segment.allows_envelopes = True
+
+
+def _with_version(header: bytes, version: int) -> bytes:
+    """Return a header with another version, and without its checksum."""
+    return header[:4] + version.to_bytes(4, "big") + header[8:-4]
+
+
 def _create_file(path: Path, content: bytes) -> None:
     aside = path.with_suffix(".tmp")
     fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -214,10 +240,10 @@ def decode_frames(
         index += count
         if skipped >= count:
             continue
-        time_ms, elapsed_ms, parts = decode_prefix(payload)
-        commands = [
-            one if type(one) is bytes else _join(fd, segment, one) for one in parts[skipped:]
-        ]
+        time_ms, elapsed_ms, parts, *envelopes = decode_prefix(payload)
+        commands = [one if type(one) is bytes else _join(fd, segment, one) for one in parts]
+        if envelopes or skipped:
+            commands = with_envelopes(commands, *envelopes)[skipped:]
         times = [(time_ms, elapsed_ms)] * len(commands)
         new = EntryBlock(index - len(commands), segment.term, times, commands)
         if block and len(block) + count <= MAX_BATCH_COMMANDS and offset - begun < _BLOCK_BYTES:
@@ -275,12 +301,12 @@ def check_version(path: Path) -> None:
     with open(path, "rb") as file:
         header = file.read(HEADER.size)
     version, crc = int.from_bytes(header[4:8], "big"), int.from_bytes(header[-4:], "big")
-    if header[:4] != b"DSLG" or version == _VERSION:
+    if header[:4] != b"DSLG" or version in _VERSIONS:
         return
-    is_flipped = crc == crc32(b"DSLG" + _VERSION.to_bytes(4, "big") + header[8:-4])
+    is_flipped = any(crc == crc32(_with_version(header, one)) for one in _VERSIONS)
     if crc == crc32(header[:-4]) or (0 < version < 256 and not is_flipped):
         raise StorageFormatError(
-            f"{path}: has log format version {version}, expected version {_VERSION}; use the "
+            f"{path}: has log format version {version}, expected version 3 or 4; use the "
             "release that wrote it; nothing was changed",
             path=path,
         )
@@ -292,8 +318,8 @@ def read_header(path: Path) -> Segment:
     if len(header) < HEADER.size or crc32(header[:-4]) != int.from_bytes(header[-4:], "big"):
         raise _lost(path, "the header is damaged")
     magic, version, salt, term, first, before, *times, _ = HEADER.unpack(header)
-    if magic != b"DSLG" or version != _VERSION or path.stem != f"{first:020}":
-        raise _lost(path, f"expected a log file of version {_VERSION} from index {path.stem}")
+    if magic != b"DSLG" or version not in _VERSIONS or path.stem != f"{first:020}":
+        raise _lost(path, f"expected a log file of version 3 or 4 from index {path.stem}")
     last = LogId(before, first - 1)
     return Segment(path, salt, term, first, last, (times[0], times[1]), next_index=first)
 

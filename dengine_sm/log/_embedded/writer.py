@@ -37,6 +37,7 @@ from dengine_sm.log._embedded.segments import (
     SEGMENT_BYTES,
     SYNCED,
     Segment,
+    allow_envelopes,
     create_log,
     create_segment,
     pack_frame,
@@ -71,6 +72,7 @@ class FileLog:
     """A `CommitLog` in one local directory."""
 
     is_shared = False
+    carries_envelopes = True
     max_append_bytes = 1 << 30
     max_bytes = math.inf
 
@@ -221,7 +223,8 @@ class FileLog:
         try:
             parts = await self._write_ahead(worker, batch.commands) if is_large else batch.commands
             times = self._clock.stamp()
-            frame = encode((*times, tuple(parts)))  # faster than lists
+            fields = (*times, tuple(parts))  # faster than lists
+            frame = encode((*fields, batch.envelopes) if batch.envelopes else fields)
             is_brief = len(frame) < _BRIEF_BYTES and self._sync_s < _BRIEF_S
             if self.may_block and is_brief and worker.is_idle:
                 self._write(frame, batch, times, call)
@@ -279,6 +282,8 @@ class FileLog:
         if is_complete and not self._has_pieces:
             self.require_in_place()
             segment = self._begin_segment(segment)
+        if batch and batch.envelopes:
+            allow_envelopes(segment)
         count = len(batch.commands) if batch else 0
         self._has_pieces |= not count
         offset = segment.end

@@ -1,0 +1,43 @@
+"""The envelope that gives a custom machine's command a session and a sequence number.
+
+A command may have any bytes, so no prefix could identify an envelope. In memory its type does. In
+storage, a list of positions follows the commands, in a format version that 0.3.0 refuses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from struct import Struct
+
+_HEAD = Struct(">QQ")
+
+
+class Envelope(bytes):
+    """A session id, a sequence number and a command.
+
+    The sequence number 0 opens the session. The session id 0 erases all remembered results.
+    """
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, session_id: int, sequence: int, command: bytes = b"") -> Envelope:
+        """Wrap a command."""
+        return cls(_HEAD.pack(session_id, sequence) + command)
+
+    def unwrap(self) -> tuple[int, int, bytes]:
+        """Return the session id, the sequence number and the command."""
+        session_id, sequence = _HEAD.unpack_from(self)
+        return session_id, sequence, self[_HEAD.size :]
+
+
+def envelopes_in(commands: Sequence[bytes]) -> list[int]:
+    """Return the positions of the envelopes among commands."""
+    return [at for at, one in enumerate(commands) if type(one) is Envelope]
+
+
+def with_envelopes(commands: list[bytes], positions: Sequence[int] = ()) -> list[bytes]:
+    """Restore the type of the envelopes among commands that were read from storage."""
+    for at in positions:
+        commands[at] = Envelope(commands[at])
+    return commands
