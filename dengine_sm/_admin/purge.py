@@ -15,6 +15,7 @@ from dengine_sm.application._internal import purge as row_purge
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, Put, encode_command
+from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._optional import SupportsLogStore
 from dengine_sm.log.store import SupportsGroupTrim
 from dengine_sm.node import Node
@@ -71,6 +72,10 @@ async def _erase_in_state(node: Node) -> None:
         await node.propose(encode_command(Put(_OWN_KEY, b"")))
         await node.propose(encode_command(Delete(_OWN_KEY)))
         await node.propose(encode_command(Compact((await node.revisions())[0])))
+    elif core_of(node).keeps_sessions():
+        await node.propose(b"")  # this node may not have read the first session's entry yet
+        if core_of(node).manager.sessions.is_used:
+            await core_of(node).proposer.propose(Envelope.of(0, 0))
 
 
 def others_in(data_dir: Path, state: Path | None) -> list[str]:

@@ -23,6 +23,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._identity import identity_of
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, StateMachine
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageError
 from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_path
 from dengine_sm.log._embedded import check_log, create_log, read_sound, segment_paths
@@ -31,6 +32,7 @@ from dengine_sm.node._capabilities import Capabilities
 from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory, is_first_release, refuse_foreign
 from dengine_sm.node._lifecycle import MachineSource, begin_state, check_formats, snapshot_into
+from dengine_sm.node._session_table import SessionTable
 from dengine_sm.snapshots import SnapshotStore
 
 
@@ -70,7 +72,7 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
         for restore in (_from_log, _from_state):
             try:
                 with scratch_for(source) as scratch:
-                    opened = await restore(directory, source, DataDirectory(scratch))
+                    opened, _ = await restore(directory, source, DataDirectory(scratch))
                     found.append(opened.last_applied())
                     await in_thread(opened.stop)
             except ConfigError:
@@ -113,7 +115,7 @@ async def _recover(
     """
     with storage_errors(directory.snapshots, "create"):
         make_directory(directory.snapshots)
-    found = await (_from_state if from_state else _from_log)(directory, source, directory)
+    found, sessions = await (_from_state if from_state else _from_log)(directory, source, directory)
     try:
         store = SnapshotStore(directory.snapshots)
         written = store.new_directory("recovered")
@@ -125,7 +127,7 @@ async def _recover(
     # While STATES still names the replay's state: its data on a server would be left behind.
     await in_thread(directory.discard_others, source.discard)
     aside = directory.path / f"before-recovery-{datetime.now():%Y%m%d-%H%M%S-%f}"
-    published = store.publish(written, metadata).directory
+    published = store.publish(written, metadata, sessions.pack()).directory
     with storage_errors(aside, "move the old data aside"):
         _move_aside(directory, published, aside)
     create_log(directory.log, metadata.last_included, times)
@@ -208,7 +210,7 @@ def _checked_source(config: NodeConfig, machine: Any) -> MachineSource:
 
 async def _from_state(
     directory: DataDirectory, source: MachineSource, work: DataDirectory
-) -> StateMachine:
+) -> tuple[StateMachine, SessionTable]:
     """Open the stored state; a copy of it, if `work` is another directory."""
     reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
     if reason is not None or (path := directory.state) is None:
@@ -218,25 +220,32 @@ async def _from_state(
         path = work.path / path.name
     machine = source.create(path)
     await in_thread(machine.start)
-    return machine
+    table, last = SessionTable(directory.sessions), machine.last_applied().index
+    for block in read_sound(directory.log, table.index + 1) if table.is_used else ():
+        if block.first_index <= table.index + 1 <= min(last, block.last_id.index):
+            part = block[table.index + 1 - block.first_index : last + 1 - block.first_index]
+            table.admit(EntryBlock.of(part))
+    # An outdated table would let a command run twice. Without one, all sessions have expired.
+    return machine, table if table.index == last else SessionTable()
 
 
 async def _from_log(
     directory: DataDirectory, source: MachineSource, work: DataDirectory
-) -> StateMachine:
+) -> tuple[StateMachine, SessionTable]:
     """Replay snapshot and log into a new state in `work`."""
-    machine, _ = await begin_state(source, work, SnapshotStore(directory.snapshots))
+    machine, _, table = await begin_state(source, work, SnapshotStore(directory.snapshots))
     try:
         for block in read_sound(directory.log, machine.last_applied().index + 1):
             skipped = machine.last_applied().index + 1 - block.first_index
             if skipped < 0:
                 break
             if skipped < len(block):
-                await machine.apply_chunk(block[skipped:])
+                entries, verdicts = table.admit(EntryBlock.of(block[skipped:]))
+                table.answer(await machine.apply_chunk(entries), verdicts)
         if machine.last_applied() == LogId.ZERO:
             text = "neither a snapshot nor the log from entry 1 on is readable"
             raise DataLossError(f"{directory.path}: {text}")
     except BaseException:
         await in_thread(machine.stop)
         raise
-    return machine
+    return machine, table

@@ -2,7 +2,7 @@
 
 [format, first, last, oldest]             the positions as [index, time]
 bytes                                     a piece of the snapshot's tar archive
-[first index, term, times, commands]      a block
+[first index, term, times, commands]      a block; then the positions of its envelopes, if any
 null                                      the end
 """
 
@@ -21,6 +21,7 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._history.source import LogPosition, LogRange
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
+from dengine_sm.log._envelopes import envelopes_in, with_envelopes
 from dengine_sm.snapshots import send_files
 
 _PIECE_BYTES = 1 << 20
@@ -30,11 +31,16 @@ def pieces_of(log_range: LogRange) -> Iterator[bytes]:
     """Yield a log range in the form that `range_in` reads."""
     positions = map(attrs.astuple, (log_range.first, log_range.last, log_range.oldest))
     archive = send_files(log_range.snapshot.directory) if log_range.snapshot else ()
-    blocks = ([one.first_index, one.term, one.times, one.payloads] for one in log_range.blocks())
+    blocks = map(_fields_of, log_range.blocks())
     items: Iterator[Any] = chain([[log_range.format, *positions]], archive, blocks, [None])
     for item in map(encode, items):
         data = len(item).to_bytes(8, "big") + item
         yield from (data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES))
+
+
+def _fields_of(block: EntryBlock) -> list[Any]:
+    fields = [block.first_index, block.term, block.times, block.payloads]
+    return [*fields, envelopes] if (envelopes := envelopes_in(block.payloads)) else fields
 
 
 def range_in(file: BinaryIO, scratch: Path) -> LogRange:
@@ -52,8 +58,10 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
 
     def blocks() -> Iterator[EntryBlock]:
         file.seek(blocks_at)
-        for index, term, times, commands in _items(file):
-            yield EntryBlock(index, term, [*map(tuple, times)], commands)
+        for index, term, times, commands, *envelopes in _items(file):
+            yield EntryBlock(
+                index, term, [*map(tuple, times)], with_envelopes(commands, *envelopes)
+            )
 
     return LogRange(snapshot, blocks, format, *(LogPosition(*one) for one in positions))
 

@@ -57,6 +57,24 @@ class ApplyCommandsResponse(_message.Message):
     results: _containers.RepeatedCompositeFieldContainer[CommandResult]
     def __init__(self, results: _Optional[_Iterable[_Union[CommandResult, _Mapping]]] = ...) -> None: ...
 
+class ApplyInSessionRequest(_message.Message):
+    __slots__ = ("session_id", "sequence", "command")
+    SESSION_ID_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    session_id: int
+    sequence: int
+    command: bytes
+    def __init__(self, session_id: _Optional[int] = ..., sequence: _Optional[int] = ..., command: _Optional[bytes] = ...) -> None: ...
+
+class ApplyInSessionResponse(_message.Message):
+    __slots__ = ("result", "is_refusal")
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    IS_REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    result: CommandResult
+    is_refusal: bool
+    def __init__(self, result: _Optional[_Union[CommandResult, _Mapping]] = ..., is_refusal: bool = ...) -> None: ...
+
 class GetRequest(_message.Message):
     __slots__ = ("keys", "consistency", "independent")
     KEYS_FIELD_NUMBER: _ClassVar[int]

@@ -48,7 +48,9 @@ from dengine_sm.kv import (
     encode_command,
 )
 from dengine_sm.kv._commands import Operation
-from dengine_sm.node._session import Once, Session, SessionPool, open_session
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.node._session import IS_CUSTOM, Once, Session, SessionPool, session_for
+from dengine_sm.node._session_table import Refusal
 from dengine_sm.rpc._unix import path_in
 
 P = ParamSpec("P")
@@ -413,7 +415,27 @@ class Client:
 
     async def open_session(self, *, timeout_s: float | None = None) -> Session:
         """Open a session, in which no command is executed twice; see `open_session`."""
-        return await open_session(self._propose, timeout_s=timeout_s or self.servers.timeout_s)
+        limit_s = timeout_s or self.servers.timeout_s
+        return await session_for(self._propose, self._propose_envelope, limit_s)
+
+    async def _propose_envelope(self, envelope: bytes) -> ApplyResult:
+        session_id, sequence, command = Envelope(envelope).unwrap()
+        request = node_pb.ApplyInSessionRequest(
+            session_id=session_id, sequence=sequence, command=command
+        )
+        try:
+            # Opening may wait for the other nodes, so one server gets all the time for it.
+            response = await self._call(
+                request, node_pb.ApplyInSessionResponse, in_session=sequence > 0
+            )
+        except ClientError as exc:
+            if exc.code == "UNIMPLEMENTED" and envelope == IS_CUSTOM:  # a server before 0.4.0
+                return ApplyResult(0, Outcome.REJECTED)
+            if exc.outcome_known:
+                raise
+            raise ProposalOutcomeUnknown(str(exc)) from exc
+        result = apply_result(response.result)
+        return Refusal(*attrs.astuple(result)) if response.is_refusal else result
 
     async def _propose(self, command: bytes) -> ApplyResult:
         self.servers.check_loop()

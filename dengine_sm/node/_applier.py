@@ -147,6 +147,7 @@ class Applier:
     async def _follow(self) -> None:
         """Apply what the log yields, until it is closed."""
         manager = self._manager
+        await manager.catch_up_sessions()  # first: the node serves once `applied` is reached
         self.applied = manager.applied
         is_live = await self._note_progress()
         async with (

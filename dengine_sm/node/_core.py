@@ -11,17 +11,20 @@ import asyncio
 import logging
 import math
 import os
+import secrets
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext, suppress
 from typing import Any, cast
 
 from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
-from dengine_sm._base.signatures import offered
+from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import (
+    ApplyResult,
     LogId,
+    Outcome,
     ReadConsistency,
     SupportsOperations,
     SupportsTasks,
@@ -35,7 +38,8 @@ from dengine_sm.errors import (
     ProposalOutcomeUnknown,
     UnsupportedError,
 )
-from dengine_sm.log._optional import SupportsLocalFiles
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.log._optional import SupportsLocalFiles, SupportsRollCall
 from dengine_sm.log.contract import (
     CommitLog,
     SharedCommitLog,
@@ -380,6 +384,39 @@ class NodeCore:
         if self.committer is None and self.manager.evaluates:
             raise self.refusal()  # it is starting: no client's bytes may reach the log
         return self.front
+
+    def keeps_sessions(self) -> bool:
+        """Tell whether the node keeps the sessions, which it does for a custom machine."""
+        can = self.running()
+        is_key_value = can.upgrade_commands or format_of(can.machine).startswith("kv/")
+        return not (is_key_value or can.open_evaluator)
+
+    async def propose_envelope(self, envelope: bytes) -> ApplyResult:
+        """Commit a command of a session that the node keeps; `ApplyInSession` has the rules.
+
+        Raises:
+            UnsupportedError: the machine has its own sessions, or the log cannot carry any.
+            CommitLogError: also if a node of an earlier release follows the log.
+        """
+        self.running_here()
+        session_id, sequence, _ = (envelope := Envelope(envelope)).unwrap()
+        if sequence and not session_id:
+            return ApplyResult(0, Outcome.APPLIED if self.keeps_sessions() else Outcome.REJECTED)
+        if not self.keeps_sessions():
+            raise UnsupportedError(f"{self.source.name!r} keeps its own sessions")
+        # The class is asked, because a wrapper that forwards attributes may change the commands.
+        if not attribute(type(self.log), "carries_envelopes"):
+            raise UnsupportedError(
+                f"the log {type(self.log).__name__!r} does not support sessions of a custom state "
+                "machine; use the log 'embedded' or a SharedLog"
+            )
+        roll_call = offered(self.log, SupportsRollCall)
+        if roll_call is not None and not self.manager.sessions.is_used:
+            await roll_call.require_envelope_readers()
+        if not sequence:
+            # Not the entry's index, which a restored log would give to a second session.
+            envelope = Envelope.of(secrets.randbits(63) or 1, 0)
+        return await self.proposer.propose(envelope)
 
     @property
     def outage(self) -> str:

@@ -41,7 +41,7 @@ from dengine_sm.storage._descriptors import sync_state
 
 @attrs.frozen
 class _Record:
-    """The content of STATE, version 1."""
+    """The content of STATE: version 2 with `sessions`, and version 1 without."""
 
     name: str
     backend: str
@@ -54,6 +54,8 @@ class _Record:
     term: int = 0
     index: int = 0
     """Of an entry that was applied here."""
+    sessions: bytes = attrs.field(default=b"", kw_only=True)
+    """The session table at an entry that the state has durably applied."""
 
 
 class DataDirectory:
@@ -174,6 +176,11 @@ class DataDirectory:
         return self._record.format if self._record else ""
 
     @property
+    def sessions(self) -> bytes:
+        """The saved session table; nothing if the state in use has never had a session's entry."""
+        return self._record.sessions if self._record else b""
+
+    @property
     def reached(self) -> LogId:
         """An entry that was applied here; a log that ends before it has lost something."""
         return _reached(self._record)
@@ -243,11 +250,12 @@ class DataDirectory:
         with suppress(StorageError):  # the next start repeats it
             self._list(self.states())
 
-    def use_state(self, path: Path, backend: str, format: str = "") -> None:
+    def use_state(self, path: Path, backend: str, format: str = "", sessions: bytes = b"") -> None:
         """Make a state the one in use, durably."""
         status = path.stat()
         place = _boot_id(), status.st_dev, status.st_ino
-        self._write(_Record(path.name, backend, 0, *place, format, *attrs.astuple(self.reached)))
+        term, index = attrs.astuple(self.reached)
+        self._write(_Record(path.name, backend, 0, *place, format, term, index, sessions=sessions))
 
     def expect(self, backend: str, format: str) -> None:
         """Record what a new directory is for; the first node builds the state."""
@@ -258,7 +266,7 @@ class DataDirectory:
         if self._record is not None:
             self._write(attrs.evolve(self._record, **attrs.asdict(applied)))
 
-    def mark_closed(self, applied: LogId) -> None:
+    def mark_closed(self, applied: LogId, sessions: bytes = b"") -> None:
         """Sync the state in use, and record that it was closed."""
         if self._record is not None:
             # The sync comes first: a closed state is trusted even after a power failure.
@@ -269,10 +277,13 @@ class DataDirectory:
                 # Another sync would report no error, and leave what this one did not write.
                 self._write(attrs.evolve(self._record, backend=""))
                 raise
-            self._write(attrs.evolve(self._record, was_closed=1, **attrs.asdict(applied)))
+            self._write(
+                attrs.evolve(self._record, was_closed=1, sessions=sessions, **attrs.asdict(applied))
+            )
 
     def _write(self, record: _Record) -> None:
-        write_file(self.path / "STATE", encode(list(attrs.astuple(record))))
+        fields = attrs.astuple(record)
+        write_file(self.path / "STATE", encode([2, *fields] if record.sessions else fields[:-1]))
         self._record = record
 
 
@@ -312,6 +323,8 @@ def _read_record(data_dir: Path) -> _Record | None:
         match decode(content := read_file(path)):
             case [str(name), *rest] if name.startswith("state-") and name[6:].isdigit():
                 return _Record(name, *rest)
+            case [2, str(name), *rest, bytes(sessions)]:
+                return _Record(name, *rest, sessions=sessions)
     if content:
         raise StorageFormatError(unknown_version(path, content), path=path)
     return None

@@ -8,7 +8,7 @@ import tempfile
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import cast
 
@@ -40,13 +40,15 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import is_full_disk, remove_directory
+from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._optional import SupportsConversion
-from dengine_sm.log.contract import CommitLog, SharedCommitLog, SupportsSegments
+from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog, SupportsSegments
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._capabilities import Capabilities, Renewals, engine_of
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import EarlierDirectory
-from dengine_sm.snapshots import SnapshotStore
+from dengine_sm.node._session_table import SessionTable
+from dengine_sm.snapshots import SnapshotStore, sessions_in
 from dengine_sm.storage._checks import unseal
 from dengine_sm.storage._optional import SupportsSize
 from dengine_sm.storage._store import directory_bytes
@@ -177,6 +179,8 @@ class MachineManager:
         self.machine: StateMachine | None = None
         self.can: Capabilities | None = None
         """What `machine` offers."""
+        self.sessions = SessionTable()
+        """Belongs to the machine that entries go to."""
         self.applying = asyncio.Lock()
         """Held while the machine is applied to, or pins its state for a snapshot."""
         self.snapshotting = asyncio.Lock()
@@ -258,9 +262,10 @@ class MachineManager:
         until = self._log.last_log_id.index
         if reason is None and path is not None:
             self._use(machine := source.for_node(path))
+            self.sessions = SessionTable(saved := directory.sessions)
             # Recorded as open before the machine can write: after a crash, the record must not
             # say that these files were closed and synced.
-            await in_thread(directory.use_state, path, source.name, format_of(machine))
+            await in_thread(directory.use_state, path, source.name, format_of(machine), saved)
             try:
                 await in_thread(machine.start)
                 applied = machine.last_applied()
@@ -273,13 +278,21 @@ class MachineManager:
                 reason = f"it does not open: {exc}"
             else:
                 await self._check_applied(applied)
-                if applied.index + 1 >= self._log.first_index:
+                needed = min(applied.index, self.sessions.index) if saved else applied.index
+                if needed + 1 >= self._log.first_index:
                     # Such as that of a refused start.
                     await in_thread(directory.discard_others, source.discard)
                     return
                 reason = f"it ends at {applied}, and the log starts after that"
+                if needed < applied.index:
+                    reason = f"its sessions end at index {needed}, and the log starts after that"
                 until = max(until, applied.index)  # reads must not go back at the switch
-        await self.rebuild(reason or "it is not there", until)
+                if source.is_one_instance and self._log.is_shared:  # a snapshot can refill it
+                    self._use(None)
+        level = logging.WARNING
+        if source.survives is Survives.NOTHING or directory.is_new:  # no fault has caused it
+            level = logging.INFO if until or self._log.is_shared else logging.DEBUG
+        await self.rebuild(reason or "it is not there", until, level)
 
     async def _check_applied(self, applied: LogId) -> None:
         if self._log.is_shared:
@@ -302,13 +315,15 @@ class MachineManager:
 
     # Rebuilding
 
-    async def rebuild(self, reason: str, until: int) -> None:
+    async def rebuild(self, reason: str, until: int, level: int = logging.WARNING) -> None:
         """Begin a new state from the newest sound snapshot; `apply` goes on with it.
 
         Args:
             reason: why, for the log output.
             until: index at which the new state takes the place of the old one.
+            level: of the log output.
         """
+        logger.log(level, "rebuilding the state: %s", reason)
         async with self._building:
             await self._begin_rebuild(reason, until)
 
@@ -316,13 +331,11 @@ class MachineManager:
         source = self._source
         if source.is_one_instance and self.machine is not None:
             raise CorruptionError(f"{reason}; start the node again to refill this state machine")
-        if source.survives is not Survives.NOTHING and not self._directory.is_new:
-            logger.warning("rebuilding the state: %s", reason)
         if self._log.is_shared:  # it may have purged entries after this node's newest snapshot
             await self._fetch_snapshot()
         # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory
         # that the next start discards, and the old state for `dengine-sm recover`.
-        machine, directory = await begin_state(source, self._directory, self._snapshots)
+        machine, directory, sessions = await begin_state(source, self._directory, self._snapshots)
         applied = machine.last_applied()
         if applied.index + 1 < self._log.first_index:
             await in_thread(machine.stop)
@@ -333,6 +346,7 @@ class MachineManager:
                 path=self._snapshots.directory,
             )
         self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)
+        self.sessions = sessions
 
     async def _fetch_snapshot(self) -> None:
         """Take over the newest snapshot that other nodes published, if it is newer."""
@@ -368,10 +382,10 @@ class MachineManager:
             return False
         if settings := rebuild.can.settings_command:
             settings("")  # a backend that refuses the settings must not replace the old state
-        format = format_of(rebuild.machine)
         # The record is the commit point, so it precedes the deletion of the old state. A crash
         # between the two leaves an unused directory, which the next start discards.
-        await in_thread(self._directory.use_state, rebuild.directory, self._source.name, format)
+        async with self.applying:
+            await self._record(rebuild.machine, rebuild.directory)
         old, self._rebuild = self.machine, None
         self._use(rebuild.machine)
         with suppress(Exception):  # the old state is damaged
@@ -382,6 +396,60 @@ class MachineManager:
         if applied != LogId.ZERO:
             logger.info("the state is rebuilt up to %s, in %.1f s", applied, duration_s)
         return True
+
+    async def _record(self, machine: StateMachine, path: Path) -> None:
+        """Record a state as the one in use, with the session table; `applying` is held."""
+        if sessions := self.sessions.pack():
+            await machine.flush_async()  # a replay can only move the table forward
+        name, format = self._source.name, format_of(machine)
+        await in_thread(self._directory.use_state, path, name, format, sessions)
+
+    # Sessions
+
+    def sessions_at(self, last: LogId) -> bytes:
+        """Return the session table for a snapshot of the state in use; `applying` is held."""
+        if self.sessions.is_used and self.sessions.index != last.index:  # a chunk has failed
+            raise SnapshotError("the state is being repaired; no snapshot was taken")
+        return self.sessions.pack()
+
+    async def save_sessions(self) -> None:
+        """Save the session table with the stored state, so that the log before it can go."""
+        if self.sessions.is_used:
+            async with self.applying:
+                await self._save_sessions()
+
+    async def _save_sessions(self) -> None:
+        machine, path = self.machine, self._directory.state
+        is_in_step = self._rebuild is None and self.sessions.index == self.applied.index
+        if is_in_step and machine is not None and path is not None:
+            await self._record(machine, path)
+
+    async def catch_up_sessions(self) -> None:
+        """Bring the session table to the machine's last entry, by replaying the log.
+
+        Raises:
+            StateDamagedError, PurgedError: the state has to be rebuilt.
+        """
+        last = self.applied.index
+        if self.sessions.index > last and self._rebuild is None:  # a write has failed
+            self.sessions = SessionTable(self._directory.sessions)
+        table = self.sessions
+        if not table.is_used:
+            table.index = last
+        if table.index > last:
+            raise StateDamagedError(f"it ends at index {last}, its sessions at {table.index}")
+        if table.index < last:
+            async with aclosing(self._log.follow(table.index + 1)) as items:
+                async for item in items:
+                    if isinstance(item, Committed):
+                        table.admit(EntryBlock.of(item.entries[: last - table.index]))
+                    if table.index == last:
+                        break
+
+    def _has_envelopes(self, entries: EntryBlock) -> bool:
+        can = self._rebuild.can if self._rebuild else self.can
+        is_key_value = can is not None and can.upgrade_commands is not None  # spares it the search
+        return not is_key_value and Envelope in map(type, entries.payloads)
 
     # Space
 
@@ -428,7 +496,7 @@ class MachineManager:
 
     async def _replace(self, backlog: _Backlog) -> None:
         """Fill a new state while the old one serves, and switch between two chunks."""
-        new, path = await begin_state(self._source, self._directory, self._snapshots)
+        new, path, _ = await begin_state(self._source, self._directory, self._snapshots)
         old = self._target()
         try:
             await new.flush_async()
@@ -441,9 +509,7 @@ class MachineManager:
                         "use. Defragment when less is written"
                     )
                 try:
-                    await in_thread(
-                        self._directory.use_state, path, self._source.name, format_of(new)
-                    )
+                    await self._record(new, path)
                 finally:  # a cancelled call has recorded it, too
                     if self._directory.state == path:
                         self._use(new)
@@ -458,7 +524,7 @@ class MachineManager:
     def prepare(self, entries: EntryBlock) -> None:
         """Let the machine get ready for entries that may be committed soon, if it can."""
         can = self._rebuild.can if self._rebuild else self.can
-        if can and can.prepare:
+        if can and can.prepare and not self._has_envelopes(entries):
             can.prepare(entries)
 
     def renewals_during(self, entries: EntryBlock) -> Renewals | None:
@@ -476,11 +542,20 @@ class MachineManager:
         """
         await self.applying.acquire()  # in half the time of `async with`
         try:
-            machine = self._target()
+            machine, sessions, verdicts = self._target(), self.sessions, None
+            if self._has_envelopes(entries):
+                if not self._directory.sessions:
+                    # Before the state changes: a start replays only a table that it finds.
+                    sessions.is_used = True
+                    await self._save_sessions()
+                entries, verdicts = sessions.admit(entries)
+            sessions.index = entries.last_id.index
             results = await machine.apply_chunk(entries)
             applied = machine.last_applied()
             if self._backlog is not None:
                 self._backlog.add(entries)
+            if verdicts and len(results) == len(entries):  # before a snapshot can save the table
+                results = sessions.answer(results, verdicts)
         except CorruptionError as exc:
             raise StateDamagedError(str(exc)) from exc
         finally:
@@ -532,7 +607,7 @@ class MachineManager:
             # Only after `stop` has returned are the files complete. During a rebuild, `applied`
             # belongs to the new state, and the old one must not be recorded as sound.
             if is_sound and rebuild is None:
-                await in_thread(self._directory.mark_closed, applied)
+                await in_thread(self._directory.mark_closed, applied, self.sessions.pack())
             elif self._directory.state is not None:
                 await in_thread(unseal, self._directory.state)
 
@@ -550,8 +625,9 @@ def check_formats(source: MachineSource, data_dir: Path) -> None:
 
 async def begin_state(
     source: MachineSource, directory: DataDirectory, snapshots: SnapshotStore
-) -> tuple[StateMachine, Path]:
-    """Return a new machine, with the newest snapshot that it can read, and its directory."""
+) -> tuple[StateMachine, Path, SessionTable]:
+    """Fill a new machine from the newest readable snapshot; also return directory and sessions."""
+    sessions = b""
     for snapshot in (*await in_thread(snapshots.list), None):
         path = await in_thread(directory.new_state, source.discard)
         await in_thread(source.claim, path)
@@ -572,6 +648,7 @@ async def begin_state(
                 )
             await in_thread(snapshot.verify)
             await machine.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
+            sessions = await in_thread(sessions_in, snapshot.directory)
             break
         except BaseException as exc:
             with suppress(Exception):
@@ -579,7 +656,7 @@ async def begin_state(
             if not isinstance(exc, SnapshotError):
                 raise
             logger.warning("trying an older snapshot: %s", exc)
-    return machine, path
+    return machine, path, SessionTable(sessions)
 
 
 def _check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:

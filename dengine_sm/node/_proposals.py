@@ -12,7 +12,7 @@ from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.node import _timer
 from dengine_sm.node._capabilities import Capabilities, SupportsReadSets
 from dengine_sm.node._core import NodeCore
-from dengine_sm.node._session import Once, Session, open_session
+from dengine_sm.node._session import Once, Session, session_for
 
 if TYPE_CHECKING:
     from dengine_sm.application import Command, Machine, Part, Query
@@ -59,7 +59,7 @@ class ProposalMethods:
 
     async def open_session(self, *, timeout_s: float = 30.0) -> Session:
         """Open a session, in which no command is executed twice; see `open_session`."""
-        return await open_session(self.propose, timeout_s=timeout_s)
+        return await session_for(self.propose, self._core.propose_envelope, timeout_s)
 
     async def tick(self) -> None:
         """Apply what has become due by now, such as keys that expire and scheduled commands.

@@ -13,6 +13,7 @@ from dengine_sm._base.histogram import Durations
 from dengine_sm._base.loop_guard import require_loop, running_loop
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
+from dengine_sm.log._envelopes import Envelope, envelopes_in
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, CommitLog
 
 T = TypeVar("T")
@@ -50,6 +51,7 @@ class Proposer:
         self.queues = (_Queue(), _Queue())
         """The queue for small commands, and the one for large commands."""
         self._appended: set[Batch] = set()
+        self._has_envelopes = False
         self._resumed = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._refusal: DEngineError | None = NotRunningError("the node is not running")
@@ -77,7 +79,9 @@ class Proposer:
     def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
         """Commit a command; the future gets its result."""
         if type(command) is not bytes:
-            raise not_bytes(command)
+            if type(command) is not Envelope:
+                raise not_bytes(command)
+            self._has_envelopes = True
         if running_loop() is not self._loop and self._refusal is None:
             require_loop(self._loop)
         size = len(command)
@@ -154,6 +158,8 @@ class Proposer:
                     queue.newest = None
                 if upgrade is not None:
                     batch.commands = upgrade(batch.commands)
+                if self._has_envelopes:
+                    batch.envelopes = envelopes_in(batch.commands)
                 self._appended.add(batch)
                 await self._log.append(batch)
                 if self._appended or self.is_log_refusing:

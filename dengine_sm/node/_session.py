@@ -1,5 +1,8 @@
 """Sessions: commands that are executed once, however often they have to be sent.
 
+A key-value machine and a `Machine` keep their sessions in their state. For a custom machine
+the node keeps them, see `_session_table.py`.
+
 Source: Ongaro's dissertation §6.3.
 """
 
@@ -15,8 +18,10 @@ from dengine_sm.application import Command, Part, require, result_of
 from dengine_sm.application._internal import check_key
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown, SessionExpiredError
-from dengine_sm.kv._commands import Change, InSession, OpenSession, encode_command
+from dengine_sm.kv._commands import Change, InSession, OpenSession, decode_command, encode_command
 from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.node._session_table import RESULT_LOST, Refusal
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -31,10 +36,20 @@ SendOnce: TypeAlias = Callable[[bytes], ApplyResult | None]
 Resend: TypeAlias = Callable[[Callable[[], Awaitable[ApplyResult]]], ApplyResult]
 """Calls a function in the session's event loop until a node accepts the call, and waits for it."""
 
+IS_CUSTOM = Envelope.of(0, 1)
+"""Asks a node whether it keeps the sessions of its machine; commits nothing."""
+
 _SESSION_REFUSALS = (SESSION_UNKNOWN, SEQUENCE_PASSED)
 _FIRST_PAUSE_S = 0.01
 _LONGEST_PAUSE_S = 0.2
 """Adds to the time of a failover."""
+
+
+class ResultLostError(DEngineError):
+    """A session's command was committed and applied once, but its result is no longer known.
+
+    Do not send the command again. The session stays usable.
+    """
 
 
 async def open_session(propose: Propose, *, timeout_s: float = 30.0) -> Session:
@@ -48,10 +63,29 @@ async def open_session(propose: Propose, *, timeout_s: float = 30.0) -> Session:
         ProposalOutcomeUnknown: no answer in time; one unused session may be open.
         DEngineError: refused; nothing was opened.
     """
-    result, _ = await _send_until_known(propose, encode_command(OpenSession()), timeout_s)
+    session_id = await _open(propose, encode_command(OpenSession()), timeout_s)
+    return Session(session_id, propose, timeout_s=timeout_s)
+
+
+async def session_for(propose: Propose, propose_envelope: Propose, timeout_s: float) -> Session:
+    """Return a session of any machine. That of a custom machine is opened by its first command.
+
+    Only that command tells who keeps the session: the node for bytes, and for a key-value command
+    the machine, which then has to implement `OpenSession` and `InSession`.
+    """
+    is_custom, _ = await _send_until_known(propose_envelope, IS_CUSTOM, timeout_s)
+    if not is_custom.succeeded:
+        return await open_session(propose, timeout_s=timeout_s)
+    session = Session(0, propose, timeout_s=timeout_s)
+    session._propose_envelope = propose_envelope
+    return session
+
+
+async def _open(propose: Propose, command: bytes, timeout_s: float) -> int:
+    result, _ = await _send_until_known(propose, command, timeout_s)
     if not result.succeeded or result.value is None:
         raise DEngineError("no session was opened: there are too many, or the state has none")
-    return Session(int.from_bytes(result.value, "big"), propose, timeout_s=timeout_s)
+    return int.from_bytes(result.value, "big")
 
 
 class Session:
@@ -60,6 +94,10 @@ class Session:
     def __init__(self, session_id: int, propose: Propose, *, timeout_s: float = 30.0) -> None:
         self.session_id = session_id
         self._propose = propose
+        self._propose_envelope: Propose | None = None
+        """Set if the node keeps this session, or may do so once it is opened."""
+        self._unsent: Encode | None = None
+        """The newest command, while it waits for the session to be opened."""
         self._timeout_s = timeout_s
         self._sequence = 0
         self._newest = b""
@@ -71,16 +109,26 @@ class Session:
         """Whether the outcome of the newest command is known; if not, see `settle`."""
         return self._is_settled
 
-    async def propose(self, command: Change, *, timeout_s: float | None = None) -> ApplyResult:
+    async def propose(
+        self, command: Change | bytes, *, timeout_s: float | None = None
+    ) -> ApplyResult:
         """Execute a command once and return what that gave; it is sent again until that is known.
 
+        Args:
+            command: a key-value command, or the bytes of a command of a custom machine.
+            timeout_s: instead of the session's.
+
         Raises:
+            ResultLostError: the command was executed, and its result is gone.
             ProposalOutcomeUnknown: not known in time, or cancelled; `settle` goes on asking.
             SessionExpiredError: the session is gone; see its `outcome_known`.
             DEngineError: refused; the command was not executed.
         """
+        if isinstance(command, bytes) and self._propose_envelope is not None:
+            return await self.send(partial(Envelope.of, command=command), timeout_s=timeout_s)
+        change = _as_change(command) if isinstance(command, bytes) else command
         return await self.send(
-            lambda session, sequence: encode_command(InSession(session, sequence, command)),
+            lambda session, sequence: encode_command(InSession(session, sequence, change)),
             timeout_s=timeout_s,
         )
 
@@ -98,7 +146,11 @@ class Session:
         """Do as `propose` does with the command that `encode` makes of session id and sequence."""
         async with self._lock:
             self._sequence += 1
-            self._newest = encode(self.session_id, self._sequence)
+            is_open = self.session_id or self._propose_envelope is None
+            newest = encode(self.session_id if is_open else 1, self._sequence)
+            if is_open and (type(newest) is Envelope) != (self._propose_envelope is not None):
+                raise TypeError("a session takes either bytes or typed commands; open another one")
+            self._newest, self._unsent = newest, None if is_open else encode
             return await self._send(timeout_s)
 
     def _send_blocking(self, encode: Encode, send: SendOnce, resend: Resend) -> ApplyResult | None:
@@ -130,7 +182,14 @@ class Session:
         limit_s = self._timeout_s if timeout_s is None else timeout_s
         was_settled, self._is_settled = self._is_settled or not in_doubt, False
         try:
-            result, was_repeated = await _send_until_known(self._propose, self._newest, limit_s)
+            propose = self._propose_envelope if type(self._newest) is Envelope else None
+            if self._unsent is not None:
+                opening = Envelope.of(0, 0) if propose else encode_command(OpenSession())
+                self.session_id = await _open(propose or self._propose, opening, limit_s)
+                self._newest = self._unsent(self.session_id, self._sequence)
+                self._propose_envelope, self._unsent = propose, None
+            propose = propose or self._propose
+            result, was_repeated = await _send_until_known(propose, self._newest, limit_s)
         except DEngineError as exc:
             self._is_settled = was_settled and not isinstance(exc, ProposalOutcomeUnknown)
             raise
@@ -140,6 +199,13 @@ class Session:
     def _conclude(self, result: ApplyResult | None, *, is_first_attempt: bool) -> None:
         """Settle the newest command; raise if the state has refused its session or sequence."""
         self._is_settled = True
+        if type(self._newest) is Envelope and not isinstance(result, Refusal):
+            return  # the machine's own answer, whatever its bytes are
+        if isinstance(result, Refusal) and result.value == RESULT_LOST:
+            raise ResultLostError(
+                f"session {self.session_id}: the command was committed and applied once, but its "
+                "result is gone after a crash or a purge, or was too large to keep"
+            )
         # After a lost answer, neither refusal says that the command has not run: the session may
         # have expired since, and a purge replaces each stored answer with `SEQUENCE_PASSED`.
         if result and result.outcome is Outcome.REJECTED and result.value in _SESSION_REFUSALS:
@@ -152,6 +218,13 @@ class Session:
                 session_id=self.session_id,
                 outcome_known=is_first_attempt,
             )
+
+
+def _as_change(command: bytes) -> Change:
+    try:
+        return cast("Change", decode_command(command))  # `encode_command` refuses the others
+    except ValueError as exc:
+        raise TypeError(f"this session takes no bytes of a custom machine: {exc}") from exc
 
 
 class SessionPool:

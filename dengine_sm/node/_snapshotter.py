@@ -237,6 +237,7 @@ class Snapshotter:
                     if machine is None or self._manager.is_rebuilding:
                         raise SnapshotError("the state is being rebuilt; no snapshot was taken")
                     last_included = machine.last_applied()
+                    sessions = self._manager.sessions_at(last_included)
                     writing = asyncio.ensure_future(
                         machine.generate_snapshot_data(directory, last_included)
                     )
@@ -245,7 +246,7 @@ class Snapshotter:
                 checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()
-                self.newest = await in_thread(self._store.publish, directory, metadata)
+                self.newest = await in_thread(self._store.publish, directory, metadata, sessions)
                 self._was_due = False
             except CorruptionError as exc:
                 self._on_damage(exc)
@@ -258,6 +259,7 @@ class Snapshotter:
                 present.update_last_snapshot_metadata(metadata)
                 # A crash must not leave a state that the log begins behind.
                 await present.flush_async()
+                await self._manager.save_sessions()  # nor a session table
             await self._purge()
             return self.newest
 

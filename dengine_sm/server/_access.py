@@ -96,6 +96,10 @@ def _of_command(data: bytes) -> Iterable[Right]:
     return _of_change(command)
 
 
+def _of_session_command(request: Any) -> Iterable[Right]:
+    return [_SESSION, *(_of_command(request.command) if request.session_id else ())]
+
+
 def _of_change(command: Any) -> Iterable[Right]:
     match command:
         case OpenSession():
@@ -157,6 +161,7 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/d_engine.server.cluster.ClusterManagementService/GetClusterMetadata": no_rights,
     "/d_engine.server.cluster.ClusterManagementService/DiscoverLeader": no_rights,
     "/dengine_sm.v1.NodeService/ApplyCommands": _of_commands,
+    "/dengine_sm.v1.NodeService/ApplyInSession": _of_session_command,
     "/dengine_sm.v1.NodeService/Get": _of_keys,
     "/dengine_sm.v1.NodeService/Scan": _of_prefix,
     "/dengine_sm.v1.NodeService/Query": lambda _: [READ_ALL],

@@ -47,7 +47,7 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, read_machine
 from dengine_sm.rpc import Later, RpcError, Status
-from dengine_sm.server import _history, _jobs
+from dengine_sm.server import _history, _jobs, _sessions
 
 T = TypeVar("T")
 
@@ -264,6 +264,10 @@ class Calls:
             response.results.extend(results)
             size += sum(len(result.value) for result in results)
         return response
+
+    def ApplyInSession(self, request: node_pb.ApplyInSessionRequest) -> Awaitable[Any]:
+        """Open a session of a custom state machine, or commit a command in it."""
+        return _sessions.apply_in_session(self._node, self._space, request)
 
     def Get(self, request: node_pb.GetRequest) -> bytes | Awaitable[bytes]:
         """Return values at one point in time, unless the keys are independent."""

@@ -1,0 +1,143 @@
+"""The sessions that a node keeps for a custom machine. Source: Ongaro's dissertation §6.3.
+
+Which entries reach the machine follows from the log alone, so `_IDLE_MS` and `_MAX_SESSIONS` are
+part of the log's format. The remembered results are only a cache, and may differ between nodes.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+import attrs
+
+from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.contract import ApplyResult, Outcome
+from dengine_sm.entries import EntryBlock
+from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
+from dengine_sm.log._envelopes import Envelope
+
+RESULT_LOST = b"result lost"
+
+_IDLE_MS = 3_600_000
+_MAX_SESSIONS = 65_536
+_MAX_RESULT_BYTES = 1 << 20
+_MAX_RESULTS_BYTES = 8 << 20
+
+
+@attrs.frozen
+class Refusal(ApplyResult):
+    """The node's answer in place of a result. Its type tells it from any answer of a machine."""
+
+
+class Verdict(NamedTuple):
+    """What the table has decided about an envelope."""
+
+    position: int
+    session_id: int
+    sequence: int
+    kind: Literal["erase", "open", "first", "repeated", "passed", "expired"]
+
+
+class SessionTable:
+    """The highest sequence number of each session, and its result.
+
+    Args:
+        packed: what `pack` returned; empty for a log that has never had an envelope.
+    """
+
+    def __init__(self, packed: bytes = b"") -> None:
+        fields = decode_prefix(packed) if packed else (0, 0, 0, (), ())
+        self.is_used = bool(packed)
+        self.index: int = fields[0]
+        """The last entry that the table has seen."""
+        self._elapsed_ms: int = fields[1]
+        self._now_ms: int = fields[2]
+        self._sessions = OrderedDict((row[0], (row[1], row[2])) for row in fields[3])
+        """Sequence number and time of the last use, the least recently used session first."""
+        self._results: OrderedDict[int, tuple[int, ApplyResult]] = OrderedDict()
+        self._results_bytes = 0
+        for session_id, sequence, index, outcome, value in fields[4]:
+            self._remember(session_id, sequence, ApplyResult(index, Outcome(outcome), value))
+
+    def pack(self) -> bytes:
+        """Return the table as it is stored; nothing if the log has never had an envelope."""
+        if not self.is_used:
+            return b""
+        sessions = [(session_id, *row) for session_id, row in self._sessions.items()]
+        results = [
+            (session_id, sequence, one.index, one.outcome.value, one.value)
+            for session_id, (sequence, one) in self._results.items()
+        ]
+        return encode([self.index, self._elapsed_ms, self._now_ms, sessions, results])
+
+    def admit(self, block: EntryBlock) -> tuple[EntryBlock, list[Verdict]]:
+        """Note the next entries; return them as the machine gets them, and the verdicts."""
+        commands, verdicts = list(block.payloads), []
+        for at, envelope in enumerate(block.payloads):
+            if type(envelope) is Envelope:
+                session_id, sequence, command = envelope.unwrap()
+                self._expire(block.times[at][1])
+                verdicts.append(verdict := self._decide(at, session_id, sequence))
+                commands[at] = command if verdict.kind == "first" else b""
+        self.index = block.last_id.index
+        self.is_used |= bool(verdicts)
+        return EntryBlock(block.first_index, block.term, block.times, commands), verdicts
+
+    def _expire(self, elapsed_ms: int) -> None:
+        # The elapsed time of a restored or seeded log starts again, so only its steps count.
+        self._now_ms += max(0, elapsed_ms - self._elapsed_ms)
+        self._elapsed_ms, sessions = elapsed_ms, self._sessions
+        while sessions and next(iter(sessions.values()))[1] + _IDLE_MS <= self._now_ms:
+            self._forget(sessions.popitem(last=False)[0])
+
+    def _decide(self, at: int, session_id: int, sequence: int) -> Verdict:
+        sessions = self._sessions
+        if not session_id:
+            self._results.clear()
+            self._results_bytes = 0
+            return Verdict(at, session_id, sequence, "erase")
+        if sequence and session_id not in sessions:
+            return Verdict(at, session_id, sequence, "expired")
+        highest, _ = sessions.pop(session_id, (0, 0))
+        sessions[session_id] = max(highest, sequence), self._now_ms
+        if len(sessions) > _MAX_SESSIONS:
+            self._forget(sessions.popitem(last=False)[0])
+        if not sequence:
+            return Verdict(at, session_id, sequence, "open")
+        if sequence > highest:
+            return Verdict(at, session_id, sequence, "first")
+        return Verdict(at, session_id, sequence, "repeated" if sequence == highest else "passed")
+
+    def answer(self, results: Sequence[ApplyResult], verdicts: list[Verdict]) -> list[ApplyResult]:
+        """Remember the machine's results for an admitted block; return those for the callers."""
+        answers = list(results)
+        erased = max((one.position for one in verdicts if one.kind == "erase"), default=-1)
+        for at, session_id, sequence, kind in verdicts:
+            index = answers[at].index
+            if kind == "first":
+                if at > erased:
+                    self._remember(session_id, sequence, answers[at])
+            elif kind == "repeated":
+                known, first = self._results.get(session_id, (0, answers[at]))
+                lost = Refusal(index, Outcome.REJECTED, RESULT_LOST)
+                answers[at] = first if known == sequence else lost
+            elif kind in ("passed", "expired"):
+                reason = SEQUENCE_PASSED if kind == "passed" else SESSION_UNKNOWN
+                answers[at] = Refusal(index, Outcome.REJECTED, reason)
+            else:
+                answers[at] = ApplyResult(index, Outcome.APPLIED, session_id.to_bytes(8, "big"))
+        return answers
+
+    def _remember(self, session_id: int, sequence: int, result: ApplyResult) -> None:
+        self._forget(session_id)
+        if len(result.value or b"") <= _MAX_RESULT_BYTES and session_id in self._sessions:
+            self._results[session_id] = sequence, result
+            self._results_bytes += len(result.value or b"")
+        while self._results_bytes > _MAX_RESULTS_BYTES:
+            self._forget(next(iter(self._results)))
+
+    def _forget(self, session_id: int) -> None:
+        if found := self._results.pop(session_id, None):
+            self._results_bytes -= len(found[1].value or b"")
