@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -16,13 +17,16 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm.application._internal import History
+from dengine_sm.application._internal import History, schema_reader
 from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import Past, moment_option, past_options
 from dengine_sm.cli._output import progress_display
 from dengine_sm.cli._target import json_option
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.node._session_table import SessionTable
+from dengine_sm.snapshots import sessions_in
 
 if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
@@ -43,6 +47,24 @@ _KV_NAMES = {
     kv.SetUsers: "set users",
 }
 _KV_UPKEEP = {kv.KeepAlive: "keep alive", kv.OpenSession: "sessions", kv.Configure: "configure"}
+_TELLING_WORDS = (
+    r"passw(?:or)?d|passphrase|passcode|secret|token|credential|authorization|cookie"
+    r"|(?:api|access|private|signing|session|ssh)[_-]?key|card[_-]?number"
+    r"|(?<![a-z])(?:pass|pwd?|pin|t?otp|cv[cv]|dsn|jwt|salt|hash)(?![a-z])"
+)
+_SECRET = re.compile(
+    rf'(://[^/:@\s]*:(?=[^/\s]+@)|(?:{_TELLING_WORDS})"\s*:\s*"(?=.))'
+    rf'(?:(?<=:)[^/\s]+(?=@)|(?:[^"\\]|\\.)*)|({_TELLING_WORDS}).+',
+    re.IGNORECASE | re.DOTALL,
+)
+"""A URL's password, or a JSON string with a secret's name. In any other syntax nothing tells where
+a secret ends, so all that follows its name matches.
+"""
+_NOT_RUN = {
+    "repeated": "  (a retry; it did not run again)",
+    "passed": "  (a later command of its session came first; it did not run here)",
+    "expired": "  (its session had expired; it did not run here)",
+}
 
 
 @attrs.frozen
@@ -151,10 +173,13 @@ def _commits(
     if filters.field is not None or (not is_kv and (filters.commands or filters.key is not None)):
         flags = "--field needs a Machine" if is_kv else "only --since and --until can filter it"
         raise ConfigError(f"the data has the format {log_range.format!r}: {flags}")
+    if not is_kv:
+        yield from _of_custom_machine(log_range, filters, report)
+        return
     for entry in chain.from_iterable(log_range.blocks()):
         report(len(entry.data))
         if entry.index > log_range.first.index and (entry.data or filters.has_upkeep):
-            calls = _kv_calls(entry.data, filters) if is_kv else []
+            calls = _kv_calls(entry.data, filters)
             if calls is not None:
                 yield entry.index, entry.time_ms, {"bytes": len(entry.data), "calls": calls}
 
@@ -174,6 +199,35 @@ def _of_application(
                 yield entry.index, entry.time_ms, facts
         rows.require_complete()
         reader.check_field()
+
+
+def _of_custom_machine(
+    log_range: LogRange, filters: _Filters, report: Callable[[int], object]
+) -> Iterator[Found]:
+    table = SessionTable(sessions_in(log_range.snapshot.directory) if log_range.snapshot else b"")
+    for block in log_range.blocks():
+        report(sum(map(len, block.payloads)))
+        kinds = {one.position: one.kind for one in table.admit(block)[1]}
+        for at, entry in enumerate(block):
+            data, facts = entry.data, Json()
+            if type(data) is Envelope:
+                session_id, sequence, data = data.unwrap()
+                facts["session"] = {"id": str(session_id), "sequence": sequence, "entry": kinds[at]}
+            if entry.index > log_range.first.index and (data or filters.has_upkeep):
+                facts |= {"bytes": len(data), "calls": [], **_shown_command(data)}
+                yield entry.index, entry.time_ms, facts
+
+
+def _shown_command(data: bytes) -> Json:
+    """Return a custom machine's command as text, without what looks like a secret."""
+    try:
+        text, encoding = data.decode(), "text"
+    except UnicodeDecodeError:
+        text, encoding = data.decode("latin-1"), "escaped"
+    text = _SECRET.sub(lambda found: (found[1] or f"{found[2]} ") + schema_reader.MASK, text)
+    if encoding == "escaped":
+        text = text.encode("unicode_escape").decode()
+    return {"command": text, "encoding": encoding}
 
 
 def _kv_calls(data: bytes, filters: _Filters) -> list[Json] | None:
@@ -249,6 +303,9 @@ def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
 
 
 def _lines(facts: Json) -> Iterator[str]:
+    if text := facts.get("command"):
+        cut = text[:_SHOWN_CHARACTERS] + "…" * (len(text) > _SHOWN_CHARACTERS)
+        yield cut + _NOT_RUN.get(facts.get("session", {}).get("entry"), "")
     others = facts.get("other_calls", 0)
     for call in facts["calls"]:
         is_shared = (others or len(facts["calls"]) > 1) and call.get("outcome") == "succeeded"
@@ -272,7 +329,7 @@ def _call(call: Json) -> str:
         text += f"({', '.join(named)})"
     ends = {
         "failed": f"  FAILED: {call.get('error') or 'refused'}",
-        "repeated": "  (a retry; it did not run again)",
+        "repeated": _NOT_RUN["repeated"],
         "unknown": "  (outcome not recorded)",
     }
     start = "timer " if call["kind"] == "timer" else ""
