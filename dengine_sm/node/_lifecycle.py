@@ -287,8 +287,6 @@ class MachineManager:
                 if needed < applied.index:
                     reason = f"its sessions end at index {needed}, and the log starts after that"
                 until = max(until, applied.index)  # reads must not go back at the switch
-                if source.is_one_instance and self._log.is_shared:  # a snapshot can refill it
-                    self._use(None)
         level = logging.WARNING
         if source.survives is Survives.NOTHING or directory.is_new:  # no fault has caused it
             level = logging.INFO if until or self._log.is_shared else logging.DEBUG

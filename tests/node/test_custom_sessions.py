@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import json
 import logging
@@ -36,6 +37,7 @@ from dengine_sm._base.clock import ManualClock
 from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import LogSection, NodeSection
+from dengine_sm.files import storage_errors
 from dengine_sm.log import shared
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log._envelopes import Envelope
@@ -377,3 +379,35 @@ async def test_history_shows_the_commands(tmp_path: Path):
         f"login ann password {mask}",
         f"fetch https://ann:{mask}@example.org",
     ]
+
+
+@pytest.mark.slow
+@both
+async def test_a_command_that_met_a_full_disk_runs_once(tmp_path, machine):
+    async with node_at(tmp_path, machine) as node:
+        session = await started(node, b"a")
+        present = core_of(node).manager.machine
+
+        def store(state):
+            del present.store
+            with storage_errors(tmp_path, "write"):
+                raise OSError(errno.ENOSPC, "No space left on device")
+
+        present.store = store
+        assert (await session.propose(b"b")).value == await node.read(b"count") == b"2"
+
+
+@pytest.mark.slow
+async def test_a_table_before_the_shared_log_comes_from_a_snapshot(tmp_path, caplog):
+    store, path = tmp_path / "log.db", tmp_path / "node"
+    async with node_at(path, store=store) as node:
+        session = await started(node, b"a")
+        outdated = (path / "STATE").read_bytes()
+        for _ in range(3):
+            await session.propose(b"a")
+            await node.take_snapshot()
+        await crash(node)
+    (path / "STATE").write_bytes(outdated)
+    async with node_at(path, store=store) as node:
+        assert (await moved(session, node).settle()).value == await node.read(b"count") == b"4"
+    assert "rebuilding the state: its sessions end at index 0" in caplog.text
