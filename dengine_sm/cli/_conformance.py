@@ -16,7 +16,7 @@ from dengine_sm.config import parse_options
 from dengine_sm.node._builder import backend_source
 
 _LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
-"""Longest time for one check, by profile. A machine that blocks would stop the run for ever."""
+"""The time limit for one call of the plugin, by profile; a check may take any time."""
 _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
 
 
@@ -114,7 +114,7 @@ def conformance(
     arguments += ["-c", os.devnull, "-p", "no:cacheprovider", "-p", "no:asyncio"]
     arguments += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]
     arguments += ["-W", "ignore:Slow code in plugin"]  # strategies were checked above
-    arguments += ["-o", f"faulthandler_timeout={_LIMITS_S[profile]}"]
+    arguments += [f"--conformance-timeout={_LIMITS_S[profile]}"]
     arguments += ["-o", "faulthandler_exit_on_timeout=true"]
     arguments += ["-v", "--conformance-profile", profile]
     for flag, path in outputs.items():

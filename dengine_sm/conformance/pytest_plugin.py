@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -42,12 +43,25 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         type=lambda text: str(secrets.randbits(32)) if text == "random" else text,
         help="like --hypothesis-seed, for the kit alone; a number, or 'random'",
     )
+    limit = "end the run with a finding if one call of the plugin takes this long"
+    group.addoption("--conformance-timeout", metavar="SECONDS", type=_seconds, help=limit)
     group.addoption("--conformance-json", metavar="FILE", help="write the result for NAME as JSON")
     group.addoption("--conformance-report", metavar="FILE", help="write it as an HTML page")
 
 
+def _seconds(text: str) -> float:
+    if not 0 < float(text) < 10**6:
+        raise pytest.UsageError(f"--conformance-timeout: expected 0 < SECONDS < 1e6, not {text}")
+    return float(text)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Report on the backend or log that is named."""
+    if config.getoption("--conformance-timeout"):
+        from dengine_sm.conformance._harness.watchdog import TERMINAL
+
+        config.stash[TERMINAL] = os.dup(2)
+        config.add_cleanup(lambda: os.close(config.stash[TERMINAL]))
     name = config.getoption("--state-machine") or config.getoption("--commit-log")
     if name and not hasattr(config, "workerinput"):
         from dengine_sm.conformance._report import Reporter
@@ -116,7 +130,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture(scope="session")
-def conformance_server() -> Iterator[Callable[..., ForkServer]]:
+def conformance_server(pytestconfig: pytest.Config) -> Iterator[Callable[..., ForkServer]]:
     """Return a function that gives the fork server for a subject, and starts it if need be."""
     from dengine_sm.conformance._harness.fork_server import ForkServer
 
@@ -128,6 +142,7 @@ def conformance_server() -> Iterator[Callable[..., ForkServer]]:
                 stack.close()  # one at a time: the tests of a class come together
                 servers.clear()
                 started = ForkServer(load, f"{__package__}._suite")  # it imports every check
+                started.timeout_s = pytestconfig.option.conformance_timeout or started.timeout_s
                 servers[str(load)] = stack.enter_context(closing(started))
             return servers[str(load)]
 

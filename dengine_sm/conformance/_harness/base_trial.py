@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import random
 import shlex
+import shutil
+import sys
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import attrs
 import pytest
 
 from dengine_sm.conformance._harness.findings import Finding, failure_text
+from dengine_sm.conformance._harness.watchdog import SAMPLES, TERMINAL, Watchdog
 
 
 class BaseTrial:
@@ -72,6 +78,41 @@ class BaseTrial:
         self._reproduce = shlex.join(command)
         self.properties = request.node.user_properties
         self.properties += [("clause", clause), ("reproduce", self._reproduce)]
+        if limit_s := request.config.getoption("--conformance-timeout"):
+            ended = threading.Event()
+            watch = threading.Thread(target=self._watch, args=(request, clause, limit_s, ended))
+            watch.start()
+            request.addfinalizer(watch.join)
+            request.addfinalizer(ended.set)  # runs first
+
+    def _watch(self, request: Any, clause: str, limit_s: float, ended: threading.Event) -> None:
+        """Show that a long check goes on. If a call hangs, fail the check and end the run."""
+        watchdog, config, item = Watchdog(), request.config, request.node
+        terminal, plugins = config.stash[TERMINAL], config.pluginmanager
+        while not (call := watchdog.sample()):
+            if not float(config.getini("faulthandler_timeout")):  # there is only one such timer
+                # This thread cannot run while native code holds the GIL.
+                faulthandler.dump_traceback_later(2 * limit_s, exit=True, file=terminal)
+            if ended.wait(limit_s / SAMPLES):
+                return faulthandler.cancel_dump_traceback_later()
+            os.write(terminal, f"\n  {item.name} is still running ".encode())
+        self.keep([Finding(call, f"that it returns within {limit_s:g} s", "it hangs")])
+        # A thread cannot be stopped, so this one reports in its place.
+        failure = pytest.CallInfo.from_call(lambda: self._judge(clause), "call")
+        if capture := plugins.getplugin("capturemanager"):
+            capture.suspend_global_capture()
+        config.hook.pytest_runtest_logreport(
+            report=pytest.TestReport.from_item_and_call(item, failure)
+        )
+        if not hasattr(config, "workerinput"):  # pytest-xdist replaces a worker that ends
+            # The runner would tear down the fixtures, which may wait for the call.
+            finish = plugins.subset_hook_caller(
+                "pytest_sessionfinish", [plugins.getplugin("runner")]
+            )
+            finish(session=item.session, exitstatus=1)
+        shutil.rmtree(self.root, ignore_errors=True)
+        sys.stdout.flush()
+        os._exit(1)
 
     @contextmanager
     def judging(self, clause: str) -> Iterator[None]:
@@ -81,6 +122,9 @@ class BaseTrial:
         except pytest.skip.Exception:
             if not self.findings:
                 raise
+        self._judge(clause)
+
+    def _judge(self, clause: str) -> None:
         if findings := [*self.findings.values()]:
             self.properties.append(("findings", [*map(attrs.asdict, findings)]))
             pytest.fail(failure_text(clause, findings, self._reproduce), pytrace=False)

@@ -12,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -22,6 +23,7 @@ from typing import Any, NoReturn
 from dengine_sm._base.platform import open_paths
 from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.watchdog import SAMPLES, Watchdog
 
 _TIMEOUT_S = 60.0
 
@@ -33,8 +35,8 @@ class ProcessFailedError(Exception):
 class Process:
     """A running generator function. Iterating gives what it yields, until it returns."""
 
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
+    def __init__(self, connection: Connection, timeout_s: float) -> None:
+        self.connection, self._timeout_s = connection, timeout_s
         try:
             self.pid: int = connection.recv()
         except (EOFError, ConnectionError):
@@ -47,24 +49,36 @@ class Process:
         """Return the next value.
 
         Raises:
-            ProcessFailedError: the function raised, the process died, or nothing came for a minute.
+            ProcessFailedError: the function raised, the process died, or a call of it hangs.
         """
         try:
-            if not self.connection.poll(_TIMEOUT_S):
-                self.kill()
-                raise ProcessFailedError(f"still busy after {_TIMEOUT_S:g} s")
-            kind, value = self.connection.recv()
+            kind, value = self._receive()
         except (EOFError, ConnectionError):
             self.connection.close()
             raise ProcessFailedError("the process died") from None
         if kind == "yielded":
             return value
         with suppress(EOFError, ConnectionError):
-            self.connection.recv()  # returns when the process has ended
+            while self.connection.recv():  # raises when the process has ended
+                pass
         self.connection.close()
         if kind == "raised":
             raise ProcessFailedError(value)
         raise StopIteration
+
+    def _receive(self) -> tuple[str, Any]:
+        """Wait for the function's next message, for as long as its calls return."""
+        while True:
+            if not self.connection.poll(self._timeout_s / SAMPLES):
+                with suppress(ConnectionError):  # it has just ended, and its last message is there
+                    self.connection.send("sample")
+            is_alive = self.connection.poll(max(self._timeout_s, _TIMEOUT_S))
+            kind, value = self.connection.recv() if is_alive else ("sampled", "the process")
+            if kind != "sampled":
+                return kind, value
+            if value:
+                self.kill()
+                raise ProcessFailedError(f"{value} is still busy after {self._timeout_s:g} s")
 
     def available(self) -> list[Any]:
         """Return what has been yielded by now."""
@@ -110,6 +124,9 @@ class ForkServer:
         modules: the server imports these once, or each process would import them for its function.
     """
 
+    timeout_s = _TIMEOUT_S
+    """The time limit for one call of the plugin."""
+
     def __init__(self, load: Callable[[], Subject], *modules: str) -> None:
         self._control, theirs = socket.socketpair()
         code = f"from {__name__} import serve; serve({theirs.fileno()}, {modules})"
@@ -136,7 +153,7 @@ class ForkServer:
                 socket.send_fds(self._control, [b"f"], [theirs.fileno()])
                 self._control.recv(1)  # macOS may lose a socket that is closed in transit
             ours.send((function, args))
-        return Process(ours)
+        return Process(ours, self.timeout_s)
 
     def close(self) -> None:
         """End the server; the processes that it started run on until their connections close."""
@@ -170,11 +187,24 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
 def _work(subject: Subject, connection: Connection) -> None:
     connection.send(os.getpid())
     function, args = connection.recv()
+    watchdog, sending = Watchdog(), threading.Lock()
+
+    def send(kind: str, value: object) -> None:
+        with sending:
+            connection.send((kind, value))
+
+    def answer() -> None:
+        with suppress(EOFError, OSError):
+            while connection.recv():
+                send("sampled", watchdog.sample())
+        os._exit(0)  # the kit has gone, and nobody else would end a call that hangs
+
+    threading.Thread(target=answer, daemon=True).start()
     try:
         for value in function(subject, *args):
-            connection.send(("yielded", value))
-        connection.send(("returned", None))
+            send("yielded", value)
+        send("returned", None)
     except ConnectionError:
         pass  # the kit has heard enough
     except BaseException as exc:
-        connection.send(("raised", describe_error(exc)))
+        send("raised", describe_error(exc))

@@ -17,6 +17,7 @@ from typing import Any, NoReturn, TypeVar
 from dengine_sm._base.codec import decode, encode
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, describe_error, expect, require, shown
+from dengine_sm.conformance._harness.watchdog import Watchdog
 from dengine_sm.conformance._log_store.subject import StoreSubject
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError
 from dengine_sm.log._retry import PAUSE_S
@@ -152,6 +153,7 @@ class StoreClient:
             nonlocal furthest
             count = 0
             async for chunk in chunks:
+                Watchdog.steps += 1
                 if (count := count + 1) > furthest and not limit.expired():
                     furthest = count
                     limit.reschedule(asyncio.get_running_loop().time() + self._trial.timeout_s)

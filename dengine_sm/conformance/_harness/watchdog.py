@@ -1,0 +1,89 @@
+"""Tells a plugin that hangs from one that is slow, by sampling the stacks of this process.
+
+Each call has a frame of its own, so a frame that is in several samples is a call that has not
+returned. Checks therefore need not announce their calls, and nothing wraps the plugin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Iterator
+from traceback import walk_stack
+from types import FrameType
+from typing import Any
+
+import pytest
+
+TERMINAL = pytest.StashKey[int]()
+"""A descriptor of the standard error stream that pytest does not capture."""
+SAMPLES = 4
+"""The number of samples within one time limit."""
+_NO_PLUGINS = {"dengine_sm", *sys.stdlib_module_names}
+_OWN_WAITS = ("hypothesis", "multiprocessing")
+"""The kit draws examples in these modules, or waits for a process that has its own watchdog."""
+_RUN_LOOP = asyncio.BaseEventLoop.run_until_complete.__code__
+
+
+class Watchdog:
+    """Finds a call that does not return. Another thread than the check's takes the samples."""
+
+    steps = 0
+    """A check raises this for progress within one call, such as a chunk of a blob."""
+
+    def __init__(self) -> None:
+        self._ages: dict[object, int] = {}
+
+    def sample(self) -> str:
+        """Return the name of a call that was in the last `SAMPLES` samples too; else empty."""
+        waits = {(self.steps, key): calls for key, calls in _waits()}
+        self._ages = {key: self._ages.get(key, -1) + 1 for key in waits}
+        for key, calls in waits.items():
+            if self._ages[key] >= SAMPLES:
+                return ", ".join(sorted({*map(_describe, calls)}))
+        return ""
+
+
+def _waits() -> Iterator[tuple[object, list[FrameType]]]:
+    """Yield what the kit waits for, each with the calls that are to blame if it stays."""
+    calls, main = [], []
+    for thread, top in sys._current_frames().items():
+        stack = [frame for frame, _ in walk_stack(top)]  # the innermost first
+        kit = next((at for at, one in enumerate(stack) if _is_kit(one)), len(stack))
+        calls += (call := [*filter(_is_plugin, stack[:kit])][-1:])
+        if call and kit < len(stack):
+            yield call[0], call
+        if thread == threading.main_thread().ident:
+            main = stack[: kit + 1]
+    for loop in (frame.f_locals["self"] for frame in main if frame.f_code is _RUN_LOOP):
+        for task in asyncio.all_tasks(loop):
+            calls += [*filter(_is_plugin, _awaiting(task.get_coro()))][:1]
+    if main[1:] and _module(main[-2]).startswith(_OWN_WAITS):
+        return
+    # The check may wait for threads or tasks: then each call that begins or ends there is progress.
+    yield (*main[-2:], frozenset(calls)), calls or main[-1:]
+
+
+def _awaiting(coroutine: Any) -> Iterator[FrameType]:
+    while frame := getattr(coroutine, "cr_frame", None):
+        yield frame
+        coroutine = coroutine.cr_await
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def _is_kit(frame: FrameType) -> bool:
+    return _module(frame).startswith("dengine_sm.conformance.")
+
+
+def _is_plugin(frame: FrameType) -> bool:
+    return _module(frame).partition(".")[0] not in _NO_PLUGINS and "hypothesis" not in _module(
+        frame
+    )
+
+
+def _describe(frame: FrameType) -> str:
+    return f"{frame.f_code.co_qualname}() ({frame.f_code.co_filename}:{frame.f_lineno})"

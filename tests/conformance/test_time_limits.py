@@ -1,0 +1,129 @@
+"""The kit's time limit is for one call: a slow plugin gets a verdict, and a hang gets a finding."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import closing
+from threading import Event
+
+import pytest
+from conformance import test_stores
+from conformance.stores import PLUGIN
+from conformance.test_doors import install, run
+
+from dengine_sm.conformance._harness.fork_server import ForkServer, ProcessFailedError
+
+pytestmark = pytest.mark.slow
+
+ENGINE = """
+import threading, time
+from dengine_sm import Survives, hookimpl
+from dengine_sm.kv import MemoryEngine, key_value_backend
+
+class Mine(MemoryEngine):
+    def write(self, rows):
+        %s
+        super().write(rows)
+
+@hookimpl
+def dengine_sm_backends():
+    return [key_value_backend("mine", Mine, survives=Survives.NOTHING, contract_version=2)]
+"""
+CUSTOM = """
+import asyncio
+from dengine_sm import Backend, hookimpl
+from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
+
+class Mine(KeyValueStateMachine):
+    async def apply_chunk(self, chunk):
+        while len(chunk) > 2:
+            await asyncio.sleep(0.01)
+        return await super().apply_chunk(chunk)
+
+@hookimpl
+def dengine_sm_backends():
+    return [Backend("mine", lambda path: Mine(path, MemoryEngine(path)))]
+"""
+MACHINE = """
+import threading
+from dengine_sm import Machine, command
+
+class Mine(Machine):
+    total: int = 0
+
+    @command
+    def add(self, number: int) -> None:
+        threading.Event().wait()
+"""
+STORE = """
+import threading
+
+async def trim(self, position):
+    threading.Event().wait()
+
+SqliteStore.trim = trim
+"""
+
+
+def kit(directory, target, selection):
+    command = f"dengine-sm conformance {target} --profile quick --json out.json"
+    limit = f"-k {selection} --conformance-timeout 2"
+    finished = run(f"TMPDIR={directory} {command} -- {limit}", directory)
+    assert (directory / "out.json").exists(), finished.stdout + finished.stderr
+    return finished, json.loads((directory / "out.json").read_text())
+
+
+def test_a_check_may_take_longer_than_the_limit(tmp_path):
+    install(tmp_path, "mine", ENGINE % "time.sleep(0.04)")
+
+    finished, result = kit(tmp_path, "mine", "apply_1")
+
+    (clause,) = result["clauses"]
+    assert (finished.returncode, clause["outcome"]) == (0, "passed"), finished.stdout
+    assert clause["seconds"] > 3
+    assert "test_apply_1_each_entry_has_its_result is still running" in finished.stderr
+
+
+@pytest.mark.parametrize("call", ["Mine.write", "Mine.apply_chunk", "Mine.add", "trim"])
+def test_a_call_that_hangs_is_named_and_the_run_has_a_summary(tmp_path, call):
+    target, selection = "mine", "apply_1"
+    if call == "trim":
+        test_stores.install(tmp_path, PLUGIN + STORE)
+        target, selection = "--log sqlite-log --option 'path={scratch}'", "store_6"
+    elif call == "Mine.add":
+        (tmp_path / "mine.py").write_text(MACHINE)
+        target, selection = "--machine mine:Mine", "commands_do_not_fail"
+    else:
+        hang = "'PYTEST_CURRENT_TEST' in __import__('os').environ and threading.Event().wait()"
+        install(tmp_path, "mine", ENGINE % hang if call == "Mine.write" else CUSTOM)
+
+    finished, result = kit(tmp_path, target, selection)
+
+    ((finding,),) = (clause["findings"] for clause in result["clauses"])
+    assert (finished.returncode, result["verdict"]) == (1, "failed")
+    assert finding["what"].startswith(f"{call}() (")
+    assert finding["what"] in finished.stdout
+    assert "1 failed" in finished.stdout.splitlines()[-1]
+
+
+def pause():
+    time.sleep(0.05)
+
+
+def hang():
+    Event().wait()
+
+
+def test_the_limit_in_another_process_is_for_one_call_too():
+    with closing(ForkServer(dict)) as server:
+        server.timeout_s = 1
+        assert [*server.start(call_often, pause)] == ["done"]
+        with pytest.raises(ProcessFailedError, match=r"^hang\(\) .* still busy after 1 s"):
+            next(server.start(call_often, hang))
+
+
+def call_often(_, call):
+    """Call a function from code that counts as the kit's."""
+    exec("for _ in range(40): call()", {"__name__": "dengine_sm.conformance.check", "call": call})
+    yield "done"
