@@ -29,7 +29,7 @@ MODULES_FOR_USERS = {
 INTERNAL_MEMBERS = {
     "Access": r".*",
     "Application": r".*",
-    "Client": r"servers",
+    "Client": r"servers|apply_typed",
     "Entry": r"timestamp_ms",
     "KeyValueMethods": r"entry_at_once|immediate_get",
     "Machine": r"converters|defined_at|dengine_sm_backends",

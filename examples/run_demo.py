@@ -48,7 +48,7 @@ def command(*arguments: object) -> list[str]:
     """Return a command, and show it as a user would type it."""
     words = [str(argument) for argument in arguments]
     console.print(f"[dim]$ dengine-sm {shlex.join(words)}[/]")
-    return [sys.executable, "-m", "dengine_sm.cli", *words]
+    return [sys.executable, "-Pm", "dengine_sm.cli", *words]
 
 
 def call(*arguments: object) -> list[str]:

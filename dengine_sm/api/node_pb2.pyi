@@ -34,12 +34,14 @@ class LogId(_message.Message):
     def __init__(self, term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class ApplyCommandsRequest(_message.Message):
-    __slots__ = ("client_id", "commands")
+    __slots__ = ("client_id", "commands", "are_typed")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     COMMANDS_FIELD_NUMBER: _ClassVar[int]
+    ARE_TYPED_FIELD_NUMBER: _ClassVar[int]
     client_id: int
     commands: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, client_id: _Optional[int] = ..., commands: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    are_typed: bool
+    def __init__(self, client_id: _Optional[int] = ..., commands: _Optional[_Iterable[bytes]] = ..., are_typed: bool = ...) -> None: ...
 
 class CommandResult(_message.Message):
     __slots__ = ("index", "outcome", "value")

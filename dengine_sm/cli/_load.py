@@ -169,7 +169,7 @@ class _Load:
         bookmark = json.dumps([lines, self.refused]).encode()
         last = Delete(self.key) if is_end or self.record else Put(self.key, bookmark)
         try:
-            results = await client.apply([*self._batch.values(), encode_command(last)])
+            results = await client.apply_typed([*self._batch.values(), encode_command(last)])
         except ClientError as exc:
             # A full disk and a busy node have the same code, and must end the load.
             if (

@@ -38,7 +38,7 @@ def _change(ask: Ask, change: Callable[[Users], Users]) -> Users:
 
     async def talk(client: Client) -> Users:
         async def propose(command: bytes) -> ApplyResult:
-            [result] = await client.apply([command])
+            [result] = await client.apply_typed([command])
             return result
 
         return await change_users(propose, checked)

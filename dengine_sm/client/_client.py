@@ -107,7 +107,10 @@ class Client:
         self.servers = Servers(_addresses(urls), timeout_s, ssl_context, _login(token, user))
         """Calls any method of the nodes, such as those of etcd's API."""
         self._commands = Batcher(self._apply)
-        self._session_commands = Batcher(partial(self._apply, in_session=True))
+        self.apply_typed = partial(self._apply, are_typed=True)
+        """For key-value commands, which another kind of machine refuses by name."""
+        self._typed_commands = Batcher(self.apply_typed)
+        self._session_commands = Batcher(partial(self._apply, are_typed=True, in_session=True))
         self._reads = {
             (consistency, is_single): Batcher(
                 partial(self._get, consistency, is_single), is_read=True
@@ -168,7 +171,8 @@ class Client:
             )
 
     async def _change(self, command: Change) -> ApplyResult:
-        return (await self.apply([encode_command(command)]))[0]
+        self.servers.check_loop()
+        return (await self._typed_commands.ask([encode_command(command)]))[0]
 
     async def get(
         self, key: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
@@ -346,8 +350,10 @@ class Client:
             raise QueryError(response.error)
         return response.answer
 
-    async def _apply(self, commands: list[bytes], **options: Any) -> list[ApplyResult]:
-        request = node_pb.ApplyCommandsRequest(commands=commands)
+    async def _apply(
+        self, commands: list[bytes], are_typed: bool = False, **options: Any
+    ) -> list[ApplyResult]:
+        request = node_pb.ApplyCommandsRequest(commands=commands, are_typed=are_typed)
         response = await self._call(request, node_pb.ApplyCommandsResponse, **options)
         return [apply_result(result) for result in response.results]
 

@@ -31,6 +31,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import UnsupportedError
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
 
+_PUBLIC_READS = ("scan_prefix", "handle_query", "query")
 _OPERATIONS = ("open_evaluator", *methods_of(SupportsOperations))
 
 
@@ -153,8 +154,9 @@ class Capabilities(_SupportsRevisions):
             return found if fits and callable(found) else None
 
         found = {method: optional(method) for method in inspect.get_annotations(cls)}
-        for read in ("scan_prefix", "handle_query", "query", *methods_of(_SupportsRevisions)):
-            found[read] = optional(read) or partial(_raise_missing, name, read)
+        for read in (*_PUBLIC_READS, *methods_of(_SupportsRevisions)):
+            missing = read if read in _PUBLIC_READS else f"key-value revisions or leases ({read})"
+            found[read] = optional(read) or partial(_raise_missing, name, missing)
         events, scan = found["events"], optional("scan_prefix")
         if scan and mismatches(SupportsScan.scan_prefix, scan):
             found["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)

@@ -92,8 +92,10 @@ class Calls:
     address = ""
     """Where clients reach this node."""
 
-    def __init__(self, node: Node, feed: Feed, space: Space, max_answer_bytes: int) -> None:
-        self._commands = Commands(node)
+    def __init__(
+        self, node: Node, commands: Commands, feed: Feed, space: Space, max_answer_bytes: int
+    ) -> None:
+        self._commands = commands
         self._space = space
         self._feed = feed
         self._node = node
@@ -242,6 +244,7 @@ class Calls:
         So each waits for the one before, and none follows when there are `max_answer_bytes`.
         """
         commands = list(request.commands)
+        propose = (self._commands if request.are_typed else self._node).propose_many
         del request  # it has a copy of them, and can be large
         if self._space.is_limited and any(map(_may_add_data, commands)):
             self._space.admit(sum(map(len, commands)))
@@ -253,7 +256,7 @@ class Calls:
                         f"the answers have more than {self._max_answer_bytes} bytes"
                     )
                 part = commands[start : start + MAX_BATCH_COMMANDS]
-                results = [*map(_command_result, await self._commands.propose_many(part))]
+                results = [*map(_command_result, await propose(part))]
             except (TypeError, NotRunningError, CommitLogError, UnsupportedError) as exc:
                 if start:
                     text = f"some of the commands may be committed: the first {start} are; {exc}"

@@ -99,7 +99,9 @@ class NodeServer:
         self._etcd = Etcd(
             node, self._access, max_answer_bytes, self._wait_for_room, max_range_bytes
         )
-        self._calls = Calls(node, self._etcd.feed, self._etcd.space, max_answer_bytes)
+        self._calls = Calls(
+            node, self._etcd.commands, self._etcd.feed, self._etcd.space, max_answer_bytes
+        )
         self._server: rpc.Server | None = None
 
     async def __aenter__(self) -> Self:

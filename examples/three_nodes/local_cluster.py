@@ -27,7 +27,7 @@ def free_ports() -> int:
 def local_cluster(backend: str) -> Iterator[list[str]]:
     """Run `dengine-sm cluster up` with a backend, and yield the addresses of the nodes."""
     with tempfile.TemporaryDirectory() as directory:
-        command = [sys.executable, "-m", "dengine_sm.cli", "cluster", "up", "--json"]
+        command = [sys.executable, "-Pm", "dengine_sm.cli", "cluster", "up", "--json"]
         command += ["--backend", backend, "--dir", directory, "--port", str(free_ports())]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as cluster:
             try:

@@ -350,9 +350,22 @@ async def test_a_put_does_not_stop_a_machine_that_cannot_parse_it(tmp_path):
         NodeServer(node) as server,
         Client(server.address) as client,
     ):
-        with pytest.raises(ClientError, match="'Fragile' has no key-value commands"):
-            await client.apply([b"1", encode_command(Put(b"k", b"v"))])
-        assert [one.value for one in await client.apply([b"2"])] == [b"2"]
+        put, own = client.put(b"k", b"v"), client.apply([b"2"])
+        refusal, [result] = await asyncio.gather(put, own, return_exceptions=True)
+
+        assert "'Fragile' has no key-value commands" in str(refusal)
+        assert result.value == b"2"
+
+
+async def test_apply_delivers_a_command_that_looks_like_a_put(tmp_path):
+    async with (
+        node_of(Minimal, tmp_path) as node,
+        NodeServer(node) as server,
+        Client(server.address) as client,
+    ):
+        [result] = await client.apply([encode_command(Put(b"k", b"v"))])
+
+        assert (result.index, result.outcome) == (node.last_applied.index, Outcome.REJECTED)
 
 
 # The command line

@@ -11,4 +11,5 @@ replicas.py     machines that restart or install snapshots, beside one that does
 observers.py    threads that read while entries are applied
 effect_log.py   turns commands into log entries, for a machine that logs effects
 fork_server.py  processes that a check can kill
+watchdog.py     tells a plugin that hangs from one that is slow
 """
