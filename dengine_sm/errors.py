@@ -16,6 +16,7 @@ DEngineError
 ├── CommitLogError               the log refused; nothing was committed
 ├── ProposalOutcomeUnknown       the command may or may not be committed
 ├── SessionExpiredError          the state does not know a session any more
+├── ResultLostError              a session's command was applied once, and its result is gone
 ├── QueryError                   a custom state machine cannot answer this query
 ├── UnsupportedError             the state machine does not have what a call needs
 ├── RevisionError                a revision of the key-value store is too old, or in the future
@@ -36,6 +37,13 @@ class DEngineError(Exception):
 
 class NotRunningError(DEngineError):
     """The machine or node is stopped; nothing was read or changed."""
+
+
+class ResultLostError(DEngineError):
+    """A session's command was committed and applied once, but its result is no longer known.
+
+    Do not send the command again. The session stays usable.
+    """
 
 
 class QueryError(DEngineError):

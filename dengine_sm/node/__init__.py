@@ -5,7 +5,6 @@ from __future__ import annotations
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._node import Node
 from dengine_sm.node._outage import CutOffError
-from dengine_sm.node._session import ResultLostError
 from dengine_sm.node._status import NodeStatistics, NodeStatus
 
-__all__ = ["CutOffError", "Node", "NodeBuilder", "NodeStatistics", "NodeStatus", "ResultLostError"]
+__all__ = ["CutOffError", "Node", "NodeBuilder", "NodeStatistics", "NodeStatus"]

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 import attrs
 
 from dengine_sm.contract import ReadConsistency, ScanResult
-from dengine_sm.errors import CorruptionError, DEngineError
+from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
 from dengine_sm.kv._reads import operations_in
 from dengine_sm.node._capabilities import Capabilities
@@ -53,8 +53,9 @@ class KeyValueMethods:
         try:
             if get is not None:
                 return get(key)
-        except CorruptionError:
-            pass  # `run` repairs the state
+            return await self._core.reads.once(lambda can: can.machine.get(key))
+        except (CorruptionError, NotRunningError):
+            pass  # `run` reads again, and rebuilds the state only if the damage is still there
         return await self._core.reads.run(_EVENTUAL, lambda can: can.machine.get(key))
 
     async def read_many(

@@ -158,6 +158,10 @@ class Reads:
                 damage = exc
                 await self._applier.repair(exc, can.machine)
 
+    async def once(self, read: Callable[[Capabilities], T]) -> T:
+        """Read in a thread for slow reads, without a barrier or a repair."""
+        return await self._query(read, self._running())
+
     async def _reach_synced(self) -> None:
         """Wait for the entries that other processes can already read in the log's files."""
         synced = 0 if self._files is None else self._files.synced_index

@@ -17,7 +17,13 @@ from dengine_sm._base.retries import Backoff
 from dengine_sm.application import Command, Part, require, result_of
 from dengine_sm.application._internal import check_key
 from dengine_sm.contract import ApplyResult, Outcome
-from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown, SessionExpiredError
+from dengine_sm.errors import (
+    ClientError,
+    DEngineError,
+    ProposalOutcomeUnknown,
+    ResultLostError,
+    SessionExpiredError,
+)
 from dengine_sm.kv._commands import Change, InSession, OpenSession, decode_command, encode_command
 from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
 from dengine_sm.log._envelopes import Envelope
@@ -43,13 +49,6 @@ _SESSION_REFUSALS = (SESSION_UNKNOWN, SEQUENCE_PASSED)
 _FIRST_PAUSE_S = 0.01
 _LONGEST_PAUSE_S = 0.2
 """Adds to the time of a failover."""
-
-
-class ResultLostError(DEngineError):
-    """A session's command was committed and applied once, but its result is no longer known.
-
-    Do not send the command again. The session stays usable.
-    """
 
 
 async def open_session(propose: Propose, *, timeout_s: float = 30.0) -> Session:
