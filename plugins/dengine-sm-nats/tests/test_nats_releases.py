@@ -301,8 +301,8 @@ async def test_a_newer_or_foreign_stream_is_refused_untouched(server, suffix, me
 @pytest.mark.parametrize(
     ("subject", "data", "match"),
     [
-        (".log.x", b"DSM3....", "format 'DSM3'"),
-        (".other", b"DSM3....", "format 'DSM3'"),
+        (".log.x", b"DSM4....", "format 'DSM4'"),
+        (".other", b"DSM4....", "format 'DSM4'"),
         ("-snapshots.newest", encode(["nats-snapshots/3"]), "format 'nats-snapshots/3'"),
     ],
 )
