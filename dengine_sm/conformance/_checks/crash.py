@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
-from dengine_sm.conformance._faults.kills import ReturnedCall, flush_each, kill_somewhere, work
+from dengine_sm.conformance._faults.kills import (
+    ReturnedCall,
+    die_at_a_change,
+    flush_each,
+    kill_somewhere,
+    work,
+)
 from dengine_sm.conformance._faults.power_loss import fail_power
+from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._scale import size_checks
 from dengine_sm.contract import LogId, Survives
@@ -30,6 +39,17 @@ class CrashChecks:
         """Kill processes at random instants; compare each state with its `last_applied()`."""
         with trial.case(trial.sample(400)) as case:
             for directory, _ in _kills(trial, case):
+                _expect_recovered(case, directory, LogId.ZERO)
+        with trial.case(at_once(*(trial.rng.choices(trial.commands, k=25) for _ in "ab"))) as case:
+            for changes in range(1, trial.effort(13, 60, 200)):
+                case.history = [f"the process is killed after {changes} changes to its files"]
+                process = trial.spawn(
+                    die_at_a_change, directory := trial.directory(), case.chunks, changes
+                )
+                with suppress(ProcessFailedError):
+                    next(process)
+                    break
+                process.wait()
                 _expect_recovered(case, directory, LogId.ZERO)
         engine_faults.kill_during_writes(trial)
 
@@ -56,9 +76,10 @@ class CrashChecks:
         """Start on what is left if the power fails at each sync."""
         with trial.case(trial.sample(trial.effort(30, 200, 2000))) as case:
             _expect_power_failures(case, work, case.chunks, _RESTART_THEN_FLUSH)
-        with trial.case(trial.sample(60)) as case:
-            if names := case.open(start=False).own_flushes():
-                _expect_power_failures(case, flush_each, case.chunks, names)
+        # Long chunks make a journal large enough to be compacted.
+        with trial.case(trial.large_sample(800)) as case:
+            names = [*case.open(start=False).own_flushes(), *["flush"] * 3]
+            _expect_power_failures(case, flush_each, case.chunks, names)
 
     @check("CRASH-4", needs=Survives.KILL)
     def test_crash_4_a_full_disk_is_reported(self, trial: Trial) -> None:
@@ -72,7 +93,11 @@ def _fill_disks(trial: Trial) -> None:
     count = trial.if_fast(trial.effort(5000, 5000, 50_000))
     entries = [*chain.from_iterable(trial.large_sample(count))]
     large = [entries[: len(entries) // 2], entries[len(entries) // 2 :]]
-    for chunks, size in [*((trial.sample(100), size) for size in SIZES), (large, 1.5)]:
+    for chunks, size in [
+        *((trial.sample(100), size) for size in SIZES),
+        (trial.sample(8), 1.01),
+        (large, 1.5),
+    ]:
         with trial.case(chunks) as case:
             process = trial.spawn(fill_disk, trial.directory(), case.chunks, size)
             failure: FullDiskOutcome = next(process)

@@ -9,7 +9,6 @@ from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, t
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.findings import describe_error, shown
-from dengine_sm.conformance._harness.observers import expect_whole_chunks
 from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.subject import key_reads, query_reads
 from dengine_sm.conformance._harness.trial import Trial
@@ -32,12 +31,6 @@ def change_nothing(case: Case) -> None:
     for name in queries:
         if not isinstance(state[name], bytes | type):
             case.expect("the answer to a query", "bytes", f"{name} = {state[name]!r}")
-
-
-def beside_applying(trial: Trial) -> None:
-    """Ask from threads while chunks are applied."""
-    with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
-        expect_whole_chunks(case, query_reads(trial.workload.queries))
 
 
 def hostile_queries(trial: Trial) -> None:

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from itertools import accumulate, compress, product
-from pathlib import Path
-from typing import Any
 
 from dengine_sm._base.signatures import offered
 from dengine_sm.conformance._checks import optional_methods, queries
@@ -18,12 +13,11 @@ from dengine_sm.conformance._faults import damage
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.observers import expect_whole_chunks, observe
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.subject import query_reads
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._key_value.workload import KEYS
 from dengine_sm.conformance._scale import idle_readers
-from dengine_sm.contract import LogId, ScanResult, SupportsQueries, Survives
-from dengine_sm.errors import StorageError
+from dengine_sm.contract import ScanResult, SupportsQueries, Survives
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._capabilities import Capabilities
 
@@ -124,33 +118,7 @@ class ReadChecks:
     def test_read_4_damage_is_never_read_as_data(self, trial: Trial) -> None:
         """Cut files short, and flip bits in keys and values; each read is right or raises."""
         engine_faults.fail_reads(trial)
-        if not (trial.is_key_value or trial.has_engine):
-            damage.damage_own_files(trial)
-            return
-        # Engines may pass over a damaged block as a whole: there must be sound ones after it.
-        # Random values cannot be compressed, and so are found in the files.
-        rows = [(b"key %d" % number, trial.rng.randbytes(750)) for number in range(100, 200)]
-        commands = [(encode_command(Put(*row)), 0) for row in rows]
-        puts = [commands[at : at + 5] for at in range(0, 100, 5)]
-        keys = [key for key, _ in rows] if trial.is_key_value else []
-        history = puts if trial.is_key_value else trial.sample(50)
-        sound = trial.directory()
-        with trial.case(history) as written:
-            driver = written.open(sound)
-            driver.apply_all(written.chunks)
-            driver.stop()
-        targets = [rows[50][0], *(value[300:340] for _, value in rows[2::30])]
-        for event, name, content in damage.damages(sound, targets):
-            copy = shutil.copytree(sound, trial.directory() / "state")
-            (copy / name).write_bytes(content)
-            with trial.case(written) as case:
-                case.history = [event]
-                for last, state, values in trial.spawn(_read_everything, copy, keys):
-                    case.expect_state_at("the state of damaged files", last, state)
-                    if values and last and last == case.id_at(last.index):
-                        due = dict(case.due.state(last.index)[_SCAN])
-                        wrong = [key for key in values if values[key] != due.get(key)]
-                        case.expect("keys that get() reads wrongly from damaged files", [], wrong)
+        damage.damage_files(trial)
 
     @check("READ-5")
     def test_read_5_queries_change_nothing(self, trial: Trial) -> None:
@@ -160,9 +128,10 @@ class ReadChecks:
                 not_bound("the machine has no handle_query")
             not_tested("the workload has no queries", "give Workload.queries")
         trial.explore(queries.change_nothing)
-        for part in (queries.beside_applying, queries.hostile_queries):
-            if not trial.findings:  # a short history says more
-                part(trial)
+        if not trial.findings:  # a short history says more
+            queries.hostile_queries(trial)
+            with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
+                expect_whole_chunks(case, query_reads(trial.workload.queries))
 
     @check("SHARE-1", needs=Survives.KILL)
     def test_share_1_other_processes_read_whole_writes(self, trial: Trial) -> None:
@@ -171,18 +140,3 @@ class ReadChecks:
 
 
 _SCAN = "scan_prefix(b'')"
-
-
-def _read_everything(
-    subject: Subject, directory: Path, keys: Iterable[bytes]
-) -> Iterator[tuple[LogId | None, Mapping[str, Any], Mapping[bytes, bytes | None]]]:
-    """Yield what each read shows; those that raise `StorageError` are left out."""
-    try:
-        driver = subject.open(directory)
-    except StorageError:
-        return
-    values = {}
-    for key in keys:
-        with suppress(StorageError):
-            values[key] = driver.machine.get(key)
-    yield *driver.look(), values

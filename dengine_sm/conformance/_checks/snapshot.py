@@ -16,6 +16,7 @@ from dengine_sm.conformance._checks import optional_methods, small_methods
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations
 from dengine_sm.conformance._engine.operations import run_on_engine
+from dengine_sm.conformance._fuzz import hostile_commands
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
@@ -80,6 +81,7 @@ class SnapshotChecks:
         trial.explore(run)
         if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
             trial.explore(_share_nothing)
+            hostile_commands.renew_often(trial)
         with trial.case(trial.sample(40)) as case:
             small_methods.expect_reset(case)
         if not trial.findings and not trial.is_only_an_engine:  # a short history says more

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -10,7 +11,7 @@ from random import Random
 
 from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._harness.findings import require
-from dengine_sm.conformance._harness.observers import in_threads
+from dengine_sm.conformance._harness.observers import in_threads, stumble
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
@@ -302,4 +303,16 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
             engine.write(generation(number, count))
     for flush in flushes:
         flush.result()
+
+    def get_slowly(has_ended: threading.Event) -> None:
+        stumble()
+        while not has_ended.is_set():
+            raw.get(ends[0])
+
+    # A read that began before a write must not leave the old value in a cache.
+    with in_threads(*[get_slowly] * 4, switch_interval_s=1e-4):
+        for number in range(trial.if_fast(trial.effort(150, 1000, 10_000))):
+            engine.write({ends[0]: b"%d" % number})
+            time.sleep(number % 2 / 1000)  # after the second of two writes, slow reads may finish
+            engine.get(ends[:1] * (number % 2))
     _compare_twice(trial, engine, ends)

@@ -4,86 +4,84 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
 
 from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._harness.findings import shown
 from dengine_sm.conformance._harness.subject import Subject, key_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._scale.large_states import keys_in
+from dengine_sm.contract import LogId
 from dengine_sm.errors import StorageError
-
-Damage = tuple[str, Path, bytes]
-"""What was done, the file, and its new content."""
+from dengine_sm.kv import Put, encode_command
 
 
-def damages(directory: Path, values: Iterable[bytes]) -> Iterator[Damage]:
-    """Yield each file cut short, and with a bit flipped in each value; say what was done."""
-    for name, content in _files(directory):
-        for part in (0.3, 0.9):
-            yield f"{name} is cut to {part:.0%}", name, content[: int(len(content) * part)]
+def _damages(
+    directory: Path, values: Sequence[bytes], rng: Random, bits: int
+) -> Iterator[tuple[str, Path, bytes]]:
+    """Yield each file cut short, with a bit flipped in each value, and with some random bits."""
+    paths = [one for one in sorted(directory.rglob("*")) if one.is_file() and one.stat().st_size]
+    for path in paths:
+        name, content = path.relative_to(directory), path.read_bytes()
+        for size in [len(content) * 3 // 10, len(content) * 9 // 10, len(content) - 1][: 2 + bits]:
+            yield f"{name} is cut from {len(content)} to {size} bytes", name, content[:size]
         for value in values:
             # The lowest bit leaves a digit a digit, so that the file still parses.
             flipped = value[:-1] + bytes([value[-1] ^ (1 if value.isalnum() else 64)])
             if value in content:
                 event = f"a bit in {name} is flipped: {value!r} becomes {flipped!r}"
-                yield shown(event), name, content.replace(value, flipped)
-
-
-def _files(directory: Path) -> list[tuple[Path, bytes]]:
-    paths = [path for path in sorted(directory.rglob("*")) if path.is_file()]
-    return [(one.relative_to(directory), data) for one in paths if (data := one.read_bytes())]
-
-
-def _single_bits(directory: Path, rng: Random, count: int) -> Iterator[Damage]:
-    """Yield each file without its last byte, and with one bit flipped outside its zero padding."""
-    for name, content in (files := _files(directory)):
-        yield f"{name} loses its last byte", name, content[:-1]
-        used = [match.start() for match in re.finditer(rb"[^\0]", content)]
-        for at in rng.sample(used, min(count // len(files) + 1, len(used))):
+                yield event, name, content.replace(value, flipped)
+        used = [match.start() for match in re.finditer(rb"[^\0]", content)] if bits else []
+        for at in rng.sample(used, min(bits // len(paths) + 1, len(used))):
             flipped = content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
             yield f"the lowest bit of byte {at} in {name} is flipped", name, flipped
 
 
-def damage_own_files(trial: Trial) -> None:
-    """Damage the files of a machine that has a format of its own; a read is right or raises."""
-    growth, text = trial.growth, trial.rng.randbytes(8).hex()
-    items = [*growth.earlier, *growth.commands(12, text)] if growth else []
-    keys, sound = keys_in(items[-12:]), trial.directory()
-    with trial.case([*trial.sample(50), *at_once(items)]) as case:
-        driver = case.open(sound)
-        states = {0: driver.state(key_reads(keys))}
-        for chunk in case.chunks:
-            driver.apply(chunk)
-            states[chunk.last_id.index] = state = driver.state(key_reads(keys))
+def damage_files(trial: Trial) -> None:
+    """Start on damaged copies of a stopped machine's files; each read is right or raises."""
+    rng, growth, sound = trial.rng, trial.growth, trial.directory()
+    if trial.is_key_value:
+        # Engines may pass over a damaged block as a whole: there must be sound ones after it.
+        # Random values cannot be compressed, and so are found in the files.
+        rows = [(b"key %d" % number, rng.randbytes(750)) for number in range(100, 200)]
+        puts = [encode_command(Put(*row)) for row in rows]
+        history = at_once(*(puts[at : at + 5] for at in range(0, 100, 5)))
+        keys = [key for key, _ in rows]
+        values = [rows[50][0], *(value[300:340] for _, value in rows[2::30])]
+    else:
+        values = [rng.randbytes(8).hex().encode()]
+        items = [*growth.earlier, *growth.commands(12, values[0].decode())] if growth else []
+        history, keys = [*trial.sample(50), *at_once(items)], keys_in(items[-12:])
+    with trial.case(history) as case:
+        driver, states = case.open(sound), {}
+        for chunk in ((), *case.chunks):
+            driver.apply_all([chunk] if chunk else [])
+            states[driver.last_applied()] = state = driver.state(key_reads(keys))
         driver.stop()
+        # The library adds checksums to the rows of an engine, whose own pages are its vendor's.
+        bits = 0 if trial.is_key_value or trial.has_engine else trial.effort(60, 400, 5000)
         words = sorted({*re.findall(rb"\w{2,}", repr([*state.values()]).encode())})
-        count = trial.if_fast(trial.effort(60, 400, 5000))
-        values = [text.encode(), *trial.rng.sample(words, min(len(words), count // 2))]
-        for event, name, content in [
-            *damages(sound, values),
-            *_single_bits(sound, trial.rng, count),
-        ]:
+        values += rng.sample(words, min(len(words), bits // 2))
+        for event, name, content in _damages(sound, values, rng, bits):
             copy = shutil.copytree(sound, trial.directory() / "state")
             (copy / name).write_bytes(content)
             case.history = [f"entries 1 to {len(case.log)} are applied", "stop()", event, "start()"]
-            for what, last, state in trial.spawn(_look, copy, trial.directory(), keys):
-                if last is not None and (
-                    last != case.id_at(last.index) or last.index not in states
-                ):
+            empty = trial.directory() if bits else None
+            for what, last, state in trial.spawn(_look, copy, empty, keys):
+                if (due := states.get(last or LogId.ZERO)) is None:
                     case.expect(f"last_applied() of {what}", "the end of a chunk", str(last))
-                else:
-                    due = states[(last or case.last_id).index]
+                elif last:
                     case.expect_same(what, {name: due[name] for name in state}, state)
             if case.findings:
                 return
 
 
-def _look(subject: Subject, directory: Path, empty: Path, keys: Sequence[bytes]) -> Iterator[Any]:
+def _look(
+    subject: Subject, directory: Path, empty: Path | None, keys: Sequence[bytes]
+) -> Iterator[Any]:
     """Yield what the reads show, also after a snapshot, which must not make damage look sound."""
     try:
         driver = subject.open(directory)
@@ -91,6 +89,8 @@ def _look(subject: Subject, directory: Path, empty: Path, keys: Sequence[bytes])
         return
     driver.reads.update(key_reads(keys))
     yield "the state before and after its files are damaged", *driver.look()
+    if empty is None:
+        return
     with suppress(Exception):  # a snapshot that fails spreads no damage
         other, snapshot = subject.open(empty), directory.with_name("snapshot")
         other.install(driver.snapshot(snapshot), snapshot)

@@ -67,6 +67,7 @@ def fill_disk(
     for chunk in chunks:
         if chunk.first_index > driver.last_applied().index:
             driver.apply(chunk)
+    driver.restart()  # what follows a torn record may be unreadable
     yield driver.look()
 
 

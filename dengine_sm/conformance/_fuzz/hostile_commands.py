@@ -117,6 +117,13 @@ def look_for_traces(trial: Trial) -> None:
             _renew_after_rejections(trial, [[command] for command in commands], 4)
 
 
+def renew_often(trial: Trial) -> None:
+    """Renew replicas all along a long history, to meet the rare state that a snapshot loses."""
+    count = trial.if_fast(trial.effort(100, 600, 10_000))
+    chunks = [[*trial.rng.choices(trial.commands, k=10), b"\xff"] for _ in range(count)]
+    _renew_after_rejections(trial, chunks, count)
+
+
 def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], most: int) -> None:
     with trial.case(at_once(*chunks)) as case:
         replicas = Replicas(case)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from random import Random
 from typing import Any
 
 import attrs
@@ -16,7 +18,6 @@ from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.contract import LogId
 
-_THREADS = 2
 _SWITCH_INTERVAL_S = 1e-5
 """Python changes threads this often meanwhile, to get between any two lines of the machine."""
 
@@ -50,6 +51,12 @@ def in_threads(
         loop.result()
 
 
+def stumble() -> None:
+    """Let this thread pause at random calls, as a busy computer does; races then show."""
+    rng = Random(0)  # noqa: S311 - no secret
+    sys.setprofile(lambda *_: time.sleep(0.0005) if rng.random() < 0.03 else None)
+
+
 def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
     """Apply the log while threads read; return what they saw, without repetitions.
 
@@ -69,7 +76,11 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
                     latest[name] = one
                     seen.append(one)
 
-    with in_threads(*[read_until] * _THREADS, switch_interval_s=_SWITCH_INTERVAL_S):
+    def read_slowly(has_ended: threading.Event) -> None:
+        stumble()
+        read_until(has_ended)
+
+    with in_threads(read_until, read_slowly, switch_interval_s=_SWITCH_INTERVAL_S):
         driver.apply_all(case.chunks)
     case.history = [f"entries 1 to {len(case.log)} are applied, while threads read"]
     return seen

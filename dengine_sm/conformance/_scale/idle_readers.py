@@ -13,9 +13,6 @@ from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.storage._store import directory_bytes
 
-_Open = Callable[[Path], tuple[Callable[[Any], object], Callable[[], object]]]
-"""Opens a state in a directory, and returns a function that writes and one that reads."""
-
 
 def files_stay_small(trial: Trial) -> None:
     """Make the same writes with and without a thread that has read, and is idle since."""
@@ -47,7 +44,8 @@ def files_stay_small(trial: Trial) -> None:
             _compare(case, open_machine, case.chunks)
 
 
-def _compare(case: Case, open_state: _Open, writes: Sequence[Any]) -> None:
+def _compare(case: Case, open_state: Callable[[Path], Any], writes: Sequence[Any]) -> None:
+    """Compare the sizes; `open_state` returns a function that writes, and one that reads."""
     peaks = []
     for has_reader in (False, True):
         write, read = open_state(directory := case.trial.directory())

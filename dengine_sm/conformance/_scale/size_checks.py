@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
-from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.replicas import Replicas
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._harness.subject import Subject, key_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._scale.large_states import REMEDY, Growth, other_growths
 from dengine_sm.contract import ApplyResult, Entry
@@ -57,8 +56,7 @@ def _item_reads(trial: Trial) -> Reads:
     if trial.growth is None or trial.growth.key is None or trial.is_key_value:  # it has scans
         return {}
     step = 1 if trial.if_fast(5) == 5 else 37
-    keys = map(trial.growth.key, range(0, _count(trial), step))
-    return {f"get({key!r})": methodcaller("get", key) for key in keys}
+    return key_reads(map(trial.growth.key, range(0, _count(trial), step)))
 
 
 def _state(trial: Trial, driver: Driver) -> dict[str, Any]:
