@@ -63,9 +63,7 @@ class Workload:
     @queries.validator
     def _check_queries(self, _: object, queries: object) -> None:
         if not isinstance(queries, list | tuple) or any(type(one) is not bytes for one in queries):
-            raise TypeError(
-                f"workload {self.name!r}: expected queries as a list of bytes, observed {queries!r}"
-            )
+            raise TypeError(f"expected queries as a list of bytes, observed {queries!r}")
 
     @is_bounded.validator
     def _check_bounded(self, _: object, is_bounded: bool) -> None:

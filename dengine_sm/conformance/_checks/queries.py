@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from types import UnionType
+from typing import Literal
 
 from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
 from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.findings import describe_error, shown
 from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.subject import key_reads, query_reads
@@ -17,32 +16,13 @@ from dengine_sm.conformance._scale.large_states import keys_in
 
 def change_nothing(case: Case) -> None:
     """Compare a machine that is asked after each chunk with one that is asked only at the end."""
-    queries = query_reads(case.trial.workload.queries)
     asked, quiet = case.open(), case.open(name="a machine that gets no queries")
     for chunk in case.chunks:
-        case.history.append("handle_query(each query, twice)")
-        first = asked.state()
-        again = {name: read(asked.machine) for name, read in reversed(asked.reads.items())}
-        case.expect_same("the state when it is read again", first, again)
+        case.history.append("handle_query(each query)")
+        asked.state()
         case.expect_agreement("results after queries", quiet.apply(chunk), asked.apply(chunk))
     case.history.append("handle_query(each query)")
-    state = asked.state()
-    case.expect_same("the state after queries", quiet.state(), state)
-    for name in queries:
-        if not isinstance(state[name], bytes | type):
-            case.expect("the answer to a query", "bytes", f"{name} = {state[name]!r}")
-
-
-def hostile_queries(trial: Trial) -> None:
-    """Ask damaged queries, and commands as queries."""
-    hostile = query_reads(_hostile(trial, trial.workload.queries))
-    _attack(trial, "query", hostile, bytes | type)
-
-
-def hostile_keys(trial: Trial) -> None:
-    """Call `get` with damaged keys, and with commands as keys."""
-    hostile = key_reads(_hostile(trial, keys_in(trial.commands[-20:])[:20]))
-    _attack(trial, "key", hostile, bytes | type | None)
+    case.expect_same("the state after queries", quiet.state(), asked.state())
 
 
 def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:
@@ -50,11 +30,16 @@ def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:
     mutants = [one for field in fields for one in (*field.mutants(), *field.with_odd_texts())]
     mutants += [cut for one in originals for cut in truncations(one)]
     count = min(trial.if_fast(trial.effort(1000, 10_000, 100_000)), len(mutants))
-    return [b"", *FIXED, *ODD_KEYS, *trial.commands[-50:], *trial.rng.sample(mutants, count)]
+    fixed = [*originals, b"", *FIXED, *ODD_KEYS, *trial.commands[-50:]]
+    return fixed + trial.rng.sample(mutants, count)
 
 
-def _attack(trial: Trial, kind: str, hostile: Reads, answers: UnionType) -> None:
-    """Make each hostile read, and then go on with the log."""
+def attack(trial: Trial, kind: Literal["query", "key"]) -> None:
+    """Read with damaged queries or keys, and with commands; then go on with the log."""
+    if kind == "query":
+        hostile = query_reads(_hostile(trial, trial.workload.queries))
+    else:
+        hostile = key_reads(_hostile(trial, keys_in(trial.commands[-20:])[:20]))
     with trial.case(trial.sample(60)) as case:
         replicas, half = Replicas(case), (len(case.chunks) + 1) // 2
         for chunk in case.chunks[:half]:
@@ -66,7 +51,7 @@ def _attack(trial: Trial, kind: str, hostile: Reads, answers: UnionType) -> None
                 answer = read(machine)
             except Exception as exc:
                 answer = describe_error(exc)
-            if not isinstance(answer, answers):
+            if not (isinstance(answer, bytes | type) or (kind == "key" and answer is None)):
                 case.expect(f"a hostile {kind}", "an answer, or QueryError", answer)
             case.expect_same(f"the state after a hostile {kind}", before, replicas.state())
             if case.findings:

@@ -87,7 +87,7 @@ class ReadChecks:
         run_on_engine(trial, operations.edges)
         if not trial.is_key_value:
             if not trial.logs_effects:
-                queries.hostile_keys(trial)
+                queries.attack(trial, "key")
             elif not trial.has_engine:
                 not_bound("the machine is not key-value")
             return
@@ -129,7 +129,7 @@ class ReadChecks:
             not_tested("the workload has no queries", "give Workload.queries")
         trial.explore(queries.change_nothing)
         if not trial.findings:  # a short history says more
-            queries.hostile_queries(trial)
+            queries.attack(trial, "query")
             with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
                 expect_whole_chunks(case, query_reads(trial.workload.queries))
 

@@ -20,7 +20,7 @@ from dengine_sm.conformance._fuzz import hostile_commands
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.driver import Driver
-from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.findings import describe_error, require
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject, engine_of
@@ -68,19 +68,8 @@ class SnapshotChecks:
     @check("SNAP-2")
     def test_snap_2_a_snapshot_and_the_rest_give_the_whole(self, trial: Trial) -> None:
         """Install a snapshot, apply the rest of the log, and compare results and state."""
-
-        def run(case: Case) -> None:
-            driver = case.open()
-            before, after = _halves(case)
-            driver.apply_all(before)
-            other = case.open(name="another machine")
-            other.install(*case.snapshot(driver))
-            case.apply(other, *after)
-            case.expect_state("the state", other, case.last_id)
-
-        trial.explore(run)
+        trial.explore(_install_and_go_on)
         if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
-            trial.explore(_share_nothing)
             hostile_commands.renew_often(trial)
         with trial.case(trial.sample(40)) as case:
             small_methods.expect_reset(case)
@@ -89,7 +78,7 @@ class SnapshotChecks:
         if trial.is_key_value:  # a key that expires after the snapshot: chance may have none
             expiring = encode_command(Put(b"a", b"1", 10))
             with trial.case([[(expiring, 0)], [(b"", 1000)]]) as case:
-                run(case)
+                _install_and_go_on(case)
 
     @check("SNAP-3")
     def test_snap_3_equal_states_give_identical_bytes(self, trial: Trial) -> None:
@@ -185,20 +174,20 @@ def _halves(case: Case) -> tuple[list[EntryBlock], list[EntryBlock]]:
     return case.chunks[:half], case.chunks[half:]
 
 
-def _share_nothing(case: Case) -> None:
-    """Expect that no machine changes a snapshot, or needs it after the install."""
+def _install_and_go_on(case: Case) -> None:
+    """Install a snapshot and apply the rest; no machine may change it, or need it afterwards."""
     before, after = _halves(case)
     source, first, second = (case.open(name=name) for name in ("the source", "one", "another"))
     source.apply_all(before)
     metadata, directory = case.snapshot(source)
+    checksum = checksum_of(directory)
     first.install(metadata, directory)
     for driver in (first, source):
         driver.apply_all(after)
         driver.flush()
         case.close(driver)
-        if checksum_of(directory) != metadata.checksum:
-            case.add("the files of a finished snapshot", "no change", "they have changed")
-            return
+        is_same = checksum_of(directory) == checksum
+        require("the files of a finished snapshot", is_same, "no change", "they have changed")
     second.install(metadata, directory)
     case.history.append("the snapshot is deleted")
     shutil.rmtree(directory)

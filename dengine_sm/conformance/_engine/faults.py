@@ -106,7 +106,7 @@ def _write_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterato
     kind = resource.RLIMIT_NOFILE if is_io else resource.RLIMIT_FSIZE
     limits = resource.getrlimit(kind)
     if is_io:
-        _break_descriptors(directory, inherited)
+        break_descriptors(directory, inherited)
     else:
         resource.setrlimit(kind, (0, limits[1]))
     what = "the write that reads show after write() returned"
@@ -162,7 +162,7 @@ def _read_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator
     engine.get([first])  # an engine may connect at the first read
     yield None
     if is_io:
-        _break_descriptors(directory, inherited)
+        break_descriptors(directory, inherited)
     elif engine.engine.has_checksums:
         _flip_bits(directory, [engine.rows[key][300:340] for key in keys])
     reads: list[Callable[[], None]] = [
@@ -180,7 +180,7 @@ def _read_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator
                 yield exc.args
 
 
-def _break_descriptors(directory: Path, inherited: set[int]) -> None:
+def break_descriptors(directory: Path, inherited: set[int]) -> None:
     """Make the engine's files fail and end its connections, in this process alone."""
     unusable, real = os.open(directory, os.O_RDONLY), directory.resolve()
     has_connections = False

@@ -10,6 +10,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from dengine_sm._base.platform import open_paths
+from dengine_sm.conformance._engine.faults import break_descriptors
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.subject import Subject, key_reads
 from dengine_sm.conformance._harness.trial import Trial
@@ -26,6 +28,8 @@ def _damages(
     paths = [one for one in sorted(directory.rglob("*")) if one.is_file() and one.stat().st_size]
     for path in paths:
         name, content = path.relative_to(directory), path.read_bytes()
+        if bits and path == paths[0]:
+            yield "no file is damaged yet", name, content
         for size in [len(content) * 3 // 10, len(content) * 9 // 10, len(content) - 1][: 2 + bits]:
             yield f"{name} is cut from {len(content)} to {size} bytes", name, content[:size]
         for value in values:
@@ -83,6 +87,7 @@ def _look(
     subject: Subject, directory: Path, empty: Path | None, keys: Sequence[bytes]
 ) -> Iterator[Any]:
     """Yield what the reads show, also after a snapshot, which must not make damage look sound."""
+    inherited = set(open_paths())
     try:
         driver = subject.open(directory)
     except StorageError:
@@ -96,3 +101,6 @@ def _look(
         other.install(driver.snapshot(snapshot), snapshot)
         other.reads = driver.reads
         yield "the state before the damage, and from a snapshot after it", *other.look()
+    break_descriptors(directory, inherited)
+    with suppress(Exception):
+        yield "the state before and after I/O begins to fail", *driver.look()

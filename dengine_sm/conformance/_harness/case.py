@@ -173,16 +173,16 @@ class Case:
         return driver
 
     def _new_model(self) -> Model:
-        new_model = None if self.trial.logs_effects else self.trial.workload.model
+        new_model = self._reference
         if new_model and not self.trial.workload.queries:
             return new_model()
         driver = self._construct()
         driver.start()
-        return _WithQueries(new_model(), _OneByOne(driver)) if new_model else _OneByOne(driver)
+        return _OneByOne(driver, new_model() if new_model else None)
 
     @property
-    def _has_model(self) -> bool:
-        return self.trial.workload.model is not None and not self.trial.logs_effects
+    def _reference(self) -> Callable[[], Model] | None:
+        return None if self.trial.logs_effects else self.trial.workload.model
 
     def add(self, what: str, expected: str, observed: str, *, has_reference: bool = True) -> None:
         """Note a finding, with the calls that led to it."""
@@ -218,7 +218,7 @@ class Case:
         for entry, result in zip(entries, results, strict=False):
             outcome, value = self.due.result(entry.index)
             expected = ApplyResult(entry.index, outcome, value)
-            compare = self.expect if self._has_model else self.expect_agreement
+            compare = self.expect if self._reference else self.expect_agreement
             compare("result of an entry", expected, result)
 
     def expect_state(self, what: str, driver: Driver, last: LogId | None = None) -> None:
@@ -248,7 +248,7 @@ class Case:
                 "\n".join(f"{name} = {shown(of.get(name))}" for name in wrong)
                 for of in (due, state)
             )
-            is_modelled = self._has_model and not wrong[0].startswith("handle_query(")
+            is_modelled = bool(self._reference) and not wrong[0].startswith("handle_query(")
             what = f"{what}, compared at its last_applied()"
             self.add(what, expected, observed, has_reference=is_modelled)
 
@@ -283,6 +283,8 @@ class Oracle:
                 self._model, self._applied = self._new_model(), 0
             # Single entries would take quadratic time on a machine that copies its large state.
             while isinstance(self._model, _OneByOne) and index - self._applied > _LONG_GAP:
+                if self._model.model:
+                    break
                 entries = self._log[self._applied : self._applied + 100]
                 for result in self._model.driver.apply(entries):
                     self._results[result.index] = result.outcome, result.value
@@ -299,28 +301,15 @@ class _OneByOne:
     """The model for a workload without one: another machine, which gets single entries."""
 
     driver: Driver
+    model: Model | None
+    """The workload's own model, if the machine is needed only for the queries."""
 
     def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
         (result,) = self.driver.apply([entry])
-        return result.outcome, result.value
+        return self.model.apply(entry) if self.model else (result.outcome, result.value)
 
     def state(self) -> Mapping[str, Any]:
-        return self.driver.state()
-
-
-@attrs.frozen
-class _WithQueries:
-    """A workload's model, with another machine for the queries that the model does not answer."""
-
-    model: Model
-    machine: _OneByOne
-
-    def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
-        self.machine.apply(entry)
-        return self.model.apply(entry)
-
-    def state(self) -> Mapping[str, Any]:
-        return {**self.machine.state(), **self.model.state()}
+        return {**self.driver.state(), **(self.model.state() if self.model else {})}
 
 
 def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:

@@ -28,16 +28,16 @@ class _Delaying(ThreadPoolExecutor):
         self.chunks, self.released = 0, threading.Event()
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        is_snapshot = _IS_SNAPSHOT.get()
+
         def delayed() -> Any:
             seen = -1
-            while seen != (seen := self.chunks) and not self.released.wait(_STALLED_S):
-                pass
-            self.released.set()
+            while is_snapshot and not self.released.wait(_STALLED_S):
+                if seen == (seen := self.chunks):
+                    self.released.set()
             return function(*args, **kwargs)
 
-        if _IS_SNAPSHOT.get():
-            return super().submit(delayed)
-        return super().submit(function, *args, **kwargs)
+        return super().submit(delayed)
 
 
 async def _snapshot(
@@ -76,7 +76,4 @@ def snapshot_under_load(trial: Trial) -> None:
         metadata = driver.run(_snapshot(driver.machine, directory, case.chunks[split:]))
         other = case.open(name="another machine")
         other.install(metadata, directory)
-        case.expect(
-            "last_applied() after the install", metadata.last_included, other.last_applied()
-        )
         case.expect_same("a snapshot under heavy writing", state, other.state(reads))

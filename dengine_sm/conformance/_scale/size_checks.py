@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
@@ -11,6 +12,7 @@ from typing import Any
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver, Reads
+from dengine_sm.conformance._harness.observers import in_threads, stumble
 from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.subject import Subject, key_reads
 from dengine_sm.conformance._harness.trial import Trial
@@ -182,7 +184,7 @@ def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
         process = trial.spawn(_apply_and_flush, directory, _many_chunks(case))
         steady = case.open()
         steady.apply_all(_cut(case, 500))
-        case.history = [f"apply_chunk() of {len(case.log)} entries in many chunks, then flush()"]
+        case.history = [f"apply_chunk() of {len(case.log)} entries beside flush(), then flush()"]
         next(process)
         process.kill()
         process.wait()
@@ -196,6 +198,13 @@ def _apply_and_flush(
     subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
 ) -> Iterator[None]:
     driver = subject.open(directory)
-    driver.apply_all(chunks)
+
+    def flush_until(has_ended: threading.Event) -> None:
+        stumble()
+        while not has_ended.wait(0.005):
+            driver.machine.flush()
+
+    with in_threads(flush_until):  # a compaction must not lose what is applied meanwhile
+        driver.apply_all(chunks)
     driver.flush()
     yield
