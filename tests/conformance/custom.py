@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
+import os
 import re
 import sqlite3
 import struct
@@ -27,11 +28,13 @@ from dengine_sm import (
     LogId,
     NotRunningError,
     Outcome,
+    StorageError,
     Survives,
 )
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.errors import QueryError
+from dengine_sm.files import storage_errors, sync_path
 from dengine_sm.snapshots import checksum_of
 
 NAMES = st.sampled_from(["ann", "bob", "cy"])
@@ -694,6 +697,135 @@ class LeavesACursorOpen(AuditedBank):
             "SELECT * FROM audit"
         )
         return super().get(key)
+
+
+class KeepsAFileOpenForEachThread(DurableBank):
+    clause, finding = "START-2", "files that are open after stop"
+    readers = threading.local()
+
+    def start(self):
+        with storage_errors(self.directory, "open"):
+            super().start()
+
+    def get(self, key):
+        if not hasattr(self.readers, "file"):
+            self.readers.file = (self.directory / "index").open("a")
+        return super().get(key)
+
+
+# Rare states and instants
+
+
+class DerivesItsCounterFromASnapshot(Bank):
+    """It is wrong only if the newest account was closed, and an older one is left."""
+
+    clause, finding = "SNAP-2", "install|a third|the state"
+
+    def restore(self, text):
+        super().restore(text)
+        if self.len() == 2:
+            self.opened = max(number for number, *_ in self.now()[1].values())
+
+
+class SavesItsIdAfterItsAccounts(DurableBank):
+    clause, finding = "CRASH-1", "killed after . changes to its files"
+    saved = (0, 0)
+
+    def flush(self):
+        last, *rest = json.loads(self.dump())
+        for one in (self.saved, last):
+            (self.directory / "new").write_text(json.dumps([one, *rest]))
+            (self.directory / "new").replace(self.directory / "bank")
+        self.saved = last
+
+
+class JournalBank(DurableBank):
+    """Each chunk appends the changed accounts as a line, which has a checksum."""
+
+    def start(self):
+        if self.state is None:
+            self.opened, self.state = 0, (LogId.ZERO, {})
+            self.journal = (self.directory / "journal").open("a+b", buffering=0)
+            self.journal.seek(0)
+            *lines, torn = self.journal.read().split(b"\n")
+            self.cut(self.journal.tell() - len(torn))
+            for line in lines:
+                self.replay(line)
+
+    def cut(self, size):
+        self.journal.truncate(size)
+
+    def replay(self, line):
+        if line[:8] != b"%08x" % zlib.crc32(line[8:]):
+            raise CorruptionError("the journal is damaged")
+        last, self.opened, changes = json.loads(line[8:])
+        accounts = {name: one for name, one in (self.now()[1] | changes).items() if one}
+        self.state = LogId(*last), accounts
+
+    async def apply_chunk(self, chunk):
+        before, results = self.now()[1], await super().apply_chunk(chunk)
+        last, after = self.now()
+        changes = {
+            one: after.get(one) for one in before | after if before.get(one) != after.get(one)
+        }
+        record = json.dumps([attrs.astuple(last), self.opened, changes]).encode()
+        with storage_errors(self.directory, "write"):
+            if self.journal.write(b"%08x%b\n" % (zlib.crc32(record), record)) < len(record) + 9:
+                raise StorageError("the disk is full")
+        return results
+
+    def flush(self):
+        pass
+
+    def stop(self):
+        self.journal.close()
+        self.state = None
+
+
+class AppendsBehindATornRecord(JournalBank):
+    clause, finding = "CRASH-4", "the journal is damaged"
+
+    def cut(self, size):
+        pass
+
+
+class SkipsADamagedRecord(JournalBank):
+    clause, finding = "READ-4", "after its files are damaged"
+
+    def replay(self, line):
+        with suppress(CorruptionError):
+            super().replay(line)
+
+
+class TakesAFailedReadForAbsent(JournalBank):
+    clause, finding = "READ-4", "I/O begins to fail"
+
+    def get(self, key):
+        with suppress(OSError):
+            os.pread(self.journal.fileno(), 1, 0)
+            return super().get(key)
+
+
+class CompactsBesideApplying(JournalBank):
+    clause, finding = "CRASH-2", "beside flush"
+
+    def flush(self):
+        if self.len() < 2000:
+            size = os.fstat(self.journal.fileno()).st_size
+            time.sleep(0.002)
+            self.cut(size)
+
+
+class SyncsNoLargeFile(DurableBank):
+    clause, finding = "CRASH-3", "start fails"
+    survives = Survives.POWER_LOSS
+
+    def flush(self):
+        (self.directory / "new").write_text(self.dump())
+        if self.len() < 100:
+            sync_path(self.directory / "new")
+        (self.directory / "new").replace(self.directory / "bank")
+        sync_path(self.directory)
 
 
 # Deadlines

@@ -43,6 +43,8 @@ def test_a_sound_machine_passes_with_a_derived_large_state(name, tmp_path):
     [
         ("QueryBank", "READ-5"),
         ("Bank", "READ-3"),
+        ("JournalBank", "READ-4"),
+        ("JournalBank", "CRASH-4"),
         ("CheckedBank", "READ-4"),
         ("ThreadedBank", "SNAP-1"),
         ("AuditedBank", "READ-1"),

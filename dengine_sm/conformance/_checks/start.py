@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -88,7 +90,7 @@ def _live(
     """Start and stop again and again; yield what is compared, and what the process holds."""
     tempfile.tempdir = str(directory.parent)
     driver = subject.open(directory, start=False)
-    machine = driver.machine
+    machine, reader = driver.machine, ThreadPoolExecutor(1)
     for number in range(_ROUNDS):
         if number % 5 == 0:
             _fail_to_start(driver, directory)
@@ -100,8 +102,11 @@ def _live(
             applied = chunk[-1].log_id
         driver.start()
         yield "last_applied() after a second start()", applied, driver.last_applied()
+        reader.submit(driver.state).result()  # a node's threads outlive its machines
         driver.stop()
         driver.stop()
+        gc.collect()
+        yield "files that are open after stop()", [], open_files(directory)
         yield "is_running() after stop()", False, machine.is_running()
         yield "held", None, _held(directory.parent)
 

@@ -58,12 +58,14 @@ def damage_files(trial: Trial) -> None:
     else:
         values = [rng.randbytes(8).hex().encode()]
         items = [*growth.earlier, *growth.commands(12, values[0].decode())] if growth else []
-        history, keys = [*trial.sample(50), *at_once(items)], keys_in(items[-12:])
+        history, keys = [*trial.sample(50), *at_once(*zip(items))], keys_in(items[-12:])
     with trial.case(history) as case:
         driver, states = case.open(sound), {}
         for chunk in ((), *case.chunks):
             driver.apply_all([chunk] if chunk else [])
             states[driver.last_applied()] = state = driver.state(key_reads(keys))
+            if chunk and chunk is case.chunks[-6:][0]:
+                driver.flush()  # a journal that is compacted now still has several records later
         driver.stop()
         # The library adds checksums to the rows of an engine, whose own pages are its vendor's.
         bits = 0 if trial.is_key_value or trial.has_engine else trial.effort(60, 400, 5000)
