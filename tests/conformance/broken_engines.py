@@ -20,6 +20,7 @@ from dengine_sm import Survives
 from dengine_sm.conformance._checks import isolation
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import long_views, operations, shared_readers
+from dengine_sm.conformance._scale import idle_readers
 from dengine_sm.kv import MemoryEngine, state_id
 
 
@@ -51,6 +52,7 @@ PARTS = {
     "leak_views": ("START-2", engine_faults.leak_views),
     "neighbours": ("START-2", isolation.engines),
     "shared_readers": ("SHARE-1", shared_readers.shared_readers),
+    "idle_readers": ("READ-1", idle_readers.files_stay_small),
     "held_views": (None, _hold),  # only a test class starts it
 }
 """The parts of the kit that test an engine, each with the clause whose check runs it."""
@@ -68,6 +70,24 @@ def found_by(part):
 def require(condition):
     if not condition:
         raise ValueError("limit exceeded")
+
+
+@found_by("idle_readers")
+class KeepsOldRowsForAnIdleReader(DictEngine):
+    has_been_read = False
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.versions = directory / "versions"
+
+    def get(self, key):
+        self.has_been_read = True
+        return super().get(key)
+
+    def write(self, rows):
+        with self.versions.open("ab" if self.has_been_read else "wb") as file:
+            file.writelines(filter(None, rows.values()))
+        super().write(rows)
 
 
 @found_by("many_writes")
@@ -752,3 +772,21 @@ class NeverOpensAfterAPowerFailure(CreatedInSteps):
                 file.write(text)
                 file.flush()
                 os.fsync(file.fileno())
+
+
+@found_by("concurrent_writes")
+class FillsItsCacheAfterTheLock(DictEngine):
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.cache, self.cache_lock = {}, threading.Lock()
+
+    def get(self, key):
+        with self.cache_lock:
+            value = self.cache.get(key) or super().get(key)
+        self.cache.update({key: value})
+        return value
+
+    def write(self, rows):
+        with self.cache_lock:
+            super().write(rows)
+            self.cache.clear()

@@ -705,6 +705,7 @@ class KeepsAFileOpenForEachThread(DurableBank):
 
     def start(self):
         with storage_errors(self.directory, "open"):
+            self.directory.mkdir(exist_ok=True)
             super().start()
 
     def get(self, key):

@@ -36,10 +36,7 @@ class CrashChecks:
 
     @check("CRASH-1", needs=Survives.KILL)
     def test_crash_1_a_killed_machine_has_the_state_of_its_id(self, trial: Trial) -> None:
-        """Kill processes at random instants; compare each state with its `last_applied()`."""
-        with trial.case(trial.sample(400)) as case:
-            for directory, _ in _kills(trial, case):
-                _expect_recovered(case, directory, LogId.ZERO)
+        """Kill processes at many instants; compare each state with its `last_applied()`."""
         with trial.case(at_once(*(trial.rng.choices(trial.commands, k=25) for _ in "ab"))) as case:
             for changes in range(1, trial.effort(13, 60, 200)):
                 case.history = [f"the process is killed after {changes} changes to its files"]
@@ -50,6 +47,9 @@ class CrashChecks:
                     next(process)
                     break
                 process.wait()
+                _expect_recovered(case, directory, LogId.ZERO)
+        with trial.case(trial.sample(400)) as case:
+            for directory, _ in _kills(trial, case):
                 _expect_recovered(case, directory, LogId.ZERO)
         engine_faults.kill_during_writes(trial)
 

@@ -81,7 +81,7 @@ def die_at_a_change(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock], changes: int
 ) -> Iterator[None]:
     """Apply, flush and stop, but die after a number of calls that have changed the files."""
-    driver, seen = subject.open(directory), []
+    driver, seen = subject.open(directory), list[object]()
 
     def watch(_frame: object, event: str, _argument: object) -> None:
         with suppress(OSError):  # another thread has removed a file

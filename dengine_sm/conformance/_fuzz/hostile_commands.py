@@ -129,11 +129,10 @@ def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], mos
         replicas = Replicas(case)
         for chunk in case.chunks:
             results = replicas.apply(chunk)
+            replicas.compare()
             if most and not all(result.succeeded for result in results):
                 most -= 1
                 replicas.renew()
-            else:
-                replicas.compare()
             if case.findings:
                 break
         else:
