@@ -40,9 +40,8 @@ class CrashChecks:
         with trial.case(at_once(*(trial.rng.choices(trial.commands, k=25) for _ in "ab"))) as case:
             for changes in range(1, trial.effort(13, 60, 200)):
                 case.history = [f"the process is killed after {changes} changes to its files"]
-                process = trial.spawn(
-                    die_at_a_change, directory := trial.directory(), case.chunks, changes
-                )
+                directory = trial.directory()
+                process = trial.spawn(die_at_a_change, directory, case.chunks, changes)
                 with suppress(ProcessFailedError):
                     next(process)
                     break
@@ -93,11 +92,8 @@ def _fill_disks(trial: Trial) -> None:
     count = trial.if_fast(trial.effort(5000, 5000, 50_000))
     entries = [*chain.from_iterable(trial.large_sample(count))]
     large = [entries[: len(entries) // 2], entries[len(entries) // 2 :]]
-    for chunks, size in [
-        *((trial.sample(100), size) for size in SIZES),
-        (trial.sample(8), 1.01),
-        (large, 1.5),
-    ]:
+    short = [(trial.sample(length), size) for length in (100, 8) for size in SIZES]
+    for chunks, size in [*short, (large, 1.5)]:
         with trial.case(chunks) as case:
             process = trial.spawn(fill_disk, trial.directory(), case.chunks, size)
             failure: FullDiskOutcome = next(process)

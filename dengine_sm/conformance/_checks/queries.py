@@ -8,7 +8,6 @@ from typing import Literal
 from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.findings import describe_error, shown
-from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.subject import key_reads, query_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._scale.large_states import keys_in
@@ -30,34 +29,29 @@ def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:
     mutants = [one for field in fields for one in (*field.mutants(), *field.with_odd_texts())]
     mutants += [cut for one in originals for cut in truncations(one)]
     count = min(trial.if_fast(trial.effort(1000, 10_000, 100_000)), len(mutants))
-    fixed = [*originals, b"", *FIXED, *ODD_KEYS, *trial.commands[-50:]]
-    return fixed + trial.rng.sample(mutants, count)
+    drawn = trial.rng.sample(mutants, count)
+    return [*originals, b"", *FIXED, *ODD_KEYS, *trial.commands[-50:], *drawn]
 
 
 def attack(trial: Trial, kind: Literal["query", "key"]) -> None:
     """Read with damaged queries or keys, and with commands; then go on with the log."""
-    if kind == "query":
-        hostile = query_reads(_hostile(trial, trial.workload.queries))
-    else:
-        hostile = key_reads(_hostile(trial, keys_in(trial.commands[-20:])[:20]))
+    originals = trial.workload.queries if kind == "query" else keys_in(trial.commands[-20:])[:20]
+    hostile = (query_reads if kind == "query" else key_reads)(_hostile(trial, originals))
     with trial.case(trial.sample(60)) as case:
-        replicas, half = Replicas(case), (len(case.chunks) + 1) // 2
-        for chunk in case.chunks[:half]:
-            replicas.apply(chunk)
-        before, machine = replicas.state(), replicas.steady.machine
+        driver, half = case.open(), (len(case.chunks) + 1) // 2
+        driver.apply_all(case.chunks[:half])
+        before = driver.state()
         for name, read in hostile.items():
             case.history = [f"entries 1 to {case.ends[half]} are applied", shown(name)]
             try:
-                answer = read(machine)
+                answer = read(driver.machine)
             except Exception as exc:
                 answer = describe_error(exc)
             if not (isinstance(answer, bytes | type) or (kind == "key" and answer is None)):
                 case.expect(f"a hostile {kind}", "an answer, or QueryError", answer)
-            case.expect_same(f"the state after a hostile {kind}", before, replicas.state())
+            case.expect_same(f"the state after a hostile {kind}", before, driver.state())
             if case.findings:
                 return
         case.history = [f"{len(hostile)} hostile reads are made"]
-        for chunk in case.chunks[half:]:
-            replicas.apply(chunk)
-        replicas.renew()
-        case.expect_state("the state after hostile reads", replicas.steady, case.last_id)
+        case.apply(driver, *case.chunks[half:])
+        case.expect_state("the state after hostile reads", driver, case.last_id)

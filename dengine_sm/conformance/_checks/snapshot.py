@@ -180,13 +180,12 @@ def _install_and_go_on(case: Case) -> None:
     source, first, second = (case.open(name=name) for name in ("the source", "one", "another"))
     source.apply_all(before)
     metadata, directory = case.snapshot(source)
-    checksum = checksum_of(directory)
     first.install(metadata, directory)
     for driver in (first, source):
         driver.apply_all(after)
         driver.flush()
         case.close(driver)
-        is_same = checksum_of(directory) == checksum
+        is_same = checksum_of(directory) == metadata.checksum
         require("the files of a finished snapshot", is_same, "no change", "they have changed")
     second.install(metadata, directory)
     case.history.append("the snapshot is deleted")

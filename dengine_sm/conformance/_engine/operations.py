@@ -11,7 +11,7 @@ from random import Random
 
 from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._harness.findings import require
-from dengine_sm.conformance._harness.observers import in_threads, stumble
+from dengine_sm.conformance._harness.observers import in_threads, stumbling
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
@@ -304,13 +304,12 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
     for flush in flushes:
         flush.result()
 
-    def get_slowly(has_ended: threading.Event) -> None:
-        stumble()
+    def get_often(has_ended: threading.Event) -> None:
         while not has_ended.is_set():
             raw.get(ends[0])
 
     # A read that began before a write must not leave the old value in a cache.
-    with in_threads(*[get_slowly] * 4, switch_interval_s=1e-4):
+    with in_threads(*[stumbling(get_often)] * 4, switch_interval_s=1e-4):
         for number in range(trial.if_fast(trial.effort(150, 1000, 10_000))):
             engine.write({ends[0]: b"%d" % number})
             time.sleep(number % 2 / 1000)  # after the second of two writes, slow reads may finish

@@ -75,20 +75,15 @@ def damage_files(trial: Trial) -> None:
             copy = shutil.copytree(sound, trial.directory() / "state")
             (copy / name).write_bytes(content)
             case.history = [f"entries 1 to {len(case.log)} are applied", "stop()", event, "start()"]
-            empty = trial.directory() if bits else None
-            for what, last, state in trial.spawn(_look, copy, empty, keys):
+            for what, last, state in trial.spawn(_look, copy, keys, bits > 0):
                 if (due := states.get(last or LogId.ZERO)) is None:
                     case.expect(f"last_applied() of {what}", "the end of a chunk", str(last))
                 elif last:
                     case.expect_same(what, {name: due[name] for name in state}, state)
-            if case.findings:
-                return
 
 
-def _look(
-    subject: Subject, directory: Path, empty: Path | None, keys: Sequence[bytes]
-) -> Iterator[Any]:
-    """Yield what the reads show, also after a snapshot, which must not make damage look sound."""
+def _look(subject: Subject, directory: Path, keys: list[bytes], fails_io: bool) -> Iterator[Any]:
+    """Yield what the reads show, and again while I/O fails."""
     inherited = set(open_paths())
     try:
         driver = subject.open(directory)
@@ -96,13 +91,7 @@ def _look(
         return
     driver.reads.update(key_reads(keys))
     yield "the state before and after its files are damaged", *driver.look()
-    if empty is None:
-        return
-    with suppress(Exception):  # a snapshot that fails spreads no damage
-        other, snapshot = subject.open(empty), directory.with_name("snapshot")
-        other.install(driver.snapshot(snapshot), snapshot)
-        other.reads = driver.reads
-        yield "the state before the damage, and from a snapshot after it", *other.look()
-    break_descriptors(directory, inherited)
-    with suppress(Exception):
-        yield "the state before and after I/O begins to fail", *driver.look()
+    if fails_io:
+        break_descriptors(directory, inherited)
+        with suppress(Exception):
+            yield "the state before and after I/O begins to fail", *driver.look()

@@ -51,10 +51,15 @@ def in_threads(
         loop.result()
 
 
-def stumble() -> None:
-    """Let this thread pause at random calls, as a busy computer does; races then show."""
-    rng = Random(0)  # noqa: S311 - no secret
-    sys.setprofile(lambda *_: time.sleep(0.0005) if rng.random() < 0.03 else None)
+def stumbling(loop: Callable[[threading.Event], None]) -> Callable[[threading.Event], None]:
+    """Return a loop whose thread pauses at random calls, as on a busy computer; races then show."""
+
+    def run(has_ended: threading.Event) -> None:
+        rng = Random(0)  # noqa: S311 - no secret
+        sys.setprofile(lambda *_: time.sleep(0.0005) if rng.random() < 0.03 else None)
+        loop(has_ended)
+
+    return run
 
 
 def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
@@ -76,11 +81,7 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
                     latest[name] = one
                     seen.append(one)
 
-    def read_slowly(has_ended: threading.Event) -> None:
-        stumble()
-        read_until(has_ended)
-
-    with in_threads(read_until, read_slowly, switch_interval_s=_SWITCH_INTERVAL_S):
+    with in_threads(read_until, stumbling(read_until), switch_interval_s=_SWITCH_INTERVAL_S):
         driver.apply_all(case.chunks)
     case.history = [f"entries 1 to {len(case.log)} are applied, while threads read"]
     return seen

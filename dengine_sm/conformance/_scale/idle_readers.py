@@ -37,10 +37,8 @@ def files_stay_small(trial: Trial) -> None:
             _compare(case, open_engine, rows * 64)
     elif trial.subject.is_durable:
         # SQLite's write-ahead log has up to 1,000 pages anyway, and a chunk adds at least one.
-        commands = trial.rng.choices(
-            trial.commands, k=trial.if_fast(trial.effort(2600, 5000, 50_000))
-        )
-        with trial.case(at_once(*zip(commands))) as case:
+        count = trial.if_fast(trial.effort(2600, 5000, 50_000))
+        with trial.case(at_once(*zip(trial.rng.choices(trial.commands, k=count)))) as case:
             _compare(case, open_machine, case.chunks)
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from dengine_sm.conformance._fuzz.example_commands import at_once
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver, Reads
-from dengine_sm.conformance._harness.observers import in_threads, stumble
+from dengine_sm.conformance._harness.observers import in_threads, stumbling
 from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.subject import Subject, key_reads
 from dengine_sm.conformance._harness.trial import Trial
@@ -200,11 +200,10 @@ def _apply_and_flush(
     driver = subject.open(directory)
 
     def flush_until(has_ended: threading.Event) -> None:
-        stumble()
         while not has_ended.wait(0.005):
             driver.machine.flush()
 
-    with in_threads(flush_until):  # a compaction must not lose what is applied meanwhile
+    with in_threads(stumbling(flush_until)):  # a compaction must not lose concurrent chunks
         driver.apply_all(chunks)
     driver.flush()
     yield
