@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
 
 from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
 from dengine_sm.conformance._harness.case import Case
@@ -33,8 +32,8 @@ def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:
     return [*originals, b"", *FIXED, *ODD_KEYS, *trial.commands[-50:], *drawn]
 
 
-def attack(trial: Trial, kind: Literal["query", "key"]) -> None:
-    """Read with damaged queries or keys, and with commands; then go on with the log."""
+def attack(trial: Trial, kind: str) -> None:
+    """Make hostile reads of one kind, "query" or "key"; then go on with the log."""
     originals = trial.workload.queries if kind == "query" else keys_in(trial.commands[-20:])[:20]
     hostile = (query_reads if kind == "query" else key_reads)(_hostile(trial, originals))
     with trial.case(trial.sample(60)) as case:

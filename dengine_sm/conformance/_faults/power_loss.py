@@ -13,6 +13,7 @@ import re
 import signal
 import stat
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -128,9 +129,12 @@ def _work_traced(
 ) -> Iterator[ReturnedCall | None]:
     """Work on a log when the kit says that strace is there."""
     allow_tracing()
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    # Any thread of the process may get the signal, so it cannot be blocked and awaited.
+    signals: list[int] = []
+    signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
     yield None
-    signal.sigwait([signal.SIGUSR1])
+    while not signals:
+        time.sleep(0.001)
     yield from work(subject, directory, *args)
 
 
@@ -149,7 +153,7 @@ def _trace(pid: int) -> Iterator[IO[str]]:
         finally:
             os.close(writer)
         with strace:
-            if not (line := log.readline()).endswith(" attached\n"):
+            if not re.search(r" attached( with \d+ threads)?$", line := log.readline()):
                 not_tested(f"strace cannot follow syncs here: {line}", "allow ptrace")
             os.kill(pid, signal.SIGUSR1)
             yield log
