@@ -628,6 +628,8 @@ class BaseStateMachine:
     """Whether equal states give identical snapshots (SNAP-3), which a cluster compares."""
     has_fast_get: bool = False
     """Whether `get` never waits, so that the node may call it on its event loop."""
+    has_key_value_commands: bool | None = None
+    """Whether it executes the commands of `dengine_sm.kv`; with None, a server finds that out."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -18,7 +18,7 @@ from dengine_sm.cli._output import json_fields, print_json, print_result
 from dengine_sm.cli._target import Ask, json_option, node_options
 from dengine_sm.cli._types import Seconds
 from dengine_sm.contract import ReadConsistency
-from dengine_sm.errors import ClientError
+from dengine_sm.errors import ClientError, UnsupportedError
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -204,10 +204,10 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
                 # The server checks roles first, and a custom machine's readers have no `call:`.
                 if exc.code not in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
                     raise
-                refusal = exc if arguments or exc.code == "PERMISSION_DENIED" else None
+                refusal = exc if exc.code == "PERMISSION_DENIED" else None
         if arguments:
-            text = "expected the name of an application's query, or one quoted custom query"
-            raise refusal or click.UsageError(text)
+            text = "the state machine is no Machine: give a custom query as one word, in quotes"
+            raise refusal or UnsupportedError(text)
         try:
             return await client.query_bytes(data, consistency=consistency)
         except ClientError as exc:

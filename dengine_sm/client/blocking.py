@@ -82,6 +82,11 @@ class BlockingSession(_Blocking[Session]):
     execute = _blocking(Session.execute)
     settle = _blocking(Session.settle)
 
+    @property
+    def session_id(self) -> int:
+        """The number of the session; for a custom machine it is 0 until the first command."""
+        return self._inner.session_id
+
 
 class BlockingOnce(_Blocking[Once]):
     """A `Once` whose method waits."""

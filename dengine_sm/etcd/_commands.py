@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from dengine_sm._base.loop_thread import run_in_new_loop
-from dengine_sm._base.signatures import offered
+from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import awaited, in_thread
 from dengine_sm.application._internal import calls
 from dengine_sm.contract import (
@@ -26,10 +26,10 @@ from dengine_sm.contract import (
     destroy_method,
 )
 from dengine_sm.errors import UnsupportedError
-from dengine_sm.kv import Delete, Put, decode_command, encode_command
+from dengine_sm.kv import CompareAndSwap, Delete, Put, decode_command, encode_command
 from dengine_sm.kv._commands import NO_USERS
 from dengine_sm.node import Node
-from dengine_sm.node._internal import core_of
+from dengine_sm.node._internal import core_of, machine_of
 
 _CHANGE = re.compile(rb"[\x81-\x86][\x01-\x03\x07\x0a-\x0d]")
 """How a `Change` begins; other commands are spared the decoding."""
@@ -43,12 +43,16 @@ class Commands:
 
     def __init__(self, node: Node) -> None:
         self._node, self._source = node, core_of(node).source
-        sample = self._source.sample()
+        if (sample := machine_of(node)) is None:
+            sample = self._source.sample()
         self._has_users = offered(sample, SupportsUsers) is not None
         self._evaluates = offered(sample, SupportsEvaluation) is not None
         is_builtin = getattr(sample, "snapshot_format", "").startswith("kv/")
+        declared = attribute(sample, "has_key_value_commands")
+        self._refuses_keys = declared is False
         # A machine that was given as an instance cannot be tried, so it gets every command.
-        self._has_keys = is_builtin or (self._source.is_one_instance and not self._evaluates)
+        is_untried = self._source.is_one_instance and not (self._evaluates or self._refuses_keys)
+        self._has_keys = is_builtin or declared is True or is_untried
         self._is_trusted = self._has_keys or self._evaluates
         """Whether the machine is expected to reject what it does not know."""
         self._trial: asyncio.Future[bool] | None = None
@@ -72,6 +76,8 @@ class Commands:
             UnsupportedError: the machine would misunderstand a command, or has rejected them all.
         """
         needs = [] if self._is_trusted else [*map(self._need, commands)]
+        if any(needs) and self._refuses_keys:
+            raise self._refusal(max(needs))
         if any(needs):
             trial = self._trial = self._trial or asyncio.ensure_future(in_thread(self._is_safe))
             if not await asyncio.shield(trial):
@@ -79,9 +85,19 @@ class Commands:
         results = await self._node.propose_many(commands)
         if any(result.succeeded for result in results):
             self._has_keys |= {*needs} == {_KEYS}
-        elif commands and all(map(self._need, commands)):
-            raise self._refusal(self._need(commands[0]))
+        elif commands and all(map(self._need, commands)) and not await self._is_mismatch(commands):
+            reason = results[0].value and f" (it has rejected one with {results[0].value!r:.200})"
+            raise self._refusal(self._need(commands[0]) + (reason or ""))
         return results
+
+    async def _is_mismatch(self, commands: Sequence[bytes]) -> bool:
+        """Tell whether a rejected swap has found another value, so that its result is right."""
+        for command in commands if not self._evaluates else ():
+            with suppress(Exception):  # `get` may expect keys of another form
+                swap = decode_command(command)
+                if isinstance(swap, CompareAndSwap):
+                    return await self._node.read(swap.key) != swap.expected
+        return False
 
     def _refusal(self, need: str) -> UnsupportedError:
         return UnsupportedError(f"the state machine {self._source.name!r} has no {need}")

@@ -53,7 +53,8 @@ class Reads:
         clock: LogClock,
     ) -> None:
         self._clock = clock
-        self._queries = QueryThreads()
+        self._queries, self._gets = QueryThreads(), QueryThreads()
+        """Two pools, so that queries whose callers have given up delay no other read."""
         self._manager, self._applier, self._running = manager, applier, running
         self._files = offered(log, SupportsLocalFiles)
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
@@ -67,6 +68,7 @@ class Reads:
     def close(self) -> None:
         """End the threads of queries; one that is still running is left to itself."""
         self._queries.close()
+        self._gets.close()
 
     async def barrier(self) -> None:
         """Return when everything that was acknowledged before is applied."""
@@ -145,7 +147,8 @@ class Reads:
         while True:
             can = self._running()
             # Slow reads must not fill the loop's pool, which the node needs for its own files.
-            in_thread = asyncio.to_thread if can.has_fast_get and not is_query else self._query
+            other = asyncio.to_thread if can.has_fast_get else self.once
+            in_thread = self._query if is_query else other
             try:
                 async with self._manager.applying if pauses_applying else nullcontext():
                     return await in_thread(read, can)
@@ -158,9 +161,9 @@ class Reads:
                 damage = exc
                 await self._applier.repair(exc, can.machine)
 
-    async def once(self, read: Callable[[Capabilities], T]) -> T:
+    async def once(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
         """Read in a thread for slow reads, without a barrier or a repair."""
-        return await self._query(read, self._running())
+        return await self._gets.run(partial(copy_context().run, read, can))
 
     async def _reach_synced(self) -> None:
         """Wait for the entries that other processes can already read in the log's files."""

@@ -83,7 +83,10 @@ async def session_for(propose: Propose, propose_envelope: Propose, timeout_s: fl
 async def _open(propose: Propose, command: bytes, timeout_s: float) -> int:
     result, _ = await _send_until_known(propose, command, timeout_s)
     if not result.succeeded or result.value is None:
-        raise DEngineError("no session was opened: there are too many, or the state has none")
+        raise DEngineError(
+            "no session was opened: there are too many, or the state machine has no key-value "
+            "sessions; give a custom machine its commands as bytes"
+        )
     return int.from_bytes(result.value, "big")
 
 

@@ -144,6 +144,7 @@ class SearchIndex(BaseStateMachine):
 
     survives = Survives.POWER_LOSS
     snapshot_format = "search/1"
+    has_key_value_commands = False
     has_reproducible_snapshots = True
 
     def __init__(self, directory: Path) -> None:

@@ -417,3 +417,29 @@ async def test_commands(served, tmp_path, monkeypatch):
         if not is_right:
             wrong[line] = done.exit_code, done.output, done.exception
     assert wrong == {}
+
+
+async def test_a_swap_that_finds_another_value_is_no_refusal(tmp_path):
+    async with node_of(SomeKeys, tmp_path) as node:
+        await node.propose(encode_command(Put(b"k", b"old")))
+        async with NodeServer(node) as server, Client(server.address) as client:
+            assert not await client.compare_and_swap(b"k", b"other", b"new")
+            with pytest.raises(ClientError, match="rejected one with b'no'"):
+                await client.put(b"elsewhere", b"v")
+
+
+async def test_a_declared_machine_is_not_tried_and_logs_no_put(tmp_path):
+    class Declared(AnyBytes):
+        has_key_value_commands = False
+
+    def create(directory):
+        made.append(Declared(directory))
+        return made[-1]
+
+    made = []
+    async with node_of(create, tmp_path) as node, NodeServer(node) as server:
+        async with Client(server.address) as client:
+            with pytest.raises(ClientError, match="has no key-value commands"):
+                await client.put(b"k", b"v")
+
+        assert (node.last_applied.index, made[-1].is_running()) == (0, True)
