@@ -10,10 +10,9 @@ import inspect
 import logging
 from collections.abc import Callable
 from copy import copy
-from datetime import UTC, timedelta
+from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, TypeVar
-from zoneinfo import ZoneInfo
 
 import attrs
 
@@ -21,10 +20,10 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEDULES
 from dengine_sm.application._model import wall_clock
+from dengine_sm.application._model.cron import check, next_run
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command
 from dengine_sm.application._model.timers import MILLISECOND, Scheduled, Timers
-from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.storage._overlay import Overlay
 
 C = TypeVar("C", bound=Command[Any, Any, Any])
@@ -55,23 +54,7 @@ class Schedule:
         """Return the first time after another; raise ValueError if there is none."""
         if isinstance(self.when, int):
             return (time_ms // self.when + 1) * self.when
-        from cronsim import CronSim, CronSimError
-
-        try:
-            zone = UTC if self.zone == "UTC" else ZoneInfo(self.zone)
-        except (KeyError, ValueError, OSError):
-            raise ValueError(
-                f"no time zone {self.zone!r}: expected a name such as 'Europe/Berlin', from the "
-                "system's database or the package tzdata"
-            ) from None
-        try:
-            for time in CronSim(self.when, (EPOCH + time_ms * MILLISECOND).astimezone(zone)):
-                # In the hour that repeats, the first match may have passed.
-                if (due_ms := (time - EPOCH) // MILLISECOND) > time_ms:
-                    return due_ms
-        except CronSimError as exc:
-            raise ValueError(f"cron expression {self.when!r}: {str(exc).lower()}") from None
-        raise ValueError(f"cron expression {self.when!r}: matches no time")
+        return next_run(self.when, self.zone, time_ms)
 
     def waits_out(self, jump_ms: int) -> bool:
         """Tell whether the next run keeps its time when the clock is set back, so none repeats."""
@@ -108,9 +91,8 @@ def cron(
     """
     if not (isinstance(expression, str) and isinstance(zone, str)):
         raise TypeError(f"cron: expected two strings, observed {expression!r:.80} and {zone!r:.80}")
-    schedule = Schedule(expression, zone, missed)
-    schedule.after(0)
-    return partial(_declare, schedule)
+    check(expression, zone)
+    return partial(_declare, Schedule(expression, zone, missed))
 
 
 def _declare(schedule: Schedule, call: C) -> C:
