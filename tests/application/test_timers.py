@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 from datetime import timedelta
 from pathlib import Path
@@ -168,3 +169,33 @@ async def test_a_due_timer_runs_before_the_next_command(tmp_path: Path) -> None:
         await node.execute(Inventory.reserve, "o1", "chair", 1, timedelta(0))
 
         assert await node.execute(Inventory.reserve, "o2", "chair", 1, MINUTE) == 0
+
+
+class Mixed(Machine):
+    ran: list[int]
+
+    @command
+    def plan(self, minutes: list[int]) -> None:
+        for number, due in enumerate(minutes):
+            if number % 2:
+                self.call_at(self.now + due * MINUTE, Mixed.note, number)
+            else:
+                self.call_later(due * MINUTE, Mixed.note, number)
+
+    @command
+    def note(self, number: int) -> list[int]:
+        self.ran.append(number)
+        return [*self.ran]
+
+
+async def test_overdue_timers_of_both_clocks_run_in_order_of_due_time(tmp_path: Path) -> None:
+    clock, minutes = ManualClock(), random.Random(1).choices(range(1, 20), k=60)
+    async with builder(Mixed, tmp_path).clock(clock).build() as node:
+        await node.execute(Mixed.plan, minutes)
+
+        clock.advance(3600)
+
+        assert await node.execute(Mixed.note, -1) == [
+            *sorted(range(60), key=minutes.__getitem__),
+            -1,
+        ]

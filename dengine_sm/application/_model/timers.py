@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import lru_cache
@@ -211,7 +211,11 @@ class Timers(StateDict[int, Scheduled]):
         return number
 
     def first_due(self, time_ms: int, elapsed_ms: int) -> int | None:
-        """Return the number of the timer that has to run next, if one is due."""
+        """Return the number of a timer that is due; the replay of logged calls needs this order."""
+        return next((number for _, number in self._heads(time_ms, elapsed_ms)), None)
+
+    def _heads(self, time_ms: int, elapsed_ms: int) -> Iterator[tuple[int, int]]:
+        """Yield the first due timer of each clock: its due time relative to now, and its number."""
         bounds = layout.read(self._rows, NEXT_DUE, _NOTHING_DUE)
         for kind, now in enumerate((elapsed_ms + _ZERO, time_ms + _ZERO)):
             if bounds[kind][0] <= now:
@@ -219,15 +223,14 @@ class Timers(StateDict[int, Scheduled]):
                 bounds[kind] = [due, owner]
                 self._rows.update({NEXT_DUE: None if bounds == _NOTHING_DUE else encode(bounds)})
                 if due <= now:
-                    return int.from_bytes(owner, "big")
-        return None
+                    yield due - now, int.from_bytes(owner, "big")
 
     def first_due_in(self, backlog: Backlog, time_ms: int, elapsed_ms: int) -> int | None:
-        """Return `first_due` among some timers."""
-        number = self.first_due(time_ms, elapsed_ms)
-        if number is None or number in backlog:
-            return number
-        bounds = layout.read(self._rows, NEXT_DUE)
+        """Return the timer of a backlog that is the longest overdue, on either clock."""
+        heads = sorted(self._heads(time_ms, elapsed_ms))
+        if not heads or heads[0][1] in backlog:
+            return heads[0][1] if heads else None
+        bounds, found = layout.read(self._rows, NEXT_DUE), []
         for kind, now in enumerate((elapsed_ms + _ZERO, time_ms + _ZERO)):
             entries = (
                 _INDEXES[kind].scan(self._rows, *bounds[kind]) if bounds[kind][0] <= now else ()
@@ -236,8 +239,9 @@ class Timers(StateDict[int, Scheduled]):
                 if due > now:
                     break
                 if (number := int.from_bytes(owner, "big")) in backlog:
-                    return number
-        return None
+                    found.append((due - now, number))
+                    break
+        return min(found)[1] if found else None
 
     def park(self, number: int, machine: MachineClass) -> None:
         """Keep a timer from running until its command is edited."""
