@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import decimal
 import functools
 import ssl
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
@@ -11,6 +12,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm.application import Part, Query
+from dengine_sm.application._internal import decimals
 from dengine_sm.client._client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock
 from dengine_sm.client.watch import Changes
@@ -58,7 +60,14 @@ def _blocking(
 
     @functools.wraps(method)
     def call(self: _Blocking[T], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._loop.run(method(self._inner, *args, **kwargs))
+        if (context := decimals.own_context()) is None:
+            return self._loop.run(method(self._inner, *args, **kwargs))
+
+        async def in_callers_context() -> R:
+            decimal.setcontext(context)  # for this task alone
+            return await method(self._inner, *args, **kwargs)
+
+        return self._loop.run(in_callers_context())
 
     return call
 

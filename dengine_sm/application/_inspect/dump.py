@@ -25,6 +25,8 @@ _Fields = dict[str, tuple[int, Iterator[Json]]]
 def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
     """Yield the dump of the fields with a prefix, as the application's class reads them."""
     cls = scope.binding.cls
+    if scope.binding.extended_places():  # this class would leave out what newer code has stored
+        return without_code(scope.rows, cls.data_name, prefix)
     fields = {
         name: (len(_container(scope, name)) if field.container else 1, _items(scope, name))
         for name, field in cls.fields.items()
