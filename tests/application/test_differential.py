@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import weakref
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import IntEnum
 from random import Random
+from typing import Any
 
 import pytest
 from support.applications import node_of
@@ -169,3 +171,134 @@ async def test_commands_give_what_plain_objects_give(tmp_path, backend, seed):
                 else:
                     assert await node.execute(Checked.play, number) == expected
                 assert await node.query(Checked.all) == shown(plain)
+
+
+@dataclass
+class Seat:
+    table: int = 0
+
+
+@dataclass
+class Guest:
+    number: int
+    group: int = 0
+    seat: Seat = field(default_factory=Seat)
+    tags: list[int] = field(default_factory=list)
+    wishes: set[int] = field(default_factory=set)
+    notes: dict[str, Any] = field(default_factory=lambda: {"diet": {"kind": 0}})
+
+
+ENTRIES = {
+    ("group",): lambda one: [one.group],
+    ("seat.table", "group"): lambda one: [one.seat.table],
+    ("tags",): lambda one: {*one.tags},
+    ("wishes",): lambda one: one.wishes,
+    ("notes.diet.kind",): lambda one: [one.notes["diet"]["kind"]],
+    ("number",): lambda one: [one.number],
+}
+HANDLES = [
+    (lambda one: one, lambda held, to: setattr(held, "group", to)),
+    (lambda one: one, lambda held, to: setattr(held, "seat", Seat(to))),
+    (lambda one: one, lambda held, _: setattr(held, "number", -held.number)),
+    (lambda one: one.seat, lambda held, to: setattr(held, "table", to)),
+    (lambda one: one.tags, lambda held, to: held.append(to) if to else held.clear()),
+    (lambda one: one.wishes, lambda held, to: held.symmetric_difference_update({to})),
+    (lambda one: one.notes["diet"], lambda held, to: held.update(kind=to)),
+    (vars, lambda held, to: held.update(group=to)),
+    (weakref.ref, lambda held, to: setattr(held(), "group", to)),
+]
+"""What a command may keep of a row, and how it changes an indexed field through that."""
+
+
+class Dinner(Machine):
+    guests: Table[int, Guest] = table(indexes=[*ENTRIES][:-1], unique=["number"])
+
+    @command
+    def invite(self, count: int) -> None:
+        for number in range(1, count + 1):
+            self.guests[number] = Guest(number)
+
+    @command
+    def shuffle(self, seed: int) -> None:
+        random, plain = Random(seed), deepcopy(self.guests)
+        kinds = {key: random.choice(HANDLES) for key in plain}
+        held = {key: hold(self.guests[key]) for key, (hold, _) in kinds.items()}
+        for _ in range(150):
+            for key in random.sample([*plain], 3):
+                (hold, change), to = kinds[key], random.randrange(4)
+                change(held[key], to)
+                change(hold(plain[key]), to)
+            if not random.randrange(4):
+                with suppress(Rejected):
+                    self.change_and_fail(random.choice([*plain]))
+            fields, low = random.choice([*ENTRIES]), random.randrange(4)
+            expected = [key for key, one in plain.items() if low in ENTRIES[fields](one)]
+            index = self.guests.index(*fields)
+            match random.randrange(4):
+                case 0:
+                    assert sorted(index.find(low).keys()) == expected
+                case 1:
+                    assert index.find(low).count() == len(expected)
+                case 2:
+                    assert self.count(fields, low) == len(expected)
+                case 3:
+                    page = index.find(low).page(2, offset=max(len(expected) - 1, 0))
+                    assert len(page.items) == bool(expected)
+            negated = [key for key, one in plain.items() if one.number < 0]
+            assert [*self.guests.index("number").range(None, 0, reverse=True).keys()] == negated
+        assert dict(self.guests) == plain
+
+    @command
+    def change_and_fail(self, key: int) -> None:
+        self.guests[key].group = 9
+        self.guests[key].tags.append(1)
+        assert self.guests.index("group").find(9).first()[0] == key
+        raise Rejected
+
+    @query
+    def count(self, fields: tuple[str, ...], value: int) -> int:
+        return self.guests.index(*fields).find(value).count()
+
+    @command
+    def seat_all(self, holds_rows: bool) -> int:
+        at = 1
+        for guest in [*self.guests.values()] if holds_rows else self.guests.values():
+            at += self.guests.index("seat.table", "group").find(at).count() == 10
+            guest.seat.table = at
+        return at
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(SEEDS))
+async def test_lookups_see_changes_in_hundreds_of_held_rows(tmp_path, seed):
+    in_memory = Dinner()
+    in_memory.invite(300)
+    in_memory.shuffle(seed)
+    async with node_of(Dinner, tmp_path) as node:
+        await node.execute(Dinner.invite, 300)
+        await node.execute(Dinner.shuffle, -1 - seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("holds_rows", [False, True])
+def test_only_a_command_that_holds_many_rows_gets_a_warning(caplog, holds_rows):
+    dinner = Dinner()
+    dinner.invite(700)
+
+    assert dinner.seat_all(holds_rows) == 70
+    warnings = [one.partition(":")[0] for one in caplog.messages]
+    assert warnings == ["Dinner.seat_all takes quadratic time"] * holds_rows
+
+
+def test_a_lookup_sees_a_row_again_once_it_is_valid(caplog):
+    dinner = Dinner()
+    dinner.invite(1)
+    with pytest.raises(LookupError):
+        dinner.count(("no such index",), 0)
+    guest, found = dinner.guests[1], dinner.guests.index("group").find(5)
+
+    guest.group, guest.tags = 5, None
+    assert not found
+    assert "a changed row has an invalid value" in caplog.text
+    guest.tags = []
+    assert found

@@ -8,8 +8,9 @@ holds the same objects.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, KeysView
-from contextlib import suppress
+import logging
+from collections.abc import Callable, Iterable, Iterator, KeysView, Sequence
+from functools import lru_cache
 from operator import is_
 from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
@@ -23,6 +24,7 @@ from dengine_sm.application._containers.containers import (
 )
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.undo import UndoLog
+from dengine_sm.application._containers.watch import Watch
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -32,8 +34,16 @@ Slot: TypeAlias = tuple[bytes, Any]
 
 _SWEPT = 64
 """A query evicts the values that it no longer uses each time it has loaded this many."""
-_WATCHED = 32
-"""How many values of a table stay watched for changes in place after an index was read."""
+_MANY_HELD, _MANY_COMPARISONS = 100, 200_000
+"""A command that holds so many rows gets a warning after its lookups have compared so many."""
+_QUADRATIC = (
+    "%s takes quadratic time: it holds many rows of a table, and each index lookup checks them for "
+    "changes in place. Hold the keys instead of the rows, or loop over values() without a list"
+)
+_UNSAVED = (
+    "%s reads an index while a changed row has an invalid value, so the lookup finds that row as "
+    "it was before. Complete the change before the lookup"
+)
 
 
 class Tracked:
@@ -75,8 +85,16 @@ class IdentityMap:
     def __init__(self) -> None:
         self._held: dict[Slot, Tracked] = {}
         self._calls: list[_Call] = []
-        self._indexed: dict[bytes, dict[Any, None]] = {}
-        """For each table, the places whose values may have changed since an index was read."""
+        self._indexed: dict[bytes, dict[Any, tuple[Watch, int] | None]] = {}
+        """For each table, the places whose values a command may change in place.
+
+        Each has a watch and the number of lookups before its first one; None after each read.
+        """
+        self._lookups = self._comparisons = 0
+        self.paths: dict[bytes, set[Sequence[str]]] = {}
+        """For each table, the fields that its lookups depend on."""
+        self.command = "code outside of a command"
+        """The name of the outermost call, for warnings."""
         self._recent: list[Slot] | None = None
         """The slots that a query has loaded since the last `_sweep`; None in a command."""
         self.checks: list[Callable[[], None]] = []
@@ -107,7 +125,7 @@ class IdentityMap:
 
     def _sweep(self, recent: list[Slot]) -> None:
         """Evict the flat values that a query no longer uses, so that a scan needs little memory."""
-        held, references = self._held, _fewest_references()
+        held, references = self._held, _FEWEST_REFERENCES
         for slot in recent:
             tracked = held.get(slot)
             if tracked and getrefcount(tracked.value) == references and not tracked.has_changed():
@@ -132,39 +150,58 @@ class IdentityMap:
     def note_indexed(self, field: bytes, place: Any) -> None:
         """Note that a command holds a value of a table that has indexes."""
         if self._recent is None:
-            places = self._indexed.setdefault(field, {})
-            places.pop(place, None)
-            places[place] = None
+            self._indexed.setdefault(field, {})[place] = None
 
     def save_indexed(self, field: bytes) -> bool:
         """Store a table's changes in place before an index is read; return whether there were any.
 
-        The next call checks a value again only if it is among the last `_WATCHED` that the command
-        still holds.
+        A value stays watched while the command holds it. Finding that out costs more than asking
+        the watch, so it is done only after 1, 2, 4, 8 and so on lookups.
         """
         if self.queries or not (places := self._indexed.get(field)):
             return False
-        kept, has_saved, references = [], False, _fewest_references()
-        for place in places:
-            if (tracked := self._held.get((field, place))) is None:
-                continue
-            if tracked.contents is None or getrefcount(tracked.value) > references:
-                kept.append(place)
-            with suppress(TypeError, ValueError):  # it may be right by the end of the command
-                if tracked.has_changed():
-                    row = tracked.column.pack(tracked.value)
-                    tracked.save(place, tracked.value)
-                    self.put(
-                        (field, place), Tracked(tracked.value, row, tracked.column, tracked.save)
-                    )
-                    has_saved = True
-        self._indexed[field] = dict.fromkeys(kept[-_WATCHED:])
+        now = self._lookups = self._lookups + 1
+        due = [
+            place
+            for place, one in places.items()
+            if one is None or (now - one[1]).bit_count() == 1 or one[0].has_changed()
+        ]
+        has_saved = False
+        for place in due:
+            has_saved |= self._save_and_watch(field, place)
+        if len(places) > _MANY_HELD:
+            self._comparisons += len(places)
+            if self._comparisons > _MANY_COMPARISONS:
+                _warn_once(_QUADRATIC, self.command)
         return has_saved
+
+    def _save_and_watch(self, field: bytes, place: Any) -> bool:
+        """Store a value if it has changed, and say so; watch it again if the command holds it."""
+        places, tracked = self._indexed[field], self._held.get((field, place))
+        # The old watch goes first, because its references would count as the command's.
+        since, places[place] = (places[place] or (None, self._lookups))[1], None
+        if tracked is None:
+            del places[place]
+            return False
+        try:
+            if has_changed := tracked.has_changed():
+                row = tracked.column.pack(tracked.value)
+                tracked.save(place, tracked.value)
+                tracked = Tracked(tracked.value, row, tracked.column, tracked.save)
+                self.put((field, place), tracked)
+        except (TypeError, ValueError):  # it may be right by the end of the command
+            _warn_once(_UNSAVED, self.command)
+            return False
+        if (watch := Watch(tracked.value, self.paths[field])).is_held(_FEWEST_REFERENCES):
+            places[place] = watch, since
+        else:
+            del places[place]
+        return has_changed
 
     def flush(self, *, for_query: bool = False) -> None:
         """Store the values that have changed, check the constraints, and empty the map."""
         held, self._held, self._indexed = self._held, {}, {}
-        self._recent = [] if for_query else None
+        self._recent, self._comparisons = [] if for_query else None, 0
         try:
             for (_, place), tracked in held.items():
                 if tracked.has_changed():
@@ -213,6 +250,7 @@ class IdentityMap:
         """End a call that has failed, and undo its changes in place."""
         if is_outermost:
             self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
+            self._recent = None
             return
         call = self._calls.pop()
         for slot, tracked in call.reached.items():
@@ -228,10 +266,14 @@ class IdentityMap:
             arguments.restore(arguments.keys() - self._objects())
 
 
-def _fewest_references() -> int:
-    """Return the reference count of a value that only the identity map holds."""
-    unused = Tracked([], b"", PLAIN, PLAIN.replacing)
-    return getrefcount(unused.value)
+_UNUSED = Tracked([], b"", PLAIN, PLAIN.replacing)
+_FEWEST_REFERENCES = getrefcount(_UNUSED.value)
+"""The reference count of a value that only the identity map holds."""
+
+
+@lru_cache(256)
+def _warn_once(text: str, command: str) -> None:
+    logging.getLogger("dengine_sm.application").warning(text, command)
 
 
 class _Tracking(Container):

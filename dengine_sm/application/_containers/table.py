@@ -98,6 +98,10 @@ class Table(MappingContainer[K, V]):
         super().__init__(rows, key, values, pending)
         self._keys, self._orders, self._in_force = keys, orders, in_force
         self._identity_map = loans
+        if loans is not None:  # an inherited index has no types, and only stored names as paths
+            loans.paths[key] = {
+                path if one.types else () for one in orders.values() for path in one.paths
+            }
 
     def _read_header(self) -> tuple[int, dict[str, bytes], list[str]]:
         row = self._rows.get(self._key)
