@@ -3,6 +3,8 @@
 A new task is a row of one table, by its number. After a failure it moves to another, by the time of
 its next attempt. Its value is `[id, module, name, arguments by name, failed attempts, error]`.
 The times `FAILED` and `PARKED` never come, so that earlier releases leave such tasks alone, too.
+Quarantined tasks share one back-off, so that many of them crash the process no more often than one.
+Its row is `[time of the next retry, retries since one has ended or a task was quarantined]`.
 Each form of a function that was scheduled has a signature: `[module, name, the other modules with a
 task of this name, shapes by parameter]`.
 """
@@ -34,6 +36,7 @@ from dengine_sm.application._containers.layout import (
     FAILING_TASKS,
     NEW_TASKS,
     TASK_COUNT,
+    TASK_RETRY,
     TASK_RUNNER,
     TASK_SIGNATURES,
     Column,
@@ -55,6 +58,7 @@ FAILED, PARKED = 1 << 60, 1 << 61
 """In place of the time of the next attempt; `code_in` of the task is added to `PARKED`."""
 LEASE_MS = 5000
 _FIRST_PAUSE_MS, _LONGEST_PAUSE_MS = 1000, 300_000
+_FIRST_QUARANTINE_MS, _LONGEST_QUARANTINE_MS = 30_000, 86_400_000
 _TIMEOUT = timedelta(minutes=5)
 _PAIRS = Column(Codec(list, tuple))
 
@@ -363,6 +367,18 @@ class Tasks:
                 self.retry(key, now_ms)
         return [*self.failing.range((PARKED,)).values()]
 
+    def due_in_quarantine(self, now_ms: int) -> list[tuple[Any, list[Any]]]:
+        """Return the quarantined task whose turn it is, if the back-off has ended."""
+        due_ms, retries = layout.read(self._rows, TASK_RETRY, [FAILED, 0])
+        if now_ms < due_ms or not (count := (rows := self.failing.range((PARKED,))).count()):
+            return []
+        return [*rows.page(1, offset=retries % count).items]
+
+    def _back_off(self, now_ms: int, *, is_longer: bool) -> None:
+        retries = layout.read(self._rows, TASK_RETRY, [0, 0])[1] + 1 if is_longer else 0
+        pause_ms = min(_FIRST_QUARANTINE_MS * 4 ** min(retries, 20), _LONGEST_QUARANTINE_MS)
+        self._rows.update({TASK_RETRY: encode([now_ms + pause_ms, retries])})
+
     def signatures(self) -> list[list[Any]]:
         """Return the signatures, the oldest first."""
         return [*StateDict[str, list[Any]](self._rows, TASK_SIGNATURES).values()]
@@ -384,6 +400,11 @@ class Tasks:
             self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS])})
         for key, error, *never in outcomes:
             number, key = (key, key) if type(key) is int else (key[1], tuple(key))
+            was_parked, is_parked = state_of(key) == "parked", max(never, default=0) >= PARKED
+            if was_parked or is_parked:
+                self._back_off(now_ms, is_longer=was_parked and is_parked)
+            if was_parked and is_parked:  # a retry begins, and the task stays where it is
+                continue
             stored = self.table_of(key).pop(key, None)
             if stored is not None and error is not None:
                 pause_ms = min(_FIRST_PAUSE_MS << min(stored[4], 20), _LONGEST_PAUSE_MS)
