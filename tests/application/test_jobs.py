@@ -25,7 +25,9 @@ from dengine_sm import (
     query,
     task,
 )
+from dengine_sm._base.codec import encode
 from dengine_sm.application import pending_tasks
+from dengine_sm.application._model.tasks import PARKED, TASK_REPORT, Tasks
 from dengine_sm.application._tasks import admin, scheduler
 from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.cli import main
@@ -222,6 +224,74 @@ def test_a_task_that_kills_its_process_is_parked_until_it_is_edited(tmp_path):
     assert [one.stdout for one in runs[3:]] == ["['thumbnail parked']\n", "[]\n"]
     assert [one.stderr.count("is parked") for one in runs] == [0, 0, 0, 1, 0]
     assert "the task thumbnail" in runs[3].stderr
+
+
+RETRIED = """
+import os, signal, sys, threading
+from dengine_sm import Machine, after_commit, command, connect, query, task
+from dengine_sm.application import pending_tasks
+from dengine_sm.application._model import tasks
+
+starts = int(sys.argv[1])
+tasks._FIRST_QUARANTINE_MS = 1
+
+@task
+def long() -> None:
+    if starts < 4:
+        os.kill(os.getpid(), signal.SIGTERM)
+        threading.Event().wait()
+
+class Reports(Machine):
+    @command
+    def order(self) -> None:
+        after_commit(long)
+
+    @query
+    def left(self) -> int:
+        return len([*pending_tasks(self)])
+
+with connect(Reports, "./data") as reports:
+    if not starts:
+        reports.execute(Reports.order)
+    next(left for left in reports.watch(Reports.left) if not left)
+"""
+
+
+@pytest.mark.slow
+def test_a_task_that_sigterm_has_quarantined_runs_again_by_itself(tmp_path):
+    (tmp_path / "worker.py").write_text(RETRIED)
+
+    runs = [
+        subprocess.run(
+            [sys.executable, "worker.py", str(number)],
+            cwd=tmp_path,
+            capture_output=True,
+            timeout=60,
+        )
+        for number in range(5)
+    ]
+
+    assert [one.returncode for one in runs] == [-15, -15, -15, -15, 0]
+    assert b"is parked" in runs[3].stderr
+
+
+def test_quarantined_tasks_take_turns_in_one_growing_back_off():
+    office = Office()
+    office.post("one"), office.post("two")
+    tasks, now_ms, turns = Tasks(office.__scope__.rows), 0, []
+    tasks.report(TASK_REPORT + encode(["", [[1, "died", PARKED], [2, "died", PARKED]]]), now_ms)
+
+    for pause_s in (30, 120, 480, 1920, 7680, 30720, 86400, 86400):
+        now_ms += pause_s * 1000
+        assert tasks.due_in_quarantine(now_ms - 1) == []
+        ((key, _),) = tasks.due_in_quarantine(now_ms)
+        tasks.report(TASK_REPORT + encode(["", [[key, "died", PARKED]]]), now_ms)
+        turns.append(key[1])
+
+    assert turns == [1, 2] * 4
+    assert office.states() == [("parked", 1)] * 2
+    tasks.report(TASK_REPORT + encode(["", [[key, None, 0]]]), now_ms)
+    assert [key[1] for key, _ in tasks.due_in_quarantine(now_ms + 30_000)] == [1]
 
 
 STOPPED = """

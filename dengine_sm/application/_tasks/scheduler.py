@@ -11,7 +11,13 @@ from typing import Any
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
-from dengine_sm.application._model.tasks import LEASE_MS, TASK_REPORT, Tasks, defined_tasks
+from dengine_sm.application._model.tasks import (
+    LEASE_MS,
+    TASK_REPORT,
+    Tasks,
+    defined_tasks,
+    state_of,
+)
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.application._tasks.workers import AT_ONCE, Attempts
 from dengine_sm.contract import EvaluationContext
@@ -48,6 +54,8 @@ class TaskRunner:
         self._warned: set[str] = set()
         self._defined = defined_tasks()
         self._next_new = 0
+        self._retries: list[tuple[Any, list[Any]]] = []
+        """The quarantined task that the next report announces, if any."""
         self._is_finishing = False
 
     async def run(self) -> None:
@@ -95,7 +103,7 @@ class TaskRunner:
             self._waiting.clear()
 
     def _start_due(self) -> bool:
-        """Start what this node may run; return whether it has to take or renew the lease."""
+        """Start what this node may run; return whether it has to report, as for the lease."""
         state: ApplicationState = self._context.machine().state
         state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
         if self._is_finishing or not state.has_tasks():
@@ -105,6 +113,7 @@ class TaskRunner:
             tasks = Tasks(Overlay(view))
             due = [*islice(self._due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))]
             suspects = self._attempts.suspects(lambda key: tasks.table_of(key).get(key))
+            retries = tasks.due_in_quarantine(now_ms)
             holder, until_ms = tasks.runner()
             if (header := view.get(TASK_SIGNATURES)) != self._signatures:  # they only grow
                 self._signatures, self._attempts.signatures = header, tasks.signatures()
@@ -113,11 +122,14 @@ class TaskRunner:
             due = [] if self._attempts.keys else suspects[:1]
         node = self._context.node
         if node and (holder != node or until_ms <= now_ms):
-            return until_ms <= now_ms and bool(due or self._attempts.keys)
+            return until_ms <= now_ms and bool(due or retries or self._attempts.keys)
         for key, stored in due:
             self._attempts.add(key, stored)
             if type(key) is int and not suspects:  # these run out of order
                 self._next_new = key + 1
+        if retries and not suspects and "parked" not in map(state_of, self._attempts.keys):
+            self._retries = retries
+            return True
         return bool(node and self._attempts.keys and until_ms - now_ms < LEASE_MS // 2)
 
     def _due(self, tasks: Tasks, now_ms: int) -> Iterator[tuple[Any, list[Any]]]:
@@ -130,6 +142,11 @@ class TaskRunner:
 
     async def _report(self) -> None:
         outcomes = [(key, *one) for key, one in self._attempts.outcomes.copy().items()]
-        await self._commit(TASK_REPORT + encode([self._context.node, outcomes]))
+        # The next back-off is committed before a retry begins, since that may kill the process.
+        retries, self._retries = self._retries, []
+        announced = [(key, stored[5], key[0]) for key, stored in retries]
+        await self._commit(TASK_REPORT + encode([self._context.node, outcomes + announced]))
+        for key, stored in retries:
+            self._attempts.add(key, stored)
         for key, *_ in outcomes:
             self._attempts.forget(key)

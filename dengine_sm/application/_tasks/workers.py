@@ -143,8 +143,9 @@ class Attempts:
             key, stored = job
             running = _Running(PendingTask._of(key, stored), time.monotonic(), float("inf"))
             self._running[key], error = running, None
-            with self._lock:
-                self._note.begin(key, code_in(stored))
+            if running.pending.state != "parked":  # its back-off already allows for a crash
+                with self._lock:
+                    self._note.begin(key, code_in(stored))
             try:
                 self._call(running, stored)
             except BaseException as exc:
@@ -201,9 +202,9 @@ class Attempts:
 def report_parked(stored: list[Any]) -> None:
     """Log that a task is parked."""
     logger.error(
-        "the task %s %s is parked, because the process died whenever it ran. It runs again when a "
-        "node starts with that function edited; or use 'dengine-sm tasks retry' or 'cancel'. "
-        "SIGTERM counts as a death unless the program handles it and exits",
+        "the task %s %s is parked, because the process died whenever it ran. It is retried with a "
+        "back-off of up to a day, and when a node starts with that function edited; or use "
+        "'dengine-sm tasks retry' or 'cancel'",
         *(stored[2], stored[0]),
     )
 
