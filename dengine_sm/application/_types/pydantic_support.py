@@ -231,7 +231,8 @@ def validate_again(model: Any, values: Mapping[str, Any]) -> None:
     """
     given, fields = {**values.get(EXTRA, {})}, type(model).__pydantic_fields__
     if given and (shadowed := given.keys() & fields.keys()):
-        raise TypeError(f"{type(model).__name__}.{min(shadowed)}: is a field and an extra field")
+        text = f"{type(model).__name__}.{min(shadowed)}: is a field and an extra field"
+        raise TypeError(text) from ValueError(text)  # the cause marks a refusal, as pydantic's does
     is_set = model.__pydantic_fields_set__
     for name, info in fields.items():
         if name in is_set or not _is_default(info, values[name]):

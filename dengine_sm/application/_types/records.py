@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, MappingView, Set
 from contextlib import suppress
 from copy import deepcopy
 from enum import Enum
@@ -18,6 +18,7 @@ from dengine_sm.application._types.hints import hints_of, unqualified
 from dengine_sm.application._types.scalars import SCALARS
 
 _LEAVES = frozenset(SCALARS)
+_Excuse = Callable[[type, Exception], None]
 
 
 def has_fields(cls: type) -> bool:
@@ -163,33 +164,41 @@ def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
         object.__setattr__(record, name, value)
 
 
-def validate(value: Any) -> None:
-    """Run the validators of all records in a value that a client has sent; change nothing."""
+def validate(value: Any, excuse: _Excuse | None = None) -> None:
+    """Run the validators of all records in a value that a client has sent; change nothing.
+
+    `excuse` gets the class and the error of a record that fails. If it returns, the check goes on.
+    """
     cls: Any = type(value)
     if cls not in _LEAVES and (validator := _validator_of(cls)):
-        validator(value)
+        try:
+            validator(value, excuse)
+        except Exception as exc:
+            if excuse is None:
+                raise
+            excuse(cls, exc)
 
 
 @lru_cache(1024)
-def _validator_of(cls: type) -> Callable[[Any], None] | None:
+def _validator_of(cls: type) -> Callable[[Any, _Excuse | None], None] | None:
     if issubclass(cls, Enum):
         return None
-    if cls in (list, set, frozenset, dict) or issubclass(cls, tuple):
-        return _validate_items
     if has_fields(cls):
         return _validate_record
+    if issubclass(cls, list | tuple | Set | Mapping | MappingView):
+        return _validate_items
     return _validate_model if pydantic_support.is_model(cls) else None
 
 
-def _validate_items(items: Any) -> None:
-    for item in items.items() if type(items) is dict else items:
-        validate(item)
+def _validate_items(items: Any, excuse: _Excuse | None) -> None:
+    for item in items.items() if isinstance(items, dict | Mapping) else items:
+        validate(item, excuse)
 
 
-def _validate_record(record: Any) -> None:
+def _validate_record(record: Any, excuse: _Excuse | None) -> None:
     cls = type(record)
     fields = {one: getattr(record, one.name) for one in _fields(cls)}
-    _validate_items(fields.values())
+    _validate_items(fields.values(), excuse)
     if any(getattr(one, "converter", None) for one in fields):
         attrs.validate(record)  # converters need not accept their own results
     elif is_pydantic(cls):
@@ -202,10 +211,10 @@ def _validate_record(record: Any) -> None:
         cls(**(_copied(given) if may_change else given))
 
 
-def _validate_model(model: Any) -> None:
+def _validate_model(model: Any, excuse: _Excuse | None) -> None:
     given = pydantic_support.attributes_of(model)
     if not _LEAVES.issuperset(map(type, given.values())):
-        _validate_items(given.values())
+        _validate_items(given.values(), excuse)
         given = _copied(given)
     pydantic_support.validate_again(model, given)
 
