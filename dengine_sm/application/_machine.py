@@ -132,6 +132,11 @@ class Part:
                 f"{type(self).__name__}.{name} is a {field.container.__name__}: change its items"
             )
 
+    def __delattr__(self, name: str) -> None:
+        if name in self.fields:  # Python would only forget the object that stands for the rows
+            raise AttributeError(f"{type(self).__name__}.{name} is a field: clear or assign it")
+        super().__delattr__(name)
+
     def __deepcopy__(self, memo: object) -> Self:
         copy = object.__new__(type(self))
         if self.__scope__.identity_map is not None and not self.__scope__.rows.has_savepoint:

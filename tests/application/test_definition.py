@@ -20,6 +20,7 @@ from dengine_sm import (
     Rejected,
     command,
     query,
+    table,
 )
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._types.values import call_codec, type_of
@@ -130,7 +131,8 @@ class Mutable:
         (define(dict[str, int], field={}), "Sample.field: expected no default: it begins empty"),
         (define(int, field="3"), "Sample.field: expected int, observed '3'"),
         (define(int, field=3, now=3), "Sample: Machine uses the name 'now' itself"),
-        (define(int, field=3, cache={}), "Sample.cache: expected a type, or ClassVar"),
+        (define(int, field=3, rows=table()), "Sample.rows: expected a type, or ClassVar"),
+        (define(int, Old, __annotations__={}, field={}), "Sample.field: expected a type, or"),
         (define(dict[str, str], Old), "expected a static method convert_field"),
         (define(dict[int, int], Old, convert_field=int), "Sample.field: only its values are conv"),
         (define(set[int], OldList, convert_field=int), "Sample.field: only its values are conv"),

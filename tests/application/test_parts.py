@@ -345,8 +345,10 @@ def test_subclasses_without_a_version_combine_and_keep_the_converters():
 
 
 PRELUDE = """
-import collections, dataclasses, functools, heapq, itertools, logging, typing, pydantic
+import collections, dataclasses, functools, itertools, logging, typing, pydantic
 from dengine_sm import Part, table
+
+def total_of(site): return site.total
 
 class Model(pydantic.BaseModel):
     n: int = 0
@@ -404,82 +406,87 @@ def site_with(attribute, statements, shown="self.x"):
 
 
 @pytest.mark.parametrize(
-    ("attribute", "statements"),
+    "attribute",
     [
-        ("x: dict[str, str] = {}", "self.x[k] = k + 'b' if k else ''"),
-        ("x: dict[str, str]", "self.x[k.lower()] = k"),
-        ("x: Table[int, int] = table()", "self.x[len(self.x)] = 1"),
-        ("x: int = 0", "self.x += 1"),
-        ("x: str | None = None", "self.x = k"),
-        ("x = {'a': 1}", "del self.x[k]"),
-        ("x = {'a': []}", "self.x[k].append(1)"),
-        ("x = collections.Counter()", "self.x[k] += 1"),
-        ("x = collections.defaultdict(list)", "self.x[k].append(1)"),
-        ("x = collections.deque()", "return [self.x.append(one) for one in k]"),
-        ("x = Model()", "self.x.n += 1"),
-        ("x = Model()", "self.x.n = 1"),
-        ("x = Model()", "self.x.tags.append(k)"),
-        ("x = set()", "seen = self.x; seen.add(k)"),
-        ("x = []", "heapq.heappush(self.x, k)"),
-        ("x = itertools.count()", "return next(self.x)"),
-        ("x = functools.cached_property(lambda self: {})", "self.x[k] = 1"),
+        "x: dict[str, str] = {}",
+        "x: Table[int, int] = table()",
+        "x = collections.Counter()",
+        "x = collections.deque()",
+        "x = ([], [])",
+        "x = Model()",
+        "x = set()",
+        "x = itertools.count()",
+        "x = type('Registry', (), {})()",
+        "x = functools.cached_property(lambda self: {})",
     ],
 )
-def test_an_attribute_that_a_command_changes_is_refused(attribute, statements):
-    with pytest.raises(TypeError, match=r"Mixin.step.* changes self.x, but Site declares no field"):
-        site_with(attribute, statements)
+@pytest.mark.filterwarnings("error")
+def test_a_mutable_attribute_loads_with_one_warning(attribute, caplog):
+    site = type("Later", (site_with(attribute, "self.x; return 7"),), {})()
+
+    assert (site.go(), site.go(), [*site.fields]) == (7, 7, ["total"])
+    assert caplog.text.count("declares no field 'x', so it would not be stored") == 1
+    assert "class Mixin(Part)" in caplog.text or "cached" in attribute
+
+
+def test_a_cache_in_the_body_of_a_machine_works(caplog):
+    class Squares(Machine):
+        _known = {}  # noqa: RUF012
+
+        @command
+        def square(self, number: int) -> int:
+            return self._known.setdefault(number, number**2)
+
+    assert (Squares().square(3), Squares._known) == (9, {3: 9})
+    assert "Squares declares no field '_known'" in caplog.text
 
 
 @pytest.mark.parametrize(
-    ("attribute", "statements"),
+    "attribute",
     [
-        ("x: int = 7", "return self.x"),
-        ("x = 7", "if self.x is None: self.x = 1\n        return self.x"),
-        ("total: int", "self.total = 7; return self.total"),
-        ("x: dict[str, int] = {'a': 7}", "d = {}; d[k] = self.x[k]; return d[k]"),
-        ("x: dict[str, int] = {}", "d = dict(self.x); d[k] = 7; return self.x.get(k, d[k])"),
-        ("x = {'a': 7}", "d = self.x; d = {**d}; return d.pop(k)"),
-        ("x = {'a': 7}", "return self.x.copy().pop(k)"),
-        ("x = [[7]]", "d = self.x[:]; return d.pop()[0]"),
-        ("x = {'a': Money(3)}", "return self.x[k].add(4).cents"),
-        ("x = Model(n=7)", "m = Model(); m.n = self.x.n; return m.n"),
-        ("x = Model(n=7)", "d = {}; d[self.x.n] = 7; return d[7]"),
-        ("x = logging.getLogger('parts')", "self.x.disabled = False; return 7"),
-        ("x: typing.ClassVar[list[int]] = []", "self.x.append(7); return self.x[0]"),
-        ("x = functools.cached_property(lambda self: 7)", "return self.x"),
+        "x: int = 7",
+        "x = (1, frozenset('a'))",
+        "x = Money(3)",
+        "x = Model",
+        "x = dict[str, int] | None",
+        "x = logging.getLogger('parts')",
+        "x: typing.ClassVar[list[int]] = []",
+        "x = functools.cached_property(lambda self: 7)",
     ],
 )
-def test_constants_and_restated_fields_are_not_stored(attribute, statements):
-    site = site_with(attribute, statements)
-
-    assert (site().go(), [*site.fields]) == (7, ["total"])
+def test_constants_and_class_variables_get_no_warning(attribute, caplog):
+    assert (site_with(attribute, "self.x; return 7")().go(), caplog.text) == (7, "")
 
 
-@pytest.mark.parametrize(
-    ("attribute", "statements"),
-    [
-        ("_prices: dict = {}", "return self._prices.setdefault(k, 7)"),
-        ("price_cache = {}", "self.price_cache[k] = 7; return self.price_cache[k]"),
-        ("hits = collections.deque(maxlen=5)", "self.hits.append(k); return 7"),
-        ("hits = collections.Counter()", "self.hits[k] += 1; return 7"),
-    ],
-)
-def test_a_cache_or_metric_of_a_command_loads_with_a_warning(attribute, statements, caplog):
-    assert site_with(attribute, statements, shown="0")().go() == 7
-    assert "so it would not be stored" in caplog.text
+@pytest.mark.parametrize("attribute", ["x: int = 0", "x = 0", "x: typing.ClassVar[int] = 0"])
+def test_assigning_an_attribute_of_a_mixin_fails_the_command(attribute):
+    site = site_with(attribute, "self.x += 1")()
+
+    with pytest.raises(AttributeError, match=r"declares no field 'x'.* class Mixin\(Part\)"):
+        site.go()
+    assert site.total == 0
 
 
-def test_what_only_queries_change_is_no_state(caplog):
-    site = site_with("x: dict[int, int] = {}", "return 7", shown="self.x.setdefault(1, 2)")
-
-    assert (site().show(), caplog.text) == ("2", "")
-
-
+@pytest.mark.parametrize("read", ["self.total", "getattr(self, 'total')", "total_of(self)"])
 @pytest.mark.parametrize(("cache", "use"), [("cached_property", "self.x"), ("cache", "self.x()")])
-def test_a_cached_value_of_the_state_is_never_stale(cache, use):
-    site = site_with(f"x = functools.{cache}(lambda self: self.total)", f"return {use}")()
+def test_a_cached_value_of_the_state_is_never_stale(cache, use, read):
+    site = site_with(f"x = functools.{cache}(lambda self: {read})", f"return {use}")()
 
     assert [site.go(), site.go()] == [1, 2]
+
+
+def test_a_field_cannot_be_deleted():
+    users = Users()
+    users.add("ann")
+
+    with pytest.raises(AttributeError, match=r"Users\.users is a field: clear or assign it"):
+        del users.users
+
+
+def test_a_class_variable_needs_no_type(caplog):
+    site = program(PRELUDE, "class Site(Machine): x: typing.ClassVar = [7]").Site
+
+    assert (site().x, site.fields, caplog.text) == ([7], {}, "")
 
 
 def test_assigning_an_unknown_attribute_says_what_to_write():

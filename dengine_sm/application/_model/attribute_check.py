@@ -1,62 +1,34 @@
-"""Refuses attributes that are used as state, but are no fields and so would not be stored.
+"""Attributes of a machine that are not fields, and so are not stored.
 
-A value does not tell whether it is a constant, and classes with constants have to load. So this
-reads the bytecode of the methods that commands can reach, and refuses what these visibly change.
-Caches and metrics have to load too: losing them changes no result.
+A value does not tell whether it is a constant, a cache or state, and classes with constants and
+caches have to load. A mutable attribute therefore gets a warning. It goes to the log, so that
+`-W error` stops no program.
 """
 
 from __future__ import annotations
 
-import dis
 import inspect
 import logging
-import re
-from collections.abc import (
-    Iterable,
-    Iterator,
-    Mapping,
-    MutableMapping,
-    MutableSequence,
-    MutableSet,
-    Sequence,
-)
-from dataclasses import is_dataclass
-from functools import cached_property, lru_cache
-from types import CodeType, SimpleNamespace
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from functools import cached_property, lru_cache, wraps
+from types import CodeType, MappingProxyType, ModuleType
 from typing import Any
-
-import attrs
 
 from dengine_sm.application._containers.indexes import Declared
 from dengine_sm.application._model.definition import MachineClass
 
-_CHANGING = frozenset(
-    [
-        *("add", "append", "appendleft", "clear", "discard", "extend", "extendleft", "insert"),
-        *("move_to_end", "pop", "popitem", "popleft", "remove", "reverse", "rotate", "setdefault"),
-        *("sort", "subtract", "update", "difference_update", "intersection_update"),
-    ]
-)
-"""Methods of containers."""
-_CHANGING_FIRST: Mapping[str, type] = {
-    "next": Iterator,
-    **dict.fromkeys(["heappop", "heappush", "insort", "insort_left", "insort_right"], list),
-}
-"""Functions that change their first argument, and its class."""
-_CONTAINERS = MutableMapping, MutableSequence, MutableSet
 _CACHED_FUNCTION = type(lru_cache(0)(len))
-_UNKNOWN: Any = []
-"""Stands for a value that exists only when a method runs."""
-_MAY_BE_CACHE = re.compile(r"^_|cache|memo(?!r)", re.IGNORECASE)
-_RETURNING = frozenset(["next", "pop", "popitem", "popleft", "heappop", "setdefault"])
-"""Changes that also read."""
+_HOLD_NO_STATE = Enum, MappingProxyType, ModuleType, logging.Logger, logging.LoggerAdapter
+_READ_STATE = frozenset(["now", "random", "timers", "timer_count", "getattr", "attrgetter"])
+"""Names, besides those of its fields, through which a method may read the state."""
 
 logger = logging.getLogger("dengine_sm.application")
 
 
 def no_field(cls: type, name: str) -> str:
     """Return why a machine cannot keep an attribute, and what to write instead."""
-    owner = next((one for one in cls.__mro__ if name in _annotations(one)), cls)
+    owner = next((one for one in cls.__mro__ if name in (*_annotations(one), *vars(one))), cls)
     if "__body__" in vars(owner):
         advice = "annotate it in the class, with the type to store"
     else:
@@ -65,47 +37,84 @@ def no_field(cls: type, name: str) -> str:
 
 
 def check(cls: MachineClass, root: type) -> None:
-    """Raise TypeError if a command changes what is used as state, but is no field or ClassVar."""
+    """Warn about each mutable attribute that is neither a field nor a `ClassVar`."""
     bases = [one for one in reversed(cls.__mro__) if one not in root.__mro__]
     members = {name: member for base in bases for name, member in vars(base).items()}
-    suspects = {} if "__setattr__" in members else _suspects(cls, bases, members)
-    commands = [name for name, one in cls.operations.items() if not one.is_read_only]
-    changers = {
-        name: code
-        for code, own in (_reached(commands, members) if suspects else ())
-        for name, use in _uses(code, own, suspects)
-        # An assignment raises when it runs, and may be in a branch that never does.
-        if use != "read" and (use != "assign" or any(name in _annotations(one) for one in bases))
-    }
-    needed = {
-        name
-        for code, own in (_reached(cls.operations, members) if changers else ())
-        for name, use in _uses(code, own, suspects)
-        if use != "write"
-    }
-    for name, code in changers.items():
-        problem = (
-            f"{code.co_qualname} changes self.{name}, but {no_field(cls, name)}. "
-            "To keep it outside of the state, mark it as a ClassVar"
-        )
-        if name in needed and not _MAY_BE_CACHE.search(name):
-            raise TypeError(problem)
-        logger.warning("%s", problem)
-    _stop_caching(cls, members)
-
-
-def _stop_caching(cls: MachineClass, members: Mapping[str, Any]) -> None:
-    """Compute cached values of the state anew: an instance outlives calls and rollbacks."""
+    hints = [item for base in bases for item in _annotations(base).items()]
+    declared = {*dir(root), *(name for name, hint in hints if "ClassVar" in str(hint))}
+    checked = [one for one in bases[:-1] if "__body__" in vars(one)]
     for name, member in members.items():
-        if isinstance(member, cached_property):
-            uncached: Any = property(member.func, None, lambda _: None)
-        elif isinstance(member, _CACHED_FUNCTION):
-            uncached = lru_cache(0)(member.__wrapped__)
-        else:
+        is_cache = isinstance(member, cached_property | _CACHED_FUNCTION)
+        if is_cache and not _names_used(member, bases).isdisjoint({*cls.fields, *_READ_STATE}):
+            setattr(cls, name, _uncached(member))
+        elif name in declared or name.startswith("__"):
             continue
-        used = {one for code, _ in _reached([name], members) for one in code.co_names}
-        if used & {*cls.fields, "now", "random", "timers", "timer_count"}:
-            setattr(cls, name, uncached)
+        elif any(inspect.getattr_static(one, name, None) is member for one in checked):
+            continue  # the warning came when that class was defined
+        elif isinstance(member, cached_property):
+            setattr(cls, name, _checked_when_computed(cls, name, member))
+        else:
+            _warn_if_mutable(cls, name, member)
+
+
+def _warn_if_mutable(cls: type, name: str, value: Any) -> None:
+    if _is_mutable(value):
+        advice = "If it is a constant or a cache, mark it as a ClassVar"
+        logger.warning("%s. %s", no_field(cls, name), advice)
+
+
+def _is_mutable(value: Any) -> bool:
+    cls: Any = type(value)
+    if callable(value) or hasattr(cls, "__get__") or issubclass(cls, _HOLD_NO_STATE):
+        return False
+    try:
+        hash(value)
+    except TypeError:  # by Python's convention, it or a part of it can change
+        return True
+    is_plain_object = cls.__eq__ is object.__eq__ and hasattr(value, "__dict__")
+    return is_plain_object or isinstance(value, Iterator | Declared)
+
+
+def _checked_when_computed(cls: type, name: str, member: cached_property[Any]) -> Any:
+    @wraps(member.func)
+    def compute(machine: Any) -> Any:
+        value = member.func(machine)
+        _warn_if_mutable(cls, name, value)
+        return value
+
+    checked = cached_property(compute)
+    checked.__set_name__(cls, name)
+    return checked
+
+
+def _uncached(member: Any) -> Any:
+    """Return a method without its cache, because an instance outlives calls and rollbacks."""
+    if isinstance(member, cached_property):
+        return property(member.func, None, lambda _: None)
+    return lru_cache(0)(member.__wrapped__)
+
+
+def _names_used(method: Any, bases: list[type]) -> set[str]:
+    """Return the names in a method, and in the methods and global functions that it names."""
+    pending, names = [method], set[str]()
+    for member in pending:
+        inner = member
+        for holder in ("function", "fget", "func", "__func__"):
+            inner = getattr(inner, holder, inner) if hasattr(type(inner), "__get__") else inner
+        if hasattr(type(inner), "__get__") and inspect.isfunction(inner := inspect.unwrap(inner)):
+            scopes = [*map(vars, bases), inner.__globals__]
+            for name in {*_names_in(inner.__code__)}:
+                found = [scope[name] for scope in scopes if name in scope]
+                pending += [one for one in found if not any(one is seen for seen in pending)]
+                names.add(name)
+    return names
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for one in code.co_consts:
+        if isinstance(one, CodeType):
+            yield from _names_in(one)
 
 
 def _annotations(cls: type) -> Mapping[str, Any]:
@@ -113,140 +122,3 @@ def _annotations(cls: type) -> Mapping[str, Any]:
         return inspect.get_annotations(cls)
     except NameError:  # Python 3.14 evaluates them now; a mixin's may be for type checkers only
         return {}
-
-
-def _suspects(
-    cls: MachineClass, bases: Sequence[type], members: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return the values of the attributes that could be mistaken for fields."""
-    found = {
-        name: _UNKNOWN if isinstance(member, cached_property | Declared) else member
-        for name, member in members.items()
-        if isinstance(member, cached_property) or not hasattr(type(member), "__get__")
-    }
-    free = {*cls.fields}
-    for hints in map(_annotations, bases):
-        free |= {name for name, hint in hints.items() if "ClassVar" in str(hint)}
-        # A mixin that restates fields for a type checker may have those of later versions, too,
-        # and for a part those of other parts.
-        if cls.version and hints.keys().isdisjoint(cls.fields):
-            found |= dict.fromkeys(hints.keys() - members.keys(), _UNKNOWN)
-    return {name: one for name, one in found.items() if not (name in free or name[:2] == "__")}
-
-
-def _reached(names: Iterable[str], members: Mapping[str, Any]) -> Iterator[tuple[CodeType, str]]:
-    """Yield the code of some methods and of those that they name, and what it calls `self`."""
-    pending, seen = [*names], set[str]()
-    while pending:
-        if (name := pending.pop()) not in seen:
-            seen.add(name)
-            member: Any = members.get(name)
-            for holder in ("function", "fget", "func", "__func__"):
-                member = getattr(member, holder, member) if _is_method(member) else member
-            if _is_method(member) and inspect.isfunction(function := inspect.unwrap(member)):
-                codes, first = [function.__code__], function.__code__.co_varnames[:1]
-                for code in codes:
-                    codes += [one for one in code.co_consts if isinstance(one, CodeType)]
-                    pending += code.co_names
-                    yield code, "".join(first)
-
-
-def _is_method(member: Any) -> bool:
-    return hasattr(type(member), "__get__") and not isinstance(member, staticmethod)
-
-
-def _uses(code: CodeType, own: str, suspects: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the attributes that some code uses, with `read`, `write`, `both` or `assign`."""
-    if suspects.keys().isdisjoint(code.co_names):
-        return
-    noise = "EXTENDED_ARG", "PUSH_NULL", "NOP"
-    steps = [one for one in dis.get_instructions(code) if one.opname not in noise]
-    for at, step in enumerate(steps):
-        if not (step.opcode in dis.hasname and (name := step.argval) in suspects):
-            continue
-        is_augmented = steps[at - 1].opname == "COPY"  # `self.count += 1` stores what it reads
-        owner, value, rest = at - 1 - is_augmented, suspects[name], steps[at + 1 :]
-        if _variable(steps[owner]) != own or "_ATTR" not in step.opname:
-            yield name, "read"
-        elif is_augmented or step.opname == "STORE_ATTR":
-            yield name, "assign"
-        elif isinstance(value, _CHANGING_FIRST.get(steps[owner - 1].argval, ())) or _changes(
-            rest, [value]
-        ):
-            is_read = _stored(rest[0]) or not _RETURNING.isdisjoint(code.co_names)
-            yield name, "both" if is_read or value is _UNKNOWN else "write"
-        else:
-            yield name, "read"
-
-
-def _variable(step: dis.Instruction) -> str | None:
-    """Return the name of the variable that an instruction leaves on top of the stack."""
-    if "LOAD_FAST" not in step.opname and step.opname != "LOAD_DEREF":
-        return None
-    return str(step.argval[-1] if isinstance(step.argval, tuple) else step.argval)
-
-
-def _changes(steps: Sequence[dis.Instruction], values: Sequence[Any]) -> bool:
-    """Tell whether some instructions change what is on top of the stack, one of `values`."""
-    above = 0
-    for at, step in enumerate(steps):
-        kind, after = step.opname, steps[at + 1 : at + 2]
-        values = [one for one in values if _is_data(one)]
-        if not values or above < 0 or "JUMP" in kind or kind.startswith("RETURN"):
-            return False
-        is_augmented = kind == "COPY" and after[0].opname == ("COPY" if above else "LOAD_ATTR")
-        place = "SUBSCR" if above else "ATTR"
-        if above < 2 and (is_augmented or kind in (f"STORE_{place}", f"DELETE_{place}")):
-            return True
-        if above == 0 and kind in ("LOAD_ATTR", "LOAD_METHOD"):
-            if step.argval in _CHANGING and any(isinstance(one, _CONTAINERS) for one in values):
-                return True
-            values = [_attribute(one, step.argval) for one in values]
-        elif above == 1 and (kind == "BINARY_SUBSCR" or step.argrepr == "[]"):
-            if steps[at - 1].opname == "BUILD_SLICE" or isinstance(steps[at - 1].argval, slice):
-                return False  # a copy
-            above, values = 0, [item for one in values for item in _items(one)]
-        elif above == 0 and kind.startswith("STORE_FAST"):
-            return _alias_changes(steps[at:], values)
-        else:
-            effect = dis.stack_effect(step.opcode, step.arg)
-            if above + effect <= 0:  # it has used the value up
-                return False
-            above += effect
-    return False
-
-
-def _alias_changes(steps: Sequence[dis.Instruction], values: Sequence[Any]) -> bool:
-    """Follow the variable that the first instruction sets, until it is set again."""
-    alias = _stored(steps[0])
-    for at, step in enumerate(steps):
-        if (at and _stored(step) == alias) or step.opname.startswith(("RETURN", "RAISE")):
-            break
-        if _variable(step) == alias and _changes(steps[at + 1 :], values):
-            return True
-    return False
-
-
-def _stored(step: dis.Instruction) -> str | None:
-    if not step.opname.startswith("STORE_FAST"):
-        return None
-    return str(step.argval[0] if isinstance(step.argval, tuple) else step.argval)
-
-
-def _is_data(value: Any) -> bool:
-    """Tell a container, record or iterator from a logger, a metric and the like."""
-    kind = type(value)
-    is_record = is_dataclass(kind) or attrs.has(kind) or hasattr(kind, "model_fields")
-    return is_record or issubclass(kind, (*_CONTAINERS, Iterator, SimpleNamespace))
-
-
-def _attribute(value: Any, name: str) -> Any:
-    if hasattr(type(value), "__slots__") and name in type(value).__slots__:
-        return getattr(value, name, None)
-    return inspect.getattr_static(value, name, None)
-
-
-def _items(value: Any) -> Iterable[Any]:
-    if not isinstance(value, dict | list):
-        return ()
-    return (value.values() if isinstance(value, dict) else value) or [_UNKNOWN]

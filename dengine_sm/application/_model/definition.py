@@ -82,7 +82,10 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
     for name, member in members.items():
         with named(f"{cls.__name__}.{name}"):
             has_type = name in annotations or name.startswith("__")  # Python's own are fine
-            if not has_type and isinstance(member, dict | list | set | Declared):
+            hides_field = name in getattr(cls, "fields", ()) and isinstance(
+                member, dict | list | set
+            )
+            if not has_type and (hides_field or isinstance(member, Declared)):
                 raise TypeError("expected a type, or ClassVar")
             if isinstance(member, Operation):
                 operations[name] = new = copy(member)  # it may be another name for an inherited one
@@ -136,7 +139,7 @@ def _own_fields(cls: type, names: Mapping[str, Any]) -> dict[str, Field]:
         hints, extras = (get_type_hints(holder, None, dict(names), one) for one in (False, True))
     for name in own:
         hint = hints[name]
-        if get_origin(hint) is ClassVar:
+        if (get_origin(hint) or hint) is ClassVar:
             continue
         with named(f"{cls.__name__}.{name}"):
             field = _field(unaliased(hint, names), vars(cls).get(name, _NO_DEFAULT), names)
