@@ -55,15 +55,13 @@ def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> lis
 
 
 def _refuse_unknown_name(word: str, parameter: Parameter, names: Sequence[str]) -> None:
-    """Refuse `name=value` that would become text. A required parameter may get such text."""
-    if found := re.fullmatch(r"([^\W\d][\w-]*)=(.*)", word, re.DOTALL):
-        is_like_a_name = get_close_matches(found[1].lower(), names, cutoff=0.66)
-        is_optional = parameter.default is not parameter.empty
-        if is_like_a_name or (is_optional and found[2].strip("=")):  # base64 ends with =
-            raise TypeError(
-                f"unknown argument {found[1]!r:.80}: expected {', '.join(names)}; if this is "
-                f"text, write {parameter.name}={word:.80}"
-            )
+    """Refuse `name=value` if the name resembles that of a parameter; other words are text."""
+    found = re.match(r"([^\W\d][\w-]*)=", word)
+    if found and get_close_matches(found[1].lower(), names, cutoff=0.66):
+        raise TypeError(
+            f"unknown argument {found[1]!r:.80}: expected {', '.join(names)}; if this is "
+            f"text, write {parameter.name}={word:.80}"
+        )
 
 
 def to_json(value: Any) -> str:

@@ -151,12 +151,13 @@ def test_a_misspelt_or_repeated_name_is_not_taken_for_text() -> None:
         @command
         def greet(self, name: str, note: str = "") -> None: ...
 
-    for words in (["ann", "notes=hi"], ["nmae=ann"], ["ann", "colour=red"]):
+    for words in (["ann", "notes=hi"], ["nmae=ann"]):
         with pytest.raises(TypeError, match=r"unknown argument .*: expected name, note"):
             parse_arguments(Notes.greet, words)
     with pytest.raises(TypeError, match="note is given twice"):
         parse_arguments(Notes.greet, ["ann", "note=a", "note=b"])
     assert parse_arguments(Notes.greet, ["x=1", "note=notes=hi"]) == ["x=1", "notes=hi"]
+    assert parse_arguments(Notes.greet, ["ann", "colour=red"]) == ["ann", "colour=red"]
     assert parse_arguments(Notes.greet, ["ann", "YQ=="]) == ["ann", "YQ=="]
 
 
