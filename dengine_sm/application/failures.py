@@ -23,6 +23,7 @@ import attrs
 
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.deprecation import adapter
+from dengine_sm.application._types.coercion import coerced
 from dengine_sm.application._types.hints import stored_name
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec, type_of
@@ -85,7 +86,7 @@ class Rejected(_FieldsError):  # noqa: N818 - says what happened
         """Return the fields for an answer."""
         types, keys = self._types(), self._keys
         return {
-            keys[name]: encode_value(codec_of(types[name]), getattr(self, name)) for name in types
+            keys[name]: encode_answer(types[name], getattr(self, name), codec_of) for name in types
         }
 
     @staticmethod
@@ -236,10 +237,11 @@ def outdated(cause: SchemaError) -> NotRunningError:
     return NotRunningError(f"this node runs outdated code: {cause}")
 
 
-def encode_value(codec: Codec, value: Any) -> Any:
+def encode_value(codec: Codec, value: Any, coerce_to: Type | None = None) -> Any:
     """Encode an argument, a result or the field of a rejection.
 
     It may be a view such as `keys()`, and a record in it may hold a container of the state.
+    With `coerce_to`, it may also be or hold what `coerced` converts.
     """
     try:
         return codec.encode(value)
@@ -248,7 +250,18 @@ def encode_value(codec: Codec, value: Any) -> Any:
         for copy in copies:
             with suppress(Exception):  # what cannot be copied has the wrong type anyway
                 return codec.encode(copy(value))
+        for copy in (lambda same: same, deepcopy) if coerce_to else ():
+            with suppress(Exception):
+                return codec.encode(coerced(cast("Type", coerce_to), copy(value)))
         raise exc from None
+
+
+def encode_answer(type_: Type, value: Any, codec_of: Callable[[Type], Codec]) -> Any:
+    """Encode a result or the field of a rejection.
+
+    Nothing is coerced for a replayed call: if its result failed it then, it has to fail again.
+    """
+    return encode_value(codec_of(type_), value, type_ if codec_of is call_codec else None)
 
 
 def decode_answer(type_: Type, data: Any) -> Any:

@@ -4,11 +4,14 @@ import asyncio
 import json
 import pickle
 import sys
+from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
 from copy import deepcopy
 from dataclasses import dataclass
+from decimal import Decimal
 from itertools import count
 
+import attrs
 import httpx
 import pydantic
 import pytest
@@ -26,6 +29,7 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.application._model.operations import _warn_of_crash
 from dengine_sm.application.failures import answer_of, error_of
 from dengine_sm.application.text import json_of
 from dengine_sm.cli import main
@@ -65,6 +69,35 @@ class Secret(pydantic.BaseModel):
         if not word.isalpha():
             raise ValueError("expected letters")
         return "*" * len(word)
+
+
+class ClosedError(Exception):
+    pass
+
+
+@dataclass
+class Visit:
+    day: str
+    tagged: Tagged | None = None
+
+    def __post_init__(self):
+        if self.day == "Sunday":
+            raise ClosedError
+        try:
+            {"Monday": 1}[self.day]
+        except KeyError as exc:
+            raise ValueError("expected a day") from exc
+
+
+@attrs.define(on_setattr=attrs.setters.NO_OP)
+class Seat:
+    row: int | str = attrs.field(validator=attrs.validators.instance_of(int))
+
+
+def visit_on(day, tagged=None):
+    visit = Visit("Monday", tagged)
+    visit.day = day
+    return visit
 
 
 class Short(Rejected):
@@ -140,7 +173,31 @@ def _hide(self, secret: Secret) -> str:
     return secret.word
 
 
+def _visit(self, visits: list[Visit]) -> int:
+    return len(visits)
+
+
+def _count(self, counts: dict[str, int]) -> dict[str, Report]:
+    return defaultdict(list, all=Report(Counter(self.stock) + Counter(counts)))
+
+
+def _total(self) -> Decimal:
+    return sum([])
+
+
+def _lack(self) -> None:
+    raise Short(stock=Counter("aa"))
+
+
+def _sit(self, seats: list[Seat]) -> None: ...
+
+
 METHODS = (
+    _sit,
+    _visit,
+    _count,
+    _total,
+    _lack,
     _hide,
     _exhaust,
     _names,
@@ -166,6 +223,8 @@ Doors = type(Shop)(
 )
 INVALID = Order(1)
 INVALID.seats = 0
+LETTERED = Seat(1)
+LETTERED.row = "A"
 
 CALLS = {
     "a default": ("echo", {}, 7),
@@ -174,6 +233,16 @@ CALLS = {
     "a field in a record": ("report", {}, Report({"chair": 1})),
     "a name that the doors use": ("echo", {"machine": 1}, 8),
     "a view": ("names", {}, ["chair"]),
+    "subclasses of dict": (
+        "count",
+        {"counts": Counter("a")},
+        {"all": Report({"chair": 1, "a": 1})},
+    ),
+    "an empty sum": ("total", {}, Decimal(0)),
+    "a Counter in a rejection": ("lack", {}, Short(stock={"a": 2})),
+    "a validator's own exception": ("visit", {"visits": [visit_on("Sunday")]}, TypeError),
+    "a refusal with a cause": ("visit", {"visits": [visit_on("Doomsday")]}, TypeError),
+    "a TypeError of attrs": ("sit", {"seats": [LETTERED]}, TypeError),
     "a wrong type": ("echo", {"number": "x"}, TypeError),
     "a missing argument": ("take", {}, TypeError),
     "an unknown argument": ("echo", {"other": 1}, TypeError),
@@ -243,10 +312,12 @@ async def outcome_of(door, call, arguments):
         return exc
 
 
-async def by_http(address, kind, name, arguments):
+async def by_http(address, kind, name, arguments, headers=None):
     path = {"command": "commands", "query": "queries"}[kind]
     async with httpx.AsyncClient(trust_env=False, verify=False) as web:
-        answer = await web.post(f"http://{address}/machine/{path}/{name}", json=json_of(arguments))
+        answer = await web.post(
+            f"http://{address}/machine/{path}/{name}", json=json_of(arguments), headers=headers
+        )
     return answer.status_code, answer.json()
 
 
@@ -287,6 +358,7 @@ async def test_all_doors_agree(doors, kind, case):
         assert f"{type(expected).__name__}: {expected}" in shell.stderr
     else:
         assert observed == dict.fromkeys(observed, expected)
+        assert {*map(type, observed.values())} == {type(expected)}
         assert (status, body["result"]) == (200, json_of(expected))
         assert json.loads(shell.stdout) == json_of(expected)
 
@@ -312,21 +384,47 @@ async def test_programs_catch_what_they_caught(doors):
         assert isinstance(error, ClientError) and error.code == "INVALID_ARGUMENT"
 
 
-async def test_text_is_validated_once(doors):
-    for kind in "command", "query":
-        answer = await by_http(doors[0], kind, f"{kind}_hide", {"secret": {"word": "abc"}})
+async def outcomes_of_json(address, kind, name, arguments):
+    """Return the results over HTTP, with and without a key, and from the command line."""
+    keys = [None, {"Idempotency-Key": "once"}] if kind == "command" else [None]
+    answers = [await by_http(address, kind, f"{kind}_{name}", arguments, one) for one in keys]
+    shell = await by_shell(address, f"{kind}_{name}", arguments)
+    return [*(body.get("result", body) for _, body in answers), json.loads(shell.stdout)]
 
-        assert answer == (200, {"result": "***"})
+
+@pytest.mark.parametrize("kind", ["command", "query"])
+async def test_text_is_validated_once(doors, kind):
+    arguments = {"secret": {"word": "abc"}}
+
+    by_web, *with_key, by_call = await outcomes_of_json(doors[0], kind, "hide", arguments)
+
+    assert by_web == by_call == "***"
+    assert all("run again" in one["message"] for one in with_key)
 
 
-async def test_a_validator_that_crashes_on_its_own_result_refuses_only_other_processes(doors):
-    arguments = {"tagged": Tagged(tags="a,b")}
+@pytest.mark.parametrize("kind", ["command", "query"])
+async def test_a_validator_that_crashes_on_its_own_result_refuses_nothing(doors, kind, caplog):
+    _warn_of_crash.cache_clear()
+    call, arguments = Doors.operations[f"{kind}_tag"], {"tagged": Tagged(tags="a,b")}
 
-    for kind, each in doors[1].items():
-        call = Doors.operations[f"{kind}_tag"]
-        for name in "node", "bare":
-            assert await each[name](call, **arguments) == ["a", "b"]
-        assert isinstance(await outcome_of(each["client"], call, arguments), TypeError)
+    observed = [await outcome_of(one, call, arguments) for one in doors[1][kind].values()]
+    observed += await outcomes_of_json(doors[0], kind, "tag", {"tagged": {"tags": "a,b"}})
+
+    assert observed == [["a", "b"]] * len(observed)
+    assert caplog.text.count("a validator of Tagged raised AttributeError") == 1
+
+
+@pytest.mark.parametrize("kind", ["command", "query"])
+async def test_a_crash_hides_no_refusal_of_another_record(doors, kind):
+    tagged = Tagged(tags="a,b")
+    for name, arguments in [
+        ("visit", {"visits": [visit_on("Monday", tagged), visit_on("Sunday")]}),
+        ("visit", {"visits": [visit_on("Sunday", tagged)]}),
+        ("hide", {"secret": Secret(word="abc")}),  # it refuses its own result
+    ]:
+        for door, one in doors[1][kind].items():
+            error = await outcome_of(one, Doors.operations[f"{kind}_{name}"], arguments)
+            assert isinstance(error, TypeError) and "run again" in str(error), door
 
 
 class Final(Exception):  # noqa: N818

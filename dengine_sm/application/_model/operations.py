@@ -15,10 +15,11 @@ Release 6286cdb left out the class. Such calls are answered in that release's en
 from __future__ import annotations
 
 import inspect
+import logging
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from types import MappingProxyType, NoneType
 from typing import (
     Any,
@@ -32,6 +33,8 @@ from typing import (
     overload,
 )
 
+import attrs
+
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._model import decimals
 from dengine_sm.application._types import records
@@ -44,6 +47,7 @@ from dengine_sm.application.failures import (
     UnreadableResult,
     answer_of,
     decode_answer,
+    encode_answer,
     encode_value,
     error_of,
     raised_here,
@@ -58,6 +62,8 @@ M_contra = TypeVar("M_contra", contravariant=True)
 CodecOf: TypeAlias = Callable[[Type], Codec]
 Answer: TypeAlias = tuple[bool, Any]
 """Whether a command succeeded, and its encoded result or error; for a local call, its result."""
+_CRASHES = TypeError, AttributeError, LookupError
+"""What Python raises when code meets a kind of value that it does not expect."""
 
 
 class Parsed(list[Any]):
@@ -229,29 +235,24 @@ class Operation(Generic[M_contra, P, R_co]):
         self.validate([*args, *kwargs.values()])
         return copies
 
-    def validate(self, args: Sequence[Any], *, were_sent: bool = False) -> None:
-        """Run the validators of the records among arguments; raise TypeError if one refuses.
-
-        A validator that splits text, say, crashes on its own result. That refuses only what another
-        process has sent: an object of this process has passed it once.
-        """
+    def validate(self, args: Sequence[Any]) -> None:
+        """Run the validators of the records among arguments; raise TypeError if one refuses."""
         for one in args if self._has_records else ():
             try:
                 if type(one) is not Parsed:
-                    records.validate(one)
+                    records.validate(one, _excuse_crash)
             except Exception as exc:  # validators may raise anything
-                if were_sent or isinstance(
-                    exc.__cause__ or exc, ValueError | AssertionError | Rejected
-                ):
-                    raise TypeError(f"{self.name}: {exc} {REFUSED_BY_VALIDATORS}") from exc
+                raise TypeError(f"{self.name}: {exc} {REFUSED_BY_VALIDATORS}") from exc
 
     def encode(self, args: Sequence[Any]) -> list[Any]:
         """Return all arguments as CBOR's data; raise TypeError for a wrong one."""
         return [*map(self._encode, range(len(self.codecs)), args)]
 
     def _encode(self, at: int, value: Any) -> Any:
+        type_ = self.types[at]
         try:
-            return encode_value(self.codecs[at], value)
+            # A node may pass on an immutable argument itself, so that one needs the exact class.
+            return encode_value(self.codecs[at], value, type_ if type_.is_mutable else None)
         except TypeError as exc:
             raise TypeError(f"{self.name}: {self.arguments[at]}: {exc}") from None
 
@@ -268,11 +269,14 @@ class Operation(Generic[M_contra, P, R_co]):
         """Return a result as an answer, with the version that gave it; None for None."""
         if result is None and NoneType in self.result_type.classes:
             return None
-        return encode([self.version, encode_value(codec_of(self.result_type), result)])
+        return encode([self.version, encode_answer(self.result_type, result, codec_of)])
 
     def copy_of(self, result: Any) -> Any:
         """Return a result as a caller would decode it; raise TypeError if it has a wrong type."""
-        data = encode_value(self.result, result)
+        try:
+            data = self.result.encode(result)
+        except TypeError:
+            return self.result.decode(encode_answer(self.result_type, result, call_codec))
         return result if self.has_exact_result else self.result.decode(data)
 
 
@@ -292,6 +296,28 @@ class Query(Operation[M_contra, P, R_co]):
 # The decorators. Two statements, because pyright takes only those for aliases of the classes.
 command = Command
 query = Query
+
+
+def _excuse_crash(cls: type, error: Exception) -> None:
+    """Raise the error of a validator again, unless it looks like a crash on its own result.
+
+    A validator that splits text, for example, gets a list when it runs again.
+    """
+    if not all(isinstance(one, _CRASHES) for one in (error, error.__cause__ or error)):
+        raise error
+    if attrs.has(cls) and not records.post_init_of(cls):  # its validators have no results
+        raise ValueError(str(error)) from error
+    _warn_of_crash(cls.__qualname__, type(error).__name__)
+
+
+@lru_cache(1024)  # once for each class and error
+def _warn_of_crash(record: str, error: str) -> None:
+    logging.getLogger("dengine_sm.application").warning(
+        "a validator of %s raised %s when it ran again on an argument, so its remaining checks "
+        "were skipped: let it accept its own result, and raise ValueError to refuse a value",
+        record,
+        error,
+    )
 
 
 def require_own(error: BaseException) -> None:

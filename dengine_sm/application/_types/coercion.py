@@ -1,0 +1,90 @@
+"""Converts a value to the exact classes of its annotation, where that loses no data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, MappingView, Set
+from contextlib import suppress
+from copy import copy
+from datetime import timedelta
+from decimal import Decimal
+from itertools import repeat
+from typing import Any
+
+from dengine_sm.application._types.base import Type
+from dengine_sm.application._types.kinds import Collection, Document, OneOf, Scalar
+from dengine_sm.application._types.structures import NamedItems, Structure, TypedKeys
+from dengine_sm.application._types.values import call_codec
+
+_BASE_VALUE: dict[type, Callable[[Any], Any]] = {
+    str: str.__str__,
+    int: int.__int__,
+    float: float.__float__,
+    bytes: bytes.__bytes__,
+}
+_STANDS_FOR: dict[type, tuple[type, ...]] = {
+    list: (list, MappingView),
+    tuple: (tuple,),
+    set: (Set, MappingView),
+    frozenset: (Set,),
+}
+
+
+def coerced(type_: Type, value: Any) -> Any:
+    """Return a value with a `dict` for each `Counter`, and so on; other mismatches stay."""
+    if isinstance(type_, Scalar):
+        return _scalar(type_.cls, value)
+    if isinstance(type_, Collection):
+        return _collection(type_, value)
+    if isinstance(type_, Structure):
+        return _structure(type_, value)
+    if isinstance(type_, Document):
+        if isinstance(value, Mapping):
+            return {_base_value(key): coerced(type_, item) for key, item in value.items()}
+        is_array = isinstance(value, _STANDS_FOR[list])
+        return [coerced(type_, item) for item in value] if is_array else _base_value(value)
+    if isinstance(type_, OneOf):
+        for member in sorted(type_.parts, key=lambda one: type(value) not in one.classes):
+            with suppress(TypeError):
+                call_codec(member).encode(converted := coerced(member, value))
+                return converted
+    return value
+
+
+def _base_value(value: Any) -> Any:
+    for cls, convert in _BASE_VALUE.items():
+        if isinstance(value, cls) and type(value) is not bool:
+            return convert(value)
+    return value
+
+
+def _scalar(cls: type, value: Any) -> Any:
+    """Also convert the `0` that `sum` returns for no items."""
+    if type(value) is int and (cls is Decimal or (cls is timedelta and value == 0)):
+        return cls(value)
+    return _base_value(value)
+
+
+def _collection(type_: Collection, value: Any) -> Any:
+    cls, parts = type_.cls, type_.parts
+    if cls is dict and isinstance(value, Mapping):
+        return {coerced(parts[0], key): coerced(parts[1], item) for key, item in value.items()}
+    if isinstance(value, _STANDS_FOR.get(cls, ())):
+        items: Any = value
+        if type_.is_open or len(items) == len(parts):
+            return cls(map(coerced, repeat(parts[0]) if type_.is_open else parts, items))
+    return value
+
+
+def _structure(type_: Structure, value: Any) -> Any:
+    """Convert the fields. An instance of a subclass stays, because it may have more of them."""
+    fields = type_.fields
+    if isinstance(type_, TypedKeys) and isinstance(value, Mapping):
+        return {key: coerced(fields[key], value[key]) if key in fields else None for key in value}
+    if type(value) not in type_.classes:
+        return value
+    if isinstance(type_, NamedItems):
+        return value._make(map(coerced, fields.values(), value))
+    record = copy(value)
+    for name, field in fields.items():
+        object.__setattr__(record, name, coerced(field, getattr(value, name)))
+    return record
