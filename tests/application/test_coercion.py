@@ -97,5 +97,5 @@ def test_a_result_arrives_as_its_annotated_class(annotation, value, expected):
     ],
 )
 def test_a_result_that_would_lose_data_or_meaning_fails(annotation, value):
-    with pytest.raises(CommandFailed, match="expected .*, observed"):
+    with pytest.raises(CommandFailed, match=r"expected .*, observed"):
         returned(annotation, value)

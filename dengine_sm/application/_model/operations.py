@@ -235,8 +235,11 @@ class Operation(Generic[M_contra, P, R_co]):
         self.validate([*args, *kwargs.values()])
         return copies
 
-    def validate(self, args: Sequence[Any]) -> None:
-        """Run the validators of the records among arguments; raise TypeError if one refuses."""
+    def validate(self, args: Sequence[Any], *, were_sent: bool = False) -> None:
+        """Run the validators of the records among arguments; raise TypeError if one refuses.
+
+        `were_sent` makes no difference, and stays because 0.3.0 has it.
+        """
         for one in args if self._has_records else ():
             try:
                 if type(one) is not Parsed:
