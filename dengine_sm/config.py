@@ -18,7 +18,7 @@ from attrs.validators import ge, lt, min_len
 
 from dengine_sm._base import inputs
 from dengine_sm._base.retired_settings import Retired, retired
-from dengine_sm._base.structuring import HIDDEN, masked, observed_text, structure
+from dengine_sm._base.structuring import HIDDEN, masked, number_of, observed_text, structure
 from dengine_sm.errors import ConfigError
 
 ENV_PREFIX = "DENGINE_SM__"
@@ -112,13 +112,25 @@ class SnapshotSection:
     """A snapshot is due when the log since the last one exceeds this, and that one's size."""
 
 
+def _limit(value: object, field: Any) -> Any:
+    """Return the number that a limit of the history stands for."""
+    try:
+        return number_of(field.name, value) + field.default  # adding 0 refuses what is no number
+    except (TypeError, ValueError) as exc:
+        cause = exc if isinstance(value, str) else f"expected a number, {observed_text(value)}"
+        raise ValueError(f"{field.name}: {cause}") from None
+
+
+_LIMIT: Any = {"converter": attrs.Converter(_limit, takes_field=True), "validator": ge(0)}
+
+
 @attrs.frozen
 class HistorySection:
     """`[history]`: how far back snapshots and log reach; without a limit, two snapshots."""
 
-    max_age_s: float = attrs.field(default=0.0, validator=ge(0))
-    """Keep the history for so long, such as `30d`, unless it exceeds `max_bytes`."""
-    max_bytes: int = attrs.field(default=0, validator=ge(0))
+    max_age_s: float = attrs.field(default=0.0, **_LIMIT)
+    """Keep the history so long, such as `30d` or a `timedelta`, unless it exceeds `max_bytes`."""
+    max_bytes: int = attrs.field(default=0, **_LIMIT)
     """Keep so much of snapshots and log, such as `10GB`, unless it is older than `max_age_s`."""
 
 

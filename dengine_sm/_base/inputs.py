@@ -20,15 +20,35 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 _BOM = "\ufeff"
-_NUMBER = r"(?:[0-9][0-9_]*\.?[0-9]*|\.[0-9]+)"
-_UNITS_MS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
-_DURATION = rf"({_NUMBER}) *({'|'.join(sorted(_UNITS_MS, key=len, reverse=True))}) *"
+_NUMBER = r"(?:[0-9][0-9_]*+\.?[0-9]*|\.[0-9]+)"
+_UNITS_MS = {"ms|msecs?|milliseconds?": 1, "s|secs?|seconds?": 1000, "m|mins?|minutes?": 60_000}
+_UNITS_MS |= {"h|hrs?|hours?": 3_600_000, "d|days?": 86_400_000, "w|wks?|weeks?": 604_800_000}
+_PART = re.compile(rf"({_NUMBER}) *(?:({')|('.join(_UNITS_MS)}))(?![a-z]),? *(?:and )?")
+"""A number and its unit; the number of the unit's group tells which unit it is."""
+_SPELLINGS = {
+    r"^an? ": "1 ",
+    r"(?<=[0-9]),(?=[0-9]{1,2}(?![0-9]))": ".",
+    r"^([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)$": r"\1h\2m\3s",
+    r"^p((?:[0-9.]+[wd])*)(?:t((?:[0-9.]+[hms])+))?$": r"\1\2",
+}
+"""Other spellings of numbers with units: `an hour`, `1,5h`, `1:30:00` and ISO 8601."""
+_AMBIGUOUS = {
+    r"([0-9.]+) *M": "{0} minutes or {0} months; write {0}m, or days",
+    r"([0-9]+):([0-9]{2})": "{0}h{1}m or {0}m{1}s; write one of these",
+    r"([0-9]+),([0-9]{3}) *(\w*)": "{0}{1}{2} or {0}.{1}{2}; write one of these",
+    r"(?i).*[0-9 ](?:mo|mos|mons?|months?)\b.*|P[0-9]+M": "months of 28 or 31 days; write days",
+    r"(?i).*[0-9 ](?:y|yrs?|years?)\b.*": "years of 365 or 366 days; write days",
+}
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True}
 _BOOLEANS |= {"false": False, "no": False, "off": False, "0": False}
 _URL = re.compile(r"(?:(?:https?|grpc|tcp)://|dns:///)?([^\s/@,]*):([0-9]{1,5})/?", re.IGNORECASE)
 _VARIABLE = re.compile(r"\$\{(\w+)\}|(?<![^/])\$([A-Za-z_]\w*)")
 
 logger = logging.getLogger("dengine_sm.config")
+
+
+class AmbiguousError(ValueError):
+    """A text has several meanings, which the message names."""
 
 
 def one_line(text: str) -> str:
@@ -70,19 +90,31 @@ def size_bytes(text: str) -> int:
     return int(Decimal(found[1]) * (1024 if found[3] else 1000) ** power)
 
 
-def duration(text: str, unit: str | None = "s") -> Decimal:
-    """Read a duration such as `1h30m`, as a number of `unit`.
+def duration(text: str, unit: str | None = "s", *, is_wait: bool = False) -> Decimal:
+    """Read a duration such as `1h30m` or `2 weeks`, as a number of `unit`.
 
-    A plain number counts in `unit`. With None, it is refused, and the result is in seconds.
+    Args:
+        text: what was typed.
+        unit: `s` or `ms`, in which a plain number counts. With None, a plain number is refused,
+            and the result is in seconds.
+        is_wait: it is a timeout or the like. Nobody waits for months, so `5M` is five minutes.
     """
-    clean = unquote(text).lower()
-    sign, clean = (-1, clean[1:]) if clean.startswith("-") else (1, clean)
-    if unit and re.fullmatch(_NUMBER, clean):
+    clean = " ".join(unquote(text).split())
+    sign, clean = -1 if clean.startswith("-") else 1, re.sub("^[-+]", "", clean)
+    for pattern, readings in _AMBIGUOUS.items():
+        if found := re.fullmatch(pattern, clean.lower() if is_wait else clean):
+            raise AmbiguousError(f"{text!r:.80} may mean {readings.format(*found.groups())}")
+    # An M before a larger unit, as in 1M2d, is no more clear than one that stands alone.
+    clean = clean.lower() if is_wait or not re.search(r"M[ ,]*[0-9.]+ *[dDwW]", clean) else ""
+    for pattern, replacement in _SPELLINGS.items():
+        clean = re.sub(pattern, replacement, clean)
+    if unit and re.fullmatch(rf"{_NUMBER}(e[-+]?[0-9]{{1,3}})?|inf(inity)?", clean):
         return sign * Decimal(clean)
-    if not re.fullmatch(f"(?:{_DURATION})++", clean):
+    if not re.fullmatch(rf"(?:{_PART.pattern})++(?<=[a-z])", clean):
         raise ValueError(f"expected a duration such as 500ms, 60s or 1h30m, observed {text!r:.80}")
-    parts = (Decimal(number) * _UNITS_MS[name] for number, name in re.findall(_DURATION, clean))
-    return sign * sum(parts, Decimal()) / _UNITS_MS[unit or "s"]
+    sizes_ms = dict(enumerate(_UNITS_MS.values(), 2))
+    parts_ms = (Decimal(part[1]) * sizes_ms[part.lastindex or 0] for part in _PART.finditer(clean))
+    return sign * sum(parts_ms, Decimal()) / (1 if unit == "ms" else 1000)
 
 
 def path(text: str) -> str:

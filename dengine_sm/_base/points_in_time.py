@@ -1,11 +1,11 @@
-"""A moment in a log's history, as people type it: a position, a time, or a time ago."""
+"""Dates and times as people type them, and the points in a log's history that they name."""
 
 from __future__ import annotations
 
 import re
-import time
 from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from time import time_ns
 from typing import TypeAlias
 from zoneinfo import ZoneInfo
 
@@ -18,12 +18,20 @@ At: TypeAlias = int | str | datetime
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _EXPECTED = "expected a position such as 1234, or a time such as '2030-01-31 14:05' or '10m ago'"
-_UNITS = {"second": "s", "sec": "s", "minute": "m", "min": "m", "hour": "h", "day": "d"}
-_TIME = re.compile(
-    r"[0-9]{4}-[0-9]{2}-[0-9]{2}([ T][0-9]{2}:[0-9]{2}(:[0-9]{2}([.,][0-9]+)?)? ?(Z|[+-][0-9:]+)?)?"
+_DAYS = {"YESTERDAY": -1, "TODAY": 0, "": 0, "TOMORROW": 1}
+_ISO_DATE = r"\d{4}-?W\d\d(?:-?\d)?|\d{8}"
+_DATE_FORMATS = ("%Y %m %d", "%d %m %Y", "%m %d %Y", "%d %b %Y", "%b %d %Y", "%d %B %Y", "%B %d %Y")
+_CLOCK = re.compile(
+    r"T?(?P<hour>\d\d(?!-\d\d$)|\d(?=:| ?[AP]))"
+    r"(?::?(?P<minute>\d\d)(?::?(?P<second>\d\d(?:[.,]\d+)?))?)? ?(?:(?P<half>[AP])\.?M\.?)? ?"
+    r"(?:(?P<utc>Z|UTC|GMT)?(?:(?P<sign>[+-])(?P<hours>\d\d|\d(?!\d))(?P<rest>:?[0-5]\d[:.\d]*)?)?)"
 )
-"""`fromisoformat` accepts more, and takes `14.05` for a fraction."""
-_ZONE = re.compile(r"(.*?[0-9]) *(?:\[|(?<= ))([A-Za-z][\w+/-]+)\]?")
+"""`fromisoformat` alone would take `14.05` for a fraction, and `14-05` for an offset."""
+_DATETIME = re.compile(
+    rf"(?P<day>YESTERDAY|TODAY|TOMORROW|{_ISO_DATE}|\w+[-/., ]+\w+[-/., ]+\d+|(?=\d+(?::| ?[AP])))"
+    r"(?:(?:^|,? (?:AT )?|[T_])(?P<clock>\d.*))?"
+)
+_ZONE = re.compile(r"(?i)(.*?[\d.MYWZ]) *(?:\[|(?<= ))(?![AP]M$|UTC[+-]|GMT[+-])([A-Z][\w+/-]+)\]?")
 
 
 @attrs.frozen
@@ -49,7 +57,7 @@ def moment(given: At) -> Moment:
     """Return what a position, a datetime or a text means; a time without a zone is local.
 
     Raises:
-        ValueError: it is none of these, or a time that occurs twice or never.
+        ValueError: it is none of these, or it has two meanings.
     """
     if isinstance(given, datetime):
         return _of_time(given)
@@ -59,49 +67,78 @@ def moment(given: At) -> Moment:
         text = " ".join(inputs.unquote(given).split())
         if text.isascii() and text.isdecimal() and len(text) < 19:
             return Moment(int(text))
-        if found := _relative(text) or _absolute(text):
-            return _of_time(found)
+        now = _EPOCH + time_ns() // 10**6 * _MILLISECOND
+        text = "0s ago" if text.lower() == "now" else text
+        with suppress(OverflowError):
+            if not text.lower().endswith("ago"):
+                return _of_time(datetime_of(text, is_here_and_now=True))
+            if (ago_ms := int(inputs.duration(text[:-3].strip(), None) * 1000)) >= 0:
+                return _of_time((now - ago_ms * _MILLISECOND).astimezone())
     raise ValueError(f"{_EXPECTED}, observed {given!r:.80}")
 
 
-def _relative(text: str) -> datetime | None:
-    now = _EPOCH + time.time_ns() // 10**6 * _MILLISECOND
-    if re.search(r"[0-9] ?M\b", text) and not text.isupper():  # it may mean months
-        return None
-    text = re.sub(r"([0-9]{1,4}) ?w(eeks?)?\b", lambda n: f"{7 * int(n[1])}d", text.lower())
-    if text == "now":
-        return now.astimezone()
-    if text.endswith("ago") and not text.startswith("-"):
-        span = re.sub(f"({'|'.join(_UNITS)})s?", lambda unit: _UNITS[unit[1]], text[:-3])
-        with suppress(ValueError, OverflowError):
-            return (now - int(inputs.duration(span, None) * 1000) * _MILLISECOND).astimezone()
-    return None
+def date_of(text: str) -> date:
+    """Read a date with its year; raise ValueError if it is none, or may be two."""
+    if re.fullmatch(_ISO_DATE, text):  # `fromisoformat` alone would ignore two more digits
+        return date.fromisoformat(text)
+    words, readings = re.sub(r"[-/., ]+", " ", text.strip()), set()
+    for form in _DATE_FORMATS:
+        with suppress(ValueError):
+            readings.add(datetime.strptime(words, form).date())
+    if len(readings) > 1:
+        raise inputs.AmbiguousError(f"{text!r} may mean {min(readings)} or {max(readings)}")
+    if not readings:
+        raise ValueError(f"expected a date such as 2030-01-31, observed {text!r:.80}")
+    return readings.pop()
 
 
-def _absolute(text: str) -> datetime | None:
-    zone = None
-    if (named := _ZONE.fullmatch(text)) and named[2].upper() not in ("AGO", "AM", "PM"):
+def time_of(text: str) -> time:
+    """Read a time of day, which may have an offset from UTC; raise ValueError if it is none."""
+    found = _CLOCK.fullmatch(text.strip().upper())
+    if not found or (found["half"] and not 1 <= int(found["hour"]) <= 12):
+        raise ValueError(f"expected a time such as 14:05 or 2:05 PM, observed {text!r:.80}")
+    hour, minute, second, half, utc, sign, hours, rest = found.groups("")
+    number = int(hour) % 12 + 12 * (half == "P") if half else int(hour)
+    offset = f"{sign}{hours:0>2}{rest}" if sign else utc and "Z"
+    return time.fromisoformat(f"{number:02}:{minute:0>2}:{second:0>2}{offset}")
+
+
+def datetime_of(given: str, *, is_here_and_now: bool = False) -> datetime:
+    """Read a date and a time; raise ValueError if it is none, or may be two.
+
+    Only with `is_here_and_now` may the result depend on this computer, as `yesterday` does.
+    """
+    text, zone = " ".join(given.split()) if len(given) < 100 else "", None
+    if named := _ZONE.fullmatch(text):
         text, name = named[1], named[2]
         try:
             zone = UTC if name.upper() in ("UTC", "GMT") else ZoneInfo(name)
         except (LookupError, ValueError, OSError):
             raise ValueError(f"expected a zone such as Europe/Berlin, observed {name!r}") from None
-    text = re.sub(r"(^|[ T])([0-9]:)", r"\g<1>0\2", text.upper())
-    if text[2:3] == ":":
-        today: date = datetime.now(zone).date()
-        text = f"{today} {text}"
-    if not _TIME.fullmatch(text):
-        return None
-    try:
-        found = datetime.fromisoformat(re.sub(r" (?=[+-][0-9]|Z$)", "", text))
-        if found.tzinfo:
-            return found.astimezone(zone) if zone else found
-        first, second = (found.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
-        if first.timestamp() == second.timestamp():
-            return first
-    except (ValueError, OverflowError):
-        return None
-    raise ValueError(f"{found} occurs twice or never, as the clocks change; add an offset: +01:00")
+    if not (parts := _DATETIME.fullmatch(text.upper())):
+        raise ValueError(f"{_EXPECTED}, observed {given!r:.80}")
+    clock = time_of(parts["clock"] or "00:00")
+    if is_here_and_now and parts["day"] in _DAYS:
+        day = datetime.now(clock.tzinfo or zone).date() + timedelta(_DAYS[parts["day"]])
+    else:
+        day = date_of(parts["day"])
+    found = datetime.combine(day, clock)
+    if found.tzinfo or not (zone or is_here_and_now):
+        return found.astimezone(zone) if zone else found
+    first_ms, second_ms = readings_ms(found, zone)
+    if first_ms == second_ms:
+        return found.replace(tzinfo=zone)
+    both = " or ".join(shown(one, zone) for one in sorted((first_ms, second_ms)))
+    raise inputs.AmbiguousError(f"{found} occurs twice or never, as clocks change; write {both}")
+
+
+def readings_ms(local: datetime, zone: tzinfo | None) -> list[int]:
+    """Return the second of a local time by the offsets before and after a change of the clocks.
+
+    The two are equal if the time occurs once, ascend if it occurs twice, and descend if never.
+    """
+    whole = local.replace(microsecond=0, tzinfo=zone)
+    return [int(whole.replace(fold=fold).timestamp()) * 1000 for fold in (0, 1)]
 
 
 def _of_time(value: datetime) -> Moment:

@@ -11,6 +11,7 @@ import re
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from datetime import time, timedelta
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -26,11 +27,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_WITH_UNIT: dict[str, Callable[[str], Any]] = {
-    "_bytes": inputs.size_bytes,
-    "_s": inputs.duration,
-    "_ms": functools.partial(inputs.duration, unit="ms"),
-}
+_WITH_UNIT = ("_bytes", "_s", "_ms")
+_WAIT = re.compile("timeout|wait|poll|retry")
+"""Names of settings that cannot sensibly be months."""
 HIDDEN = "<hidden>"
 _SECRET_NAME = re.compile(r"(password|passwd|passphrase|secret|token|dsn)$", re.IGNORECASE)
 _CREDENTIALS = (
@@ -219,7 +218,7 @@ def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     validated: dict[str, Any] = {
         field.name: override(struct_hook=functools.partial(_validated, converter, field))
         for field in attrs.fields(cls)
-        if field.validator or "parse" in field.metadata or field.name.endswith(tuple(_WITH_UNIT))
+        if field.validator or "parse" in field.metadata or field.name.endswith(_WITH_UNIT)
     }
     validated |= {
         field.name: override(struct_hook=functools.partial(_secret, converter, field))
@@ -263,11 +262,21 @@ def _parsed(field: Any, value: Any, type_: Any) -> Any:
     """Return what a field's text stands for."""
     if "parse" in field.metadata and isinstance(value, str):
         return field.metadata["parse"](value)
-    parse = _WITH_UNIT.get("_" + field.name.rpartition("_")[2])
-    if parse and type_ in (int, float, int | None, float | None):
-        value = float(parse(value)) if isinstance(value, str) else value
-        return int(value) if isinstance(value, float) and value.is_integer() else value
+    if field.name.endswith(_WITH_UNIT) and type_ in (int, float, int | None, float | None):
+        return number_of(field.name, value)
     return value
+
+
+def number_of(name: str, value: Any) -> Any:
+    """Return a size or a duration as a number of the unit in which a setting's name ends."""
+    unit = name.rpartition("_")[2]
+    if isinstance(value, timedelta) and unit != "bytes":
+        value /= timedelta(milliseconds=1 if unit == "ms" else 1000)
+    elif isinstance(value, str) and unit == "bytes":
+        value = inputs.size_bytes(value)
+    elif isinstance(value, str | time) and unit != "bytes":  # TOML reads 01:30:00 as a time
+        value = float(inputs.duration(str(value), unit, is_wait=bool(_WAIT.search(name))))
+    return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def _describe(exc: BaseException, _: Any) -> str:

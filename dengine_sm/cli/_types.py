@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import shutil
 import sys
@@ -151,11 +150,8 @@ class Seconds(click.FloatRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the seconds."""
         try:
-            seconds = float(value)
-        except ValueError:
-            seconds = math.nan
-        try:
-            seconds = float(inputs.duration(value)) if math.isnan(seconds) else seconds
+            # Each option is a timeout or the TTL of a lock; only a lease may last for months.
+            seconds = float(inputs.duration(str(value), is_wait=isinstance(param, click.Option)))
         except ValueError as exc:
             self.fail(str(exc), param, ctx)
         return super().convert(seconds, param, ctx)

@@ -68,12 +68,12 @@ def test_a_time_ago(text):
     [
         *("", "10m", "-5m ago", "9" * 50 + "d ago", "2030-13-01", "0001-01-01 00:00 +05:00", "٣"),
         *("2030-10-27 02:30 Europe/Berlin", "2030-03-31 02:30 Europe/Berlin", "12:00 Mars/Base"),
-        *("2030-01-31 14.05", "2030-01-31 -0500", "2030-01-31+01:00", "1M ago", "2:05 PM"),
+        *("2030-01-31 14.05", "2030-01-31 -0500", "2030-01-31+01:00", "1M ago", "14:05 PM"),
         *(-1, True, 1.5, timedelta(1), 1 << 70, "9" * 30),
     ],
 )
 def test_what_is_no_moment_is_refused(given):
-    with pytest.raises(ValueError, match=r"expected|twice or never"):
+    with pytest.raises(ValueError, match=r"expected|twice or never|may mean"):
         moment(given)
 
 
