@@ -7,6 +7,7 @@ fits none of them is read as pydantic and JSON Schema allow.
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -21,6 +22,7 @@ from typing import Any, TypeAlias
 from uuid import UUID
 
 from dengine_sm._base import inputs
+from dengine_sm._base.points_in_time import date_of, datetime_of, time_of
 from dengine_sm.application._json import pydantic_rules
 from dengine_sm.application._json.pydantic_rules import Rules, rules_of
 from dengine_sm.application._json.text import SHELL, LimitError, Limits, dumps, loads
@@ -125,13 +127,17 @@ _PLAIN: dict[type, tuple[set[type], Callable[[Any], Any]]] = {
     float: ({int, float, Decimal, str}, _float),
     Decimal: ({int, float, Decimal, str}, lambda value: Decimal(str(value))),
     bytes: ({str, dict}, _bytes),
-    datetime: ({str}, lambda text: datetime.fromisoformat(text.upper())),
-    date: ({str}, date.fromisoformat),
-    time: ({str}, time.fromisoformat),
+    datetime: ({str}, datetime_of),
+    date: ({str}, date_of),
+    time: ({str}, time_of),
     timedelta: ({str}, duration),
     UUID: ({str}, UUID),
 }
 """The JSON values that each scalar accepts, and how they are converted."""
+_TERSE = re.compile(
+    r"(?i)-?([\d._]++ *(ms|min|[smhd]) *)++|(\d{4}-\d\d-\d\d|\d\d(?![-/. ]))[-+\d:.,TZ ]*"
+)
+"""ISO 8601 and `1h30m`. A union reads other spellings as a time only if no other member fits."""
 _EXPECTED = {"NoneType": "null", "timedelta": "a duration such as 10s, 5m or 1.5h"}
 
 
@@ -294,7 +300,9 @@ class _Reader:
         return found
 
     def _first_fit(self, read: Read, union: OneOf, value: Any) -> Any:
-        return next(_fits(read, union, value))
+        found = next(fits := _fits(read, union, value))
+        is_loose = isinstance(found, date | time | timedelta) and not _TERSE.fullmatch(str(value))
+        return next(fits, found) if is_loose else found
 
     def _array(self, type_: Collection, value: Any) -> Any:
         if type(value) is not list or not (type_.is_open or len(value) == len(type_.parts)):
@@ -523,8 +531,11 @@ def _scalar(type_: Scalar, value: Any) -> Any:
     # The other classes are text; one that is a `str` is made by the validator of its model.
     accepted, convert = _PLAIN.get(type_.cls) or ({str}, str if str in type_.classes else type_.cls)
     if type(value) in accepted:
-        with suppress(ValueError, ArithmeticError):
+        try:
             return convert(value)
+        except (ValueError, ArithmeticError) as exc:
+            if isinstance(exc, inputs.AmbiguousError):
+                raise _MisfitError(str(exc)) from None
     raise _misfit(type_, value)
 
 
