@@ -1,36 +1,78 @@
-"""Cron expressions: parsing them and finding their next run."""
+"""Cron expressions: parsing them and finding their next run.
+
+cronsim only lists the matching times of a calendar without a zone. This module places them in the
+zone, because cronsim steps over runs where the clocks change by less than an hour.
+"""
 
 from __future__ import annotations
 
-from datetime import UTC, timedelta
+import re
+import time
+import warnings
+from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo
 
-from dengine_sm.application._types.scalars import EPOCH
+from dengine_sm._base.points_in_time import readings_ms, shown
 
-_MILLISECOND = timedelta(milliseconds=1)
+_NICKNAMES = {"@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *"}
+_NICKNAMES |= {"@weekly": "0 0 * * 0", "@monthly": "0 0 1 * *"}
+_NICKNAMES |= {"@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *"}
+_UP_TO_SUNDAY = re.compile(r"\b([1-7]|mon|tue|wed|thu|fri|sat)-(?:sun|0)\b(?=\S*\s*$)", re.I)
+
+
+def checked(expression: str, zone_name: str) -> str:
+    """Return a declared expression in the form to store; raise ValueError if it has no run."""
+    runs_ms = [next_run(expression, zone_name, time.time_ns() // 10**6)]
+    if len(expression.split()) == 6:
+        for _ in range(2):
+            runs_ms.append(next_run(expression, zone_name, runs_ms[-1]))
+        runs = ", ".join(shown(one, _zone(zone_name)) for one in runs_ms)
+        cause = f"cron expression {expression!r} has six fields, so its first field is the second"
+        warnings.warn(f"{cause}, not the minute; its next runs are {runs}", stacklevel=3)
+    return _expanded(expression)
 
 
 def next_run(expression: str, zone_name: str, time_ms: int) -> int:
     """Return the first run after a time; raise ValueError if there is none."""
+    now = datetime.fromtimestamp(time_ms // 1000, zone := _zone(zone_name))
+    # If the clocks are about to go back, times before the present one come again.
+    repeated = timedelta(seconds=now.replace(fold=1).timestamp() - now.timestamp())
+    starts = {now.replace(tzinfo=None), now.replace(tzinfo=None) - repeated}
+    return min(_first_run(expression, zone, start, time_ms) for start in starts)
+
+
+def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> int:
+    """Return the run after `time_ms` of the first local time after `start` that has one."""
     from cronsim import CronSim, CronSimError
 
+    fields = _expanded(expression).split()
+    is_fixed = len(fields) == 5 and "*" not in (fields[0][0], fields[1][0])
     try:
-        zone = UTC if zone_name == "UTC" else ZoneInfo(zone_name)
-    except (KeyError, ValueError, OSError):
-        raise ValueError(
-            f"no time zone {zone_name!r}: expected a name such as 'Europe/Berlin', from the "
-            "system's database or the package tzdata"
-        ) from None
-    try:
-        for time in CronSim(expression, (EPOCH + time_ms * _MILLISECOND).astimezone(zone)):
-            # In the hour that repeats, the first match may have passed.
-            if (due_ms := (time - EPOCH) // _MILLISECOND) > time_ms:
-                return due_ms
+        for local in CronSim(" ".join(fields), start):
+            # As in crontab, a fixed time runs once: after a gap, or the first of two times.
+            first_ms, second_ms = readings_ms(local, zone)
+            while is_fixed and first_ms > second_ms:
+                first_ms, second_ms = readings_ms(local := local + timedelta(minutes=1), zone)
+            if time_ms < first_ms <= second_ms:
+                return first_ms
+            if first_ms <= time_ms < second_ms and not is_fixed:
+                return second_ms
     except CronSimError as exc:
-        raise ValueError(f"cron expression {expression!r}: {str(exc).lower()}") from None
+        cause = f"expected {', '.join(_NICKNAMES)}" if "@" in expression else str(exc).lower()
+        raise ValueError(f"cron expression {expression!r}: {cause}") from None
     raise ValueError(f"cron expression {expression!r}: matches no time")
 
 
-def check(expression: str, zone_name: str) -> None:
-    """Raise ValueError unless a declared expression has a run."""
-    next_run(expression, zone_name, 0)
+def _expanded(expression: str) -> str:
+    """Return the spelling that cronsim reads, which a node of 0.3.0 can follow too."""
+    return _NICKNAMES.get(expression.strip().lower()) or _UP_TO_SUNDAY.sub(r"\1-7", expression)
+
+
+def _zone(name: str) -> tzinfo:
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(
+            f"no time zone {name!r}: expected a name such as 'Europe/Berlin', from the "
+            "system's database or the package tzdata"
+        ) from None

@@ -20,7 +20,7 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEDULES
 from dengine_sm.application._model import wall_clock
-from dengine_sm.application._model.cron import check, next_run
+from dengine_sm.application._model.cron import checked, next_run
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command
 from dengine_sm.application._model.timers import MILLISECOND, Scheduled, Timers
@@ -91,7 +91,7 @@ def cron(
     """
     if not (isinstance(expression, str) and isinstance(zone, str)):
         raise TypeError(f"cron: expected two strings, observed {expression!r:.80} and {zone!r:.80}")
-    check(expression, zone)
+    expression = checked(expression, zone)
     return partial(_declare, Schedule(expression, zone, missed))
 
 
