@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 _BOM = "\ufeff"
-_NUMBER = r"(?:[0-9][0-9_]*+\.?[0-9]*|\.[0-9]+)"
+_NUMBER = r"(?:[0-9][0-9_]*\.?[0-9]*|\.[0-9]+)"
 _UNITS_MS = {"ms|msecs?|milliseconds?": 1, "s|secs?|seconds?": 1000, "m|mins?|minutes?": 60_000}
 _UNITS_MS |= {"h|hrs?|hours?": 3_600_000, "d|days?": 86_400_000, "w|wks?|weeks?": 604_800_000}
 _PART = re.compile(rf"({_NUMBER}) *(?:({')|('.join(_UNITS_MS)}))(?![a-z]),? *(?:and )?")
@@ -33,7 +33,7 @@ _SPELLINGS = {
 }
 """Other spellings of numbers with units: `an hour`, `1,5h`, `1:30:00` and ISO 8601."""
 _AMBIGUOUS = {
-    r"([0-9.]+) *M": "{0} minutes or {0} months; write {0}m, or days",
+    r"([0-9._]+) *M": "{0} minutes or {0} months; write {0}m, or days",
     r"([0-9]+):([0-9]{2})": "{0}h{1}m or {0}m{1}s; write one of these",
     r"([0-9]+),([0-9]{3}) *(\w*)": "{0}{1}{2} or {0}.{1}{2}; write one of these",
     r"(?i).*[0-9 ](?:mo|mos|mons?|months?)\b.*|P[0-9]+M": "months of 28 or 31 days; write days",
@@ -99,18 +99,20 @@ def duration(text: str, unit: str | None = "s", *, is_wait: bool = False) -> Dec
             and the result is in seconds.
         is_wait: it is a timeout or the like. Nobody waits for months, so `5M` is five minutes.
     """
-    clean = " ".join(unquote(text).split())
+    clean = " ".join(unquote(text).split()) if len(text) < 200 else ""
     sign, clean = -1 if clean.startswith("-") else 1, re.sub("^[-+]", "", clean)
     for pattern, readings in _AMBIGUOUS.items():
         if found := re.fullmatch(pattern, clean.lower() if is_wait else clean):
             raise AmbiguousError(f"{text!r:.80} may mean {readings.format(*found.groups())}")
     # An M before a larger unit, as in 1M2d, is no more clear than one that stands alone.
-    clean = clean.lower() if is_wait or not re.search(r"M[ ,]*[0-9.]+ *[dDwW]", clean) else ""
+    clean = (
+        clean.lower() if is_wait or not re.search(r"M(?i:(?![a-z]).*[0-9.] *[hdw])", clean) else ""
+    )
     for pattern, replacement in _SPELLINGS.items():
         clean = re.sub(pattern, replacement, clean)
     if unit and re.fullmatch(rf"{_NUMBER}(e[-+]?[0-9]{{1,3}})?|inf(inity)?", clean):
         return sign * Decimal(clean)
-    if not re.fullmatch(rf"(?:{_PART.pattern})++(?<=[a-z])", clean):
+    if _PART.sub("", clean) or not clean[-1:].isalpha():
         raise ValueError(f"expected a duration such as 500ms, 60s or 1h30m, observed {text!r:.80}")
     sizes_ms = dict(enumerate(_UNITS_MS.values(), 2))
     parts_ms = (Decimal(part[1]) * sizes_ms[part.lastindex or 0] for part in _PART.finditer(clean))

@@ -22,16 +22,18 @@ _DAYS = {"YESTERDAY": -1, "TODAY": 0, "": 0, "TOMORROW": 1}
 _ISO_DATE = r"\d{4}-?W\d\d(?:-?\d)?|\d{8}"
 _DATE_FORMATS = ("%Y %m %d", "%d %m %Y", "%m %d %Y", "%d %b %Y", "%b %d %Y", "%d %B %Y", "%B %d %Y")
 _CLOCK = re.compile(
-    r"T?(?P<hour>\d\d(?!-\d\d$)|\d(?=:| ?[AP]))"
+    r"T?(?P<hour>(?<=T)\d\d|\d\d(?!-\d\d$)|\d(?=:| ?[AP]))"
     r"(?::?(?P<minute>\d\d)(?::?(?P<second>\d\d(?:[.,]\d+)?))?)? ?(?:(?P<half>[AP])\.?M\.?)? ?"
     r"(?:(?P<utc>Z|UTC|GMT)?(?:(?P<sign>[+-])(?P<hours>\d\d|\d(?!\d))(?P<rest>:?[0-5]\d[:.\d]*)?)?)"
 )
 """`fromisoformat` alone would take `14.05` for a fraction, and `14-05` for an offset."""
 _DATETIME = re.compile(
     rf"(?P<day>YESTERDAY|TODAY|TOMORROW|{_ISO_DATE}|\w+[-/., ]+\w+[-/., ]+\d+|(?=\d+(?::| ?[AP])))"
-    r"(?:(?:^|,? (?:AT )?|[T_])(?P<clock>\d.*))?"
+    r"(?:(?:^|,? (?:AT )?|_|(?=T))(?P<clock>T?\d.*))?"
 )
-_ZONE = re.compile(r"(?i)(.*?[\d.MYWZ]) *(?:\[|(?<= ))(?![AP]M$|UTC[+-]|GMT[+-])([A-Z][\w+/-]+)\]?")
+_ZONE = re.compile(
+    r"(?i)(.*?[\d.MYWZ]) *(?:\[|(?<= ))(?![AP]M$|UTC[+-]|GMT[+-](?!0$))([A-Z][\w+/-]+)\]?"
+)
 
 
 @attrs.frozen

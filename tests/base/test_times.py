@@ -58,7 +58,7 @@ def test_a_duration_means_the_same_everywhere(seconds):
         5400: "90m|1h30m|1H30M|1.5h|1,5 h|90 mins|1 hour, 30 minutes|1 hr and 30 min|PT1H30M"
         "|1:30:00|01:30:00|5_400s|5400000ms|90 MIN",
         3600: "an hour|1 Hour|59M60S",
-        10.5 * DAY_S: "1.5w|1.5 weeks|1w3d12h|P10DT12H|10.5\xa0days",
+        10.5 * DAY_S: "1.5w|1.5 weeks|1w3d12h|12h10d|P10DT12H|10.5\xa0days",
     }
     for expected, texts in spellings.items():
         for text in texts.split("|"):
@@ -83,6 +83,7 @@ def test_a_duration_is_never_guessed_or_partly_read(seconds):
             "half an hour",
             "P",
             "P5",
+            "6M and 2d",
         ],
     }
     for cause, texts in causes.items():
@@ -157,6 +158,7 @@ def test_today_is_the_day_in_the_zone_of_the_time(word, days, hours):
 
 
 def test_arguments_take_dates_and_times_of_day():
+    assert argument(datetime, "2030-01-31T08-05") == INSTANT.replace(minute=0)
     assert argument(date, "31 Jan 2030") == date(2030, 1, 31)
     assert argument(time, "2:05 pm") == time(14, 5)
     for annotation, text in [

@@ -135,7 +135,7 @@ _PLAIN: dict[type, tuple[set[type], Callable[[Any], Any]]] = {
 }
 """The JSON values that each scalar accepts, and how they are converted."""
 _TERSE = re.compile(
-    r"(?i)-?([\d._]++ *(ms|min|[smhd]) *)++|(\d{4}-\d\d-\d\d|\d\d(?![-/. ]))[-+\d:.,TZ ]*"
+    r"(?i)-?(?:[\d._]++ *(?:ms|min|[smhd]) *)+|(\d{4}-\d\d-\d\d|\d\d(?![-/. ]))[-+\d:.,TZ ]*"
 )
 """ISO 8601 and `1h30m`. A union reads other spellings as a time only if no other member fits."""
 _EXPECTED = {"NoneType": "null", "timedelta": "a duration such as 10s, 5m or 1.5h"}
