@@ -60,6 +60,7 @@ def connect(
     local_queries: bool | None = None,
     at: int | str | datetime | None = None,
     history: HistorySection | None = None,
+    host: bool | None = None,
 ) -> Connection[M]:
     """Return a blocking connection to a `Machine`; it opens at its first use.
 
@@ -78,14 +79,16 @@ def connect(
             takes little memory; True keeps a copy of the state if need be, False asks the host.
         at: with `readonly`, show the state at a position or a time in the retained history, such
             as `1234`, `"2030-01-31 14:05"` or `"10m ago"`. A time without a zone is local.
-        history: the retention of a directory. The directory remembers it for all its processes.
+        history: the retention of a directory. It takes effect with this process's deploy, and the
+            directory remembers it for all its processes.
+        host: False sends commands to the running service, and never hosts the node or deploys.
+            True marks the service itself: it counts as having sent a command from the start.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
     """
-    opener = _opener(
-        machine, where, timeout_s, token, user, ssl_context, readonly, local_queries, at, history
-    )
+    login = {"token": token, "user": user, "ssl_context": ssl_context}
+    opener = _opener(machine, where, timeout_s, login, readonly, local_queries, at, history, host)
     return Connection(machine, opener, timeout_s)
 
 
@@ -101,11 +104,11 @@ def connect_async(
     local_queries: bool | None = None,
     at: int | str | datetime | None = None,
     history: HistorySection | None = None,
+    host: bool | None = None,
 ) -> AsyncConnection[M]:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
-    opener = _opener(
-        machine, where, timeout_s, token, user, ssl_context, readonly, local_queries, at, history
-    )
+    login = {"token": token, "user": user, "ssl_context": ssl_context}
+    opener = _opener(machine, where, timeout_s, login, readonly, local_queries, at, history, host)
     return AsyncConnection(machine, opener, timeout_s)
 
 
@@ -113,13 +116,12 @@ def _opener(
     machine: type[Machine],
     where: Where,
     timeout_s: float,
-    token: str | None,
-    user: tuple[str, str] | None,
-    ssl_context: ssl.SSLContext | None,
+    login: dict[str, Any],
     readonly: bool,
     local_queries: bool | None,
     at: At | None,
     history: HistorySection | None,
+    host: bool | None,
 ) -> Opener:
     """Check the arguments of `connect`."""
     if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
@@ -132,24 +134,29 @@ def _opener(
         raise ConfigError(f"local_queries: expected {expected}, observed {local_queries!r:.80}")
     if local_queries and not (isinstance(place, Directory) and place.has_own_log):
         raise ConfigError("local_queries: expected a directory with the log 'embedded'")
+    if not isinstance(host, bool | None):
+        raise ConfigError(f"host: expected True, False or None, observed {host!r:.80}")
+    if host and (readonly or not isinstance(place, Directory)):
+        raise ConfigError("host: True is only for a directory, without readonly")
+    if host is False and history:
+        raise ConfigError("history: a connection with host=False changes no retention")
     targets = (f"unix:{place.socket}",) if isinstance(place, Directory) else place
-    settings: dict[str, Any] = {"token": token, "user": user, "ssl_context": ssl_context}
 
     def new_client() -> Client:
         from dengine_sm.client import Client
 
-        return Client(*targets, timeout_s=timeout_s, **settings)
+        return Client(*targets, timeout_s=timeout_s, **login)
 
     if not isinstance(place, Directory):
         if readonly:
             raise ConfigError("readonly: expected a directory or a backup, observed addresses")
         new_client()  # refuses a malformed address now
         return Opener(machine, None, new_client)
-    if given := [name for name, value in settings.items() if value is not None]:
+    if given := [name for name, value in login.items() if value is not None]:
         raise ConfigError(
             f"{', '.join(given)}: only for addresses; file permissions protect {str(place.path)!r}"
         )
-    return Opener(machine, place, new_client, local_queries, readonly)
+    return Opener(machine, attrs.evolve(place, host=host), new_client, local_queries, readonly)
 
 
 def _with_past(

@@ -5,7 +5,9 @@ Every process follows the same rules:
 - Newer code takes the node over, but only after its process has sent a command, or has needed its
   own code for a query. A script that only reads leaves a running service alone.
 - The host deploys its code when a process with that code has sent a command, or when no process
-  has other code.
+  has other code. A timer that is due is reason enough, unless the deploy loses something.
+- A process sets the retention at most once, so no reconnect or takeover brings an old one back.
+- A process with `host=False` claims nothing.
 - A host whose code would answer other processes wrongly gives way to them.
 
 `decide` changes nothing and does no I/O of its own. `Hosting` reports events to it, and carries out
@@ -29,6 +31,8 @@ class Candidate:
     code: CodeFingerprint
     may_host: bool = True
     """False if this process cannot open the storage."""
+    is_client: bool = False
+    """Whether the caller has chosen `host=False`."""
     host: CodeFingerprint | None = None
     """The code of another process that hosts, while this one sends its calls there."""
     failure: Exception | None = None
@@ -38,6 +42,9 @@ class Candidate:
     """Whether another process should host next."""
     insists: bool = False
     """Whether a call needs this code although it awaits a deploy, so that it must not give way."""
+    has_set_retention: bool = False
+    warned_of: CodeFingerprint | None = None
+    """The other code that answers this process's queries, once the log has said so."""
 
     @property
     def has_other_code(self) -> bool:
@@ -56,16 +63,16 @@ class Others(Protocol):
     """The live processes. Each answer reads files, so `decide` asks only where it has to."""
 
     def have_other_schema(self) -> bool:
-        """Tell whether any of them has, or may have, another schema than this process."""
+        """Tell whether any of them has, or may have, another schema or other schedules."""
         ...
 
     def have_commanded(self) -> bool:
-        """Tell whether one with this process's schema, or this process, has sent a command."""
+        """Tell whether this one, or one with its schema and schedules, has sent a command."""
         ...
 
 
 class Happened(StrEnum):
-    """An event without data. The deployer reports the last five by their values."""
+    """An event without data. The deployer reports the last seven by their values."""
 
     NODE_STARTING = auto()
     NODE_START_ENDED = auto()
@@ -78,6 +85,8 @@ class Happened(StrEnum):
     """The last host, which may be this process, has released the directory."""
     COMMAND_CALLED = auto()
     QUERY_FORWARDED = auto()
+    HOST_ANSWERS = auto()
+    """The host gets a query of this process, or takes over the queries sent to the one before."""
     OWN_CODE_NEEDED = auto()
     """A command is about to be sent, or the host could not answer a query."""
     STARTED_OUTDATED = auto()
@@ -90,6 +99,10 @@ class Happened(StrEnum):
     """Commands have arrived, and they also run correctly without a deploy."""
     DEPLOY_NEEDED = auto()
     """This code cannot run a command or a timer correctly without a deploy."""
+    TIMER_DUE = auto()
+    """No command has asked for the deploy, but a timer is due or this code has a new schedule."""
+    LOSS_POSSIBLE = auto()
+    """Such a deploy could drop data, begin a version, or end a schedule with a missed run."""
 
 
 @attrs.frozen
@@ -113,7 +126,18 @@ class Failed:
     error: Exception
 
 
-Event: TypeAlias = Happened | HostMet | SuccessorAnnounced | Failed
+@attrs.frozen
+class RetentionCompared:
+    """This process declares a retention, and has compared it with the stored one."""
+
+    is_settled: bool
+    """Whether the two are equal, or a newer live process declares the stored one."""
+    is_longer: bool
+    is_deploying: bool = False
+    """Whether commands are deploying this process's code."""
+
+
+Event: TypeAlias = Happened | HostMet | SuccessorAnnounced | Failed | RetentionCompared
 
 
 class Action(Enum):
@@ -130,6 +154,9 @@ class Action(Enum):
     """Hang up, and meet the host again with the new claim."""
     STEP_DOWN = auto()
     DEPLOY = auto()
+    STORE_RETENTION = auto()
+    WARN = auto()
+    """Log that other code runs this process's queries."""
     COMPETE = auto()
     """Try to take the directory's lock at once."""
     DEFER = auto()
@@ -144,6 +171,10 @@ Decision: TypeAlias = tuple[Candidate, Action]
 def decide(own: Candidate, others: Others, event: Event) -> Decision:
     """Return the state of this process after an event, and what it has to do."""
     match event:
+        case Happened.COMMAND_CALLED | Happened.OWN_CODE_NEEDED | Happened.QUERY_FORWARDED if (
+            own.is_client
+        ):
+            return own, Action.NOTHING
         case Happened.COMMAND_CALLED:
             return (own, Action.NOTHING) if own.code.has_commanded else _claim(own)
         case Happened.OWN_CODE_NEEDED:
@@ -151,6 +182,10 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case Happened.QUERY_FORWARDED:
             is_later_version = own.host is not None and own.code.version > own.host.version
             return _insist(own) if is_later_version else (own, Action.NOTHING)
+        case Happened.HOST_ANSWERS:
+            other, known = own.host if own.has_other_code else None, own.warned_of
+            is_news = other is not None and (known is None or other.is_edit_of(known))
+            return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
 
         case HostMet(host):
             own = attrs.evolve(own, is_superseded=host.supersedes(own.code))
@@ -172,7 +207,9 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case Happened.NODE_STARTING | Happened.NODE_START_ENDED:
             return attrs.evolve(own, is_starting=event is Happened.NODE_STARTING), Action.NOTHING
         case Happened.NODE_SERVING:
-            return attrs.evolve(own, failure=None, is_superseded=False), Action.NOTHING
+            return attrs.evolve(
+                own, failure=None, is_superseded=False, warned_of=None
+            ), Action.NOTHING
         case Happened.CHALLENGED:
             return attrs.evolve(own, is_superseded=True), Action.STEP_DOWN
         case Failed(error):
@@ -182,8 +219,12 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             return _give_way(own, others, GivesWay.OUTDATED)
         case Happened.UP_TO_DATE:
             return _give_way(own, others, GivesWay.NO)
-        case Happened.DEPLOY_POSSIBLE:
+        case Happened.DEPLOY_POSSIBLE | Happened.TIMER_DUE:
             return own, Action.DEPLOY if _may_deploy(others) else Action.NOTHING
+        case Happened.LOSS_POSSIBLE:
+            return own, Action.DEPLOY if others.have_commanded() else Action.NOTHING
+        case RetentionCompared():
+            return _set_retention(own, others, event)
         case Happened.STARTED_WITH_DROPS if _may_deploy(others):
             return own, Action.NOTHING  # only a command may make a rollback impossible
         case Happened.DEPLOY_NEEDED if _may_deploy(others):
@@ -195,6 +236,17 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
 
 def _may_deploy(others: Others) -> bool:
     return others.have_commanded() or not others.have_other_schema()
+
+
+def _set_retention(own: Candidate, others: Others, event: RetentionCompared) -> Decision:
+    """Store the retention with this process's deploy. A shorter one loses data, as a drop does."""
+    done = attrs.evolve(own, has_set_retention=True)
+    if event.is_settled or own.has_set_retention or own.is_client:
+        return done, Action.NOTHING
+    is_harmless = event.is_longer and own.host is None and not others.have_other_schema()
+    if not own.has_other_code and (own.code.has_commanded or event.is_deploying or is_harmless):
+        return done, Action.STORE_RETENTION
+    return own, Action.NOTHING
 
 
 def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:

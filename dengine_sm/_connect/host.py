@@ -34,6 +34,7 @@ from dengine_sm._connect.election import (
     Failed,
     Happened,
     HostMet,
+    RetentionCompared,
     SuccessorAnnounced,
     decide,
 )
@@ -41,13 +42,14 @@ from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
-from dengine_sm.config import ServerSection, StateMachineSection
+from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
 from dengine_sm.errors import ConfigError, DataLossError, StorageLockedError
 from dengine_sm.files import storage_errors
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._internal import core_of, machine_of
+from dengine_sm.node._retention import covering
 from dengine_sm.rpc import _unix
 from dengine_sm.rpc._listener import Listener
 from dengine_sm.server import Access, NodeServer
@@ -94,7 +96,10 @@ class Hosting:
         """This event is set, and replaced, when there is a host or a failure."""
         self.has_looked = asyncio.Event()
         """This event is set once this process hosts, has failed to, or has found another host."""
-        self.membership = Membership(machine, directory.socket.parent)
+        self.forwards_queries = False
+        code = None if own.is_client else own.code
+        self.membership = Membership(machine, directory.socket.parent, code, directory.history)
+        self.kept_schedules = self.membership.kept_schedules
         self.declarations = self.membership.declarations
         self.have_commanded = self.membership.is_commanded
         self._unlisted_until_s = 0.0
@@ -108,6 +113,8 @@ class Hosting:
     async def run(self) -> None:
         """Host or stand by, until `close`."""
         try:
+            if self.directory.host:
+                self.note_command()
             await self._compete()
         finally:
             self.membership.leave()
@@ -145,11 +152,41 @@ class Hosting:
             self._leave.set()
         elif action is Action.REJOIN:
             self._hang_up()
+        elif action is Action.WARN:
+            logger.warning(
+                "%s: the host runs this process's queries, and has other code; to run them here, "
+                "connect with local_queries=True or readonly=True",
+                self.directory.path,
+            )
         return action
+
+    def note_command(self) -> None:
+        """Stop counting as a process that only reads."""
+        self.membership.note_command()
+        self.report(Happened.COMMAND_CALLED)
+        if self.node or self.own.host:  # otherwise this follows when there is a host
+            self._offer_retention()
+
+    def _offer_retention(self, *, is_deploying: bool = False) -> None:
+        if (own := self.directory.history) is None or self.own.has_set_retention:
+            return
+        stored = self.directory.stored_history()
+        is_settled = stored in (own, *self.membership.retentions(only_newer=True))
+        event = RetentionCompared(is_settled, covering(own, stored) == own, is_deploying)
+        if self.report(event) is Action.STORE_RETENTION:
+            self.directory.store_history(own)
+
+    def _retention(self) -> HistorySection:
+        """Return the stored retention, extended so that it keeps what live processes declare."""
+        own = self.directory.history or HistorySection()  # the node starts before it has a file
+        return covering(own, self.directory.stored_history(), *self.membership.retentions())
 
     def deploys_on(self, event: str) -> bool:
         """Apply an event of the deployer, and tell whether it should deploy now."""
-        return self.report(Happened(event)) is Action.DEPLOY
+        deploys = self.report(Happened(event)) is Action.DEPLOY
+        if deploys and event == Happened.DEPLOY_POSSIBLE and self.node:
+            self._offer_retention(is_deploying=True)
+        return deploys
 
     def give_up(self, error: Exception) -> None:
         """Stop hosting, as if the start had failed."""
@@ -157,7 +194,7 @@ class Hosting:
         self._leave.set()
 
     def have_other_schema(self) -> bool:
-        """Tell whether a live process has, or may have, another schema than this one."""
+        """Tell whether a live process has, or may have, another schema or other schedules."""
         # Processes of 0.2.0 keep no membership file, so their schema is not known.
         return (
             time.monotonic() < self._unlisted_until_s
@@ -209,11 +246,13 @@ class Hosting:
                 f"{self.directory.path}: holds {host.data_name}, not {self.own.code.data_name}"
             )
         self.membership.enter()
-        self.directory.keep_history()
         self._had_data = True
         self._unlisted_until_s = 0.0 if CLASS in host.modules else math.inf
         action = self.report(HostMet(host))
         if action is Action.FOLLOW:
+            self._offer_retention()
+            if self.forwards_queries:  # a watch, or a query under way, moves to this host unasked
+                self.report(Happened.HOST_ANSWERS)
             self._notify()
         else:
             self.obstacle = "the host runs older code, and has not stepped down"
@@ -224,6 +263,9 @@ class Hosting:
 
     async def _host(self) -> bool:
         """Return when the node has stopped; False if this process must not start it."""
+        if self.own.is_client:
+            self.obstacle = f"no service runs on {self.directory.path}, and host=False starts none"
+            return False
         if not self.own.may_host:
             self.obstacle = (
                 "no process hosts the node, and this one cannot: it was forked while its parent "
@@ -235,6 +277,7 @@ class Hosting:
             if not self._leave.is_set():
                 self.node = node
                 self.report(Happened.NODE_SERVING)
+                self._offer_retention()
                 logger.info("%s: process %d hosts the node", self.directory.path, os.getpid())
                 self._notify()
             waits = self._leave.wait(), node.wait_stopped(), self._until_sockets_go()
@@ -270,7 +313,7 @@ class Hosting:
     async def _start(self, stack: AsyncExitStack) -> Node:
         node, servers = self._build(), list[NodeServer]()
         core_of(node).share(self)
-        core_of(node).history = self.directory.kept_history
+        core_of(node).history = self._retention
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free
@@ -294,7 +337,6 @@ class Hosting:
             sockets[0].parent.mkdir(mode=0o700, exist_ok=True)
             sockets[0].parent.chmod(0o700)
             self.membership.enter()
-            self.directory.keep_history()
             self.membership.count()  # removes the files of dead processes
             for socket in sockets:
                 socket.unlink(missing_ok=True)

@@ -3,6 +3,9 @@
 Each connection holds a lock on a file of its own in `.connect/`, which the kernel releases when its
 process dies. Unlike the `peers` socket, that outlasts a takeover: a new host sees all processes at
 once, also those that have not connected to it yet.
+
+A file has `[[version, schema], declarations]` as JSON. Version 0.3.0 reads exactly that shape, so
+the settings are one more declaration, in the form of an index of a field without a name.
 """
 
 from __future__ import annotations
@@ -13,12 +16,16 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import attrs
 
 from dengine_sm._base.forks import uninherited
 from dengine_sm._base.platform import lock
+from dengine_sm._connect.fingerprint import CodeFingerprint
 from dengine_sm.application import Machine
-from dengine_sm.application._internal import Declarations, declarations_of, offer_of
+from dengine_sm.application._internal import Declarations, declarations_of, offer_of, periodic
+from dengine_sm.config import HistorySection
 from dengine_sm.files import storage_errors
 
 _PREFIX = "process-"
@@ -31,19 +38,43 @@ class _File(io.FileIO):
         return -1 if self.closed else super().fileno()
 
 
+class Member(NamedTuple):
+    """What the file of a live connection says."""
+
+    code: Any
+    """The version and the schema's digest; None for a connection with `host=False`."""
+    indexes: Declarations
+    has_commanded: bool
+    rank: Any = None
+    """The version, and the time of loading. This and the rest are None for a process of 0.3.0."""
+    schedules: dict[str, str] | None = None
+    history: list[Any] | None = None
+
+
 class Membership:
     """One connection's file, and what the files of all connections say.
 
     Args:
         machine: the class that this process has.
         folder: holds the files.
+        code: None if this process never hosts, so that its code does not count.
+        history: the retention that this process declares, if any.
     """
 
-    def __init__(self, machine: type[Machine], folder: Path) -> None:
+    def __init__(
+        self,
+        machine: type[Machine],
+        folder: Path,
+        code: CodeFingerprint | None,
+        history: HistorySection | None,
+    ) -> None:
         self._path = folder / f"{_PREFIX}{os.getpid()}-{os.urandom(4).hex()}"
-        offer = offer_of(machine)[machine.version].hex()
-        self._code = [machine.version, offer]
-        self._text = json.dumps([self._code, sorted(declarations_of(machine))]).encode()
+        self._code = [machine.version, offer_of(machine)[machine.version].hex()]
+        self._rank = [machine.version, code.loaded_ns if code else 0]
+        self._schedules = periodic.declared_by(machine)
+        settings = json.dumps([self._rank, self._schedules, history and attrs.astuple(history)])
+        declared = [("", settings, False), *sorted(declarations_of(machine))]
+        self._text = json.dumps([self._code, declared] if code else [None, []]).encode()
         self._file: _File | None = None
         self.has_commanded = False
 
@@ -76,31 +107,56 @@ class Membership:
             self.has_commanded = True
 
     def is_commanded(self) -> bool:
-        """Tell whether a live process with this one's schema has sent a command."""
+        """Tell whether a live process with this one's schema and schedules has sent a command."""
         return self.has_commanded or any(
-            sent for code, _, sent in self._live() if code == self._code
+            one.has_commanded for one in self._live() if self._is_alike(one)
         )
 
     def has_other_schema(self) -> bool:
-        """Tell whether a live process has another schema."""
-        return any(code != self._code for code, *_ in self._live())
+        """Tell whether a live process has another schema, or other schedules."""
+        return any(one.code and not self._is_alike(one) for one in self._live())
+
+    def _is_alike(self, other: Member) -> bool:
+        return other.code == self._code and other.schedules in (None, self._schedules)
+
+    def kept_schedules(self, stored: dict[str, str]) -> set[str]:
+        """Name the schedules that this process must neither end nor edit.
+
+        It ends none that a live process may declare, and edits none that a newer one has set.
+        """
+        kept, ended = set[str](), stored.keys() - self._schedules.keys()
+        for one in self._live():
+            if one.code:
+                kept |= ended if one.schedules is None else ended & one.schedules.keys()
+            if one.schedules and one.rank > self._rank:
+                kept |= {name for name, _ in stored.items() & one.schedules.items()}
+        return kept
+
+    def retentions(self, *, only_newer: bool = False) -> list[HistorySection]:
+        """Return the retentions that the live processes declare."""
+        least = self._rank if only_newer else []
+        return [
+            HistorySection(*one.history) for one in self._live() if one.history and one.rank > least
+        ]
 
     def declarations(self) -> Declarations:
         """Return the indexes that the live processes declare."""
-        return frozenset(tuple(one) for _, indexes, _ in self._live() for one in indexes)
+        return frozenset(index for one in self._live() for index in one.indexes)
 
     def count(self) -> int:
         """Return how many connections are live; this removes the files of dead ones."""
         return len([*self._live()])
 
-    def _live(self) -> Iterator[tuple[Any, Any, bool]]:
+    def _live(self) -> Iterator[Member]:
         for path in self._path.parent.glob(f"{_PREFIX}*"):
             with suppress(OSError, ValueError), open(path, "rb") as file:
                 try:
                     lock(file.fileno(), is_shared=True)
                 except BlockingIOError:
                     text = file.read()
-                    code, indexes = json.loads(text.removesuffix(_HAS_COMMANDED))
-                    yield code, indexes, text.endswith(_HAS_COMMANDED)
+                    code, declared = json.loads(text.removesuffix(_HAS_COMMANDED))
+                    indexes = frozenset(tuple(one) for one in declared if one[0])
+                    settings: Any = next((json.loads(one[1]) for one in declared if not one[0]), [])
+                    yield Member(code, indexes, text.endswith(_HAS_COMMANDED), *settings[:3])
                 else:
                     path.unlink()

@@ -111,7 +111,8 @@ class Opener:
                     "this process was forked under gevent while its parent hosted the node. Calls "
                     "time out unless the parent yields; close the connection before forking"
                 )
-            hosting = Hosting(self._machine, self._directory, Candidate(self._code, self._may_host))
+            own = Candidate(self._code, self._may_host, self._directory.host is False)
+            hosting = Hosting(self._machine, self._directory, own)
             if self._local_queries is not False and self._directory.has_own_log:
                 local = LocalReader(
                     self._machine,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -39,8 +38,6 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.2
 FINISH_S = 5.0
 _TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
 
-logger = logging.getLogger("dengine_sm.connect")
-
 
 class Router:
     """Sends calls from the background thread; every failure of a call is a `ClientError`.
@@ -55,7 +52,7 @@ class Router:
         self.client, self.sessions = client, sessions_of(client)
         self.timeout_s = client.servers.timeout_s
         self._calls = 0
-        self._is_closing = self._has_warned = False
+        self._is_closing = False
         self._watches: set[Any] = set()
         self._hosting_task: asyncio.Task[None] | None = None
 
@@ -120,8 +117,7 @@ class Router:
         """
         hosting = self.hosting
         if hosting is not None and not is_task:
-            hosting.membership.note_command()
-            hosting.report(Happened.COMMAND_CALLED)
+            hosting.note_command()
 
         async def send(node: Node | None) -> ApplyResult:
             call = [*fields, key] if key else [*fields]
@@ -176,6 +172,8 @@ class Router:
         if schema_error and hosting.own.has_newer_code:
             raise schema_error
         _report(hosting, Happened.QUERY_FORWARDED)
+        hosting.forwards_queries = True
+        hosting.report(Happened.HOST_ANSWERS)
         try:
             result = await ask()
         except ArgumentRefusedError:
@@ -186,16 +184,6 @@ class Router:
             raise
         if hosting.own.has_newer_code and not _is_readable(result, decode):
             _report(hosting, Happened.OWN_CODE_NEEDED)
-        if (
-            not (self._has_warned or hosting.membership.has_commanded)
-            and hosting.own.has_other_code
-        ):
-            self._has_warned = True
-            logger.warning(
-                "%s: the host runs this process's queries, and has other code; to run them here, "
-                "connect with local_queries=True or readonly=True",
-                hosting.directory.path,
-            )
         return result
 
     async def watch(

@@ -49,6 +49,8 @@ class Directory:
     """The point in time that a read-only connection shows in place of the present."""
     history: HistorySection | None = None
     """The retention that the caller has asked for, if any."""
+    host: bool | None = None
+    """As for `connect`."""
 
     @property
     def path(self) -> Path:
@@ -75,25 +77,21 @@ class Directory:
         """The socket on which the host tells the other processes which code it runs."""
         return self.path / _PRIVATE / "peers"
 
-    def keep_history(self) -> None:
-        """Store the caller's retention, if it has one, so that every host follows it."""
-        if self.history is not None and self.history != self._stored_history():
-            try:
-                write_file(self.path / _PRIVATE / _HISTORY, encode(attrs.astuple(self.history)))
-            except StorageError as exc:  # another process may be writing the same
-                if self.history != self._stored_history():
-                    logger.warning("the retention of the history stays as it was: %s", exc)
+    def store_history(self, history: HistorySection) -> None:
+        """Store a retention, so that every host follows it."""
+        try:
+            write_file(self.path / _PRIVATE / _HISTORY, encode(attrs.astuple(history)))
+        except StorageError as exc:  # another process may be writing the same
+            if history != self.stored_history():
+                logger.warning("the retention of the history stays as it was: %s", exc)
 
-    def kept_history(self) -> HistorySection:
-        """Return the retention that was stored last; without one, the caller's."""
-        return self._stored_history() or self.history or HistorySection()
-
-    def _stored_history(self) -> HistorySection | None:
+    def stored_history(self) -> HistorySection:
+        """Return the retention that was deployed last."""
         path = self.path / _PRIVATE / _HISTORY
         try:
             return HistorySection(*decode_prefix(read_file(path)))
         except StorageError:  # while the file is unreadable, all history is kept
-            return HistorySection(max_age_s=math.inf) if os.path.lexists(path) else None
+            return HistorySection(max_age_s=math.inf if os.path.lexists(path) else 0.0)
 
 
 def socket_of(data_dir: Path) -> Path:

@@ -8,7 +8,7 @@ from dengine_sm.application._containers.table import items_among
 from dengine_sm.application._deploy.plan import Plan, plan_of
 from dengine_sm.application._inspect import browse, dump, pending_tasks, schema_reader, tabular
 from dengine_sm.application._inspect.history import History
-from dengine_sm.application._model import decimals, migration
+from dengine_sm.application._model import decimals, migration, periodic
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.migration import Declarations, declarations_of
 from dengine_sm.application._model.operations import Parsed, own_method

@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 from dengine_sm.config import HistorySection
 
 LEAST = 2
 """So that a damaged snapshot loses nothing."""
+
+
+def covering(*retentions: HistorySection) -> HistorySection:
+    """Return the shortest retention that keeps all that any of these keeps."""
+    given = {*retentions} - {HistorySection()}
+    if len(given) < 2:
+        return next(iter(given), HistorySection())
+    sizes = [one.max_bytes for one in given]  # in both limits, 0 means that there is none
+    age_s = max(one.max_age_s or math.inf for one in given)
+    return HistorySection(age_s, max(sizes) if all(sizes) else 0)
 
 
 def kept_count(limits: HistorySection, starts: Iterable[tuple[float, int]]) -> int:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from support.applications import application_of, builder, program
 
-from dengine_sm import ManualClock, command, connect, cron, every, query
+from dengine_sm import ManualClock, command, connect, connect_async, cron, every, query
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -66,6 +66,16 @@ async def test_missed_runs_become_one_or_none(tmp_path, missed, late):
     clock.advance(5.5 * 3600)
 
     assert await run_for(code, tmp_path, clock, 1) == [*late, "01 06:00"]
+
+
+@pytest.mark.parametrize("schedule", ["cron('0 * * * *'", "every(timedelta(hours=1)"])
+@pytest.mark.parametrize(("late_s", "runs"), [(5, ["01 05:00"]), (60, ["01 05:01"]), (61, [])])
+async def test_skipping_missed_runs_keeps_the_one_that_is_on_time(tmp_path, schedule, late_s, runs):
+    code, clock = jobs(f"@{schedule}, missed='skip')"), clock_at(START)
+    await run_for(code, tmp_path, clock, 0)
+    clock.advance(5 * 3600 + late_s)
+
+    assert await run_for(code, tmp_path, clock, 0) == runs
 
 
 async def test_edits_removal_and_rollback_are_followed(tmp_path):
@@ -176,13 +186,24 @@ async def test_a_command_cancels_no_periodic_timer(tmp_path, statement):
         assert (code.runs, await node.query(code.Jobs.planned)) == (["01 01:00"], 1)
 
 
-def test_a_host_that_has_only_queried_changes_no_schedule(tmp_path):
-    for machine, expected in [(jobs(HOURLY).Jobs, [0, 1]), (jobs("", name="other").Jobs, [1, 0])]:
-        with connect(machine, tmp_path) as connection:
-            before = connection.query(machine.planned)
-            connection.execute(machine.touch)
+def test_a_host_that_has_only_queried_ends_no_schedule_that_is_not_due(tmp_path):
+    yearly, other = jobs("@cron('0 0 1 1 *')").Jobs, jobs("", name="other").Jobs
+    with connect(yearly, tmp_path) as connection:
+        connection.execute(yearly.touch)
 
-            assert expected == [before, connection.query(machine.planned)]
+    with connect(other, tmp_path) as connection:
+        before = connection.query(other.planned)
+        connection.execute(other.touch)
+
+        assert (before, connection.query(other.planned)) == (1, 0)
+
+
+async def test_a_host_that_has_only_queried_ends_no_schedule_with_a_missed_run(tmp_path):
+    code, other = jobs(HOURLY), jobs("", name="other").Jobs
+    await run_for(code, tmp_path, clock_at(datetime(2020, 1, 1, tzinfo=UTC)), 0)
+
+    async with connect_async(other, tmp_path) as script:
+        assert await script.query(other.planned) == 1
 
 
 def plain(self) -> None: ...

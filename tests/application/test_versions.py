@@ -312,7 +312,9 @@ def test_only_a_node_that_is_silent_while_others_speak_is_passed_over() -> None:
         (31, "b", Stock),
         *((minute, "a", NewStock) for minute in range(31, 36)),
     ]:
-        schema_agreement.announce(rows, schema_agreement.offer_of(machine), node, minute * 60_000)
+        schema_agreement.announce(
+            rows, schema_agreement.offer_of(machine), node, minute * 60_000, {}
+        )
         versions.append(schema_agreement.agreed(rows, schema_agreement.offer_of(machine)))
 
     assert versions == [1, 1, 1, 1, 1, 1, 1, 1, 2]

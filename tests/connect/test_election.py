@@ -11,6 +11,7 @@ from dengine_sm._connect.election import (
     Failed,
     Happened,
     HostMet,
+    RetentionCompared,
     SuccessorAnnounced,
     decide,
 )
@@ -54,6 +55,10 @@ def waiting(one):
 OLD, NEW, V2 = code("old", 1), code("new", 2), code("v2", 0, version=2)
 RESTARTED = code("old", 3)
 DEPLOYED = attrs.evolve(reading(NEW), is_deployed=True)
+EQUAL = RetentionCompared(is_settled=True, is_longer=True)
+LONGER = RetentionCompared(is_settled=False, is_longer=True)
+SHORTER = RetentionCompared(is_settled=False, is_longer=False)
+SET = {"has_set_retention": True}
 C, H, A = Candidate, Happened, Action
 
 # A row has this process, the others, an event, the action, and the fields that change.
@@ -161,6 +166,54 @@ TABLE = {
          {"code": waiting(NEW), "is_superseded": True, "insists": False}),
     "deployed code stops giving way":
         (C(waiting(NEW)), UNREAD, H.UP_TO_DATE, A.NOTHING, {"code": NEW}),
+
+    "a timer deploys when no process has other code":
+        (C(reading(NEW)), ALONE, H.TIMER_DUE, A.DEPLOY, {}),
+    "a timer deploys nothing beside other code":
+        (C(reading(NEW)), MIXED, H.TIMER_DUE, A.NOTHING, {}),
+    "a timer deploys code that has sent a command":
+        (C(NEW), COMMANDED, H.TIMER_DUE, A.DEPLOY, {}),
+    "a script that is alone loses nothing":
+        (C(reading(NEW)), ALONE, H.LOSS_POSSIBLE, A.NOTHING, {}),
+    "a service may drop data for a timer":
+        (C(NEW), COMMANDED, H.LOSS_POSSIBLE, A.DEPLOY, {}),
+
+    "a command stores the retention":
+        (C(NEW, host=NEW), UNREAD, SHORTER, A.STORE_RETENTION, SET),
+    "a client's command stores the retention of the host":
+        (C(reading(NEW)), UNREAD, attrs.evolve(SHORTER, is_deploying=True), A.STORE_RETENTION, SET),
+    "a host that is alone lengthens the retention":
+        (C(reading(NEW)), ALONE, LONGER, A.STORE_RETENTION, SET),
+    "a script that only reads shortens no retention":
+        (C(reading(NEW)), ALONE, SHORTER, A.NOTHING, {}),
+    "a script beside other code stores no retention":
+        (C(reading(NEW)), MIXED, LONGER, A.NOTHING, {}),
+    "code that does not host stores no retention":
+        (C(OLD, host=NEW), UNREAD, SHORTER, A.NOTHING, {}),
+    "a retention that is in effect counts as set":
+        (C(reading(OLD)), UNREAD, EQUAL, A.NOTHING, SET),
+    "a takeover brings no retention back":
+        (C(OLD, has_set_retention=True), UNREAD, SHORTER, A.NOTHING, {}),
+
+    "a client's command claims nothing":
+        (C(reading(NEW), is_client=True, host=OLD), UNREAD, H.COMMAND_CALLED, A.NOTHING, {}),
+    "a client's unknown query claims nothing":
+        (C(reading(NEW), is_client=True, host=OLD), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
+    "a client's later version claims nothing":
+        (C(reading(V2), is_client=True, host=OLD), UNREAD, H.QUERY_FORWARDED, A.NOTHING, {}),
+    "a client stores no retention":
+        (C(reading(OLD), is_client=True, host=OLD), UNREAD, LONGER, A.NOTHING, SET),
+
+    "other code answers with a warning":
+        (C(OLD, host=NEW), UNREAD, H.HOST_ANSWERS, A.WARN, {"warned_of": NEW}),
+    "the same other code gets one warning":
+        (C(NEW, host=RESTARTED, warned_of=OLD), UNREAD, H.HOST_ANSWERS, A.NOTHING,
+         {"warned_of": RESTARTED}),
+    "a change of the host's code gets another warning":
+        (C(OLD, host=V2, warned_of=NEW), UNREAD, H.HOST_ANSWERS, A.WARN, {"warned_of": V2}),
+    "equal code answers without a warning":
+        (C(OLD, host=RESTARTED, warned_of=NEW), UNREAD, H.HOST_ANSWERS, A.NOTHING,
+         {"warned_of": None}),
 }
 # fmt: on
 

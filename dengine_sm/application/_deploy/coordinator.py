@@ -1,8 +1,9 @@
-"""Decides when this program's schema takes effect, and commits it.
+"""Decides when this program's schema and schedules take effect, and commits them.
 
     a cluster                  when all live nodes offer it
     a node that is alone       at its start; mere additions, and removed indexes, with a command
-    a node of `connect`        with the first command of a process that has this code
+    a node of `connect`        with the first command of a process that has this code; if that
+                               can be rolled back, also when a timer is due or a schedule is new
 
 Every start checks the rows, so code that could not be deployed does not start.
 """
@@ -19,26 +20,29 @@ from typing import Literal, Protocol, TypeAlias, runtime_checkable
 
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_daemon
-from dengine_sm.application._model import migration, schema_agreement
+from dengine_sm.application._model import migration, periodic, schema_agreement
 from dengine_sm.application._model.migration import Declarations, Outline, Target
 from dengine_sm.application._model.schema_agreement import ANNOUNCE_MS
+from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.executor import Evaluation
 from dengine_sm.application._runtime.state import ApplicationState, Chore
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.contract import EvaluationContext
 from dengine_sm.errors import DEngineError, NotRunningError
+from dengine_sm.storage._overlay import Overlay
 
-_CHECKING_S = 0.1
+_CHECKING_S, _LOOK_S = 0.1, 0.5
 _CHECKED = ("version", "build")
 _AT_START = (*_CHECKED, "drop")
 
 logger = logging.getLogger("dengine_sm.application")
 
 
-DeployEvent: TypeAlias = Literal[
-    "started_outdated", "started_with_drops", "up_to_date", "deploy_possible", "deploy_needed"
-]
+DeployEvent: TypeAlias = (
+    Literal["started_outdated", "started_with_drops", "up_to_date"]
+    | Literal["deploy_possible", "deploy_needed", "timer_due", "loss_possible"]
+)
 """The events that the election of `connect` needs to know; it defines their meaning."""
 
 
@@ -51,6 +55,10 @@ class Processes(Protocol):
 
     def declarations(self) -> Declarations:
         """Return the indexes that the live processes declare."""
+        ...
+
+    def kept_schedules(self, stored: dict[str, str]) -> set[str]:
+        """Return the commands whose stored schedules must stay for other live processes."""
         ...
 
     def give_up(self, error: Exception) -> None:
@@ -84,9 +92,12 @@ class Deployer:
         """A row of the schema that this program would not change."""
         self._outlines: dict[tuple[bytes | None, Target], Outline] = {}
         self._checking: tuple[Target, asyncio.Task[None]] | None = None
-        self._has_failed = False
-        self._sets_schedules = self._processes is None
+        self._has_failed = self._has_warned = False
+        self._schedules = periodic.declared_by(self._state().newest)
+        self._is_commanded = self._processes is None
         """False while the host of `connect` may be a script that only reads."""
+        self._look_s = math.inf
+        """When to ask the election of `connect` again; never, once everything is deployed."""
 
     def _state(self) -> ApplicationState:
         state: ApplicationState = self._context.machine().state
@@ -118,18 +129,29 @@ class Deployer:
     def _announce(self, evaluation: Evaluation, begin: Chore = None) -> None:
         evaluation.create(evaluation.newest.version)
         schema_agreement.announce(
-            evaluation.rows, self._offer, self._context.node, evaluation.elapsed_ms
+            evaluation.rows, self._offer, self._context.node, evaluation.elapsed_ms, self._schedules
         )
         if begin is not None:
             begin(evaluation)
-        if self._sets_schedules:  # with every offer: a node with other code may have come and gone
-            evaluation.adopt_schedules()
+        # This happens with every offer, because a node with other code may have come or gone.
+        if self._processes is None:
+            self._adopt_schedules(evaluation)
+        else:
+            self._look_s = 0.0
         if self._context.node:
             self._announce_s = time.monotonic() + ANNOUNCE_MS / 1000
 
+    def _adopt_schedules(self, evaluation: Evaluation) -> None:
+        rows, processes = evaluation.rows, self._processes
+        if schema_agreement.all_declare(rows, self._schedules):
+            kept = processes.kept_schedules(periodic.stored_in(rows)) if processes else set()
+            cls = evaluation.scope.binding.cls
+            periodic.adopt(rows, cls, evaluation.time_ms, kept, not self._is_commanded)
+
     def idle_s(self) -> float:
         """Return the time after which `before` has work."""
-        return _CHECKING_S if self._checking else self._announce_s - time.monotonic()
+        due_s = min(self._announce_s, self._look_s)
+        return _CHECKING_S if self._checking else due_s - time.monotonic()
 
     def close(self) -> None:
         """Abandon a check."""
@@ -150,11 +172,36 @@ class Deployer:
                 is_newer = any(state.version < one.version <= target.version for one in calls)
                 if is_newer or self._may_deploy(is_needed=self._drops()):
                     await self._attempt(target)
-        if self._sets_schedules or all(isinstance(one, bytes) for one in requests):
+        has_calls = not (self._is_commanded or all(isinstance(one, bytes) for one in requests))
+        if has_calls and self._may_deploy(is_needed=False):
+            self._is_commanded = True
+            await self._commit(self._adopt_schedules)
+        if self._look_s < math.inf and self._processes and self._checking is None:
+            await self._deploy_for_timers(self._processes)
+
+    async def _deploy_for_timers(self, processes: Processes) -> None:
+        """Deploy without a command, if a timer is due or a schedule is new, and that is allowed."""
+        rows = Overlay(self._state().rows)
+        is_due = Timers(rows).first_due(*self._context.stamp()) is not None
+        if not is_due and time.monotonic() < self._look_s:
             return
-        if self._may_deploy(is_needed=False):
-            await self._commit(Evaluation.adopt_schedules)
-            self._sets_schedules = True
+        target, stored = self._due_when_alone(), periodic.stored_in(rows)
+        is_pending = target is not None or stored != self._schedules
+        self._look_s = time.monotonic() + _LOOK_S if is_pending else math.inf
+        is_new = not self._schedules.items() <= stored.items()
+        if not (is_pending and (is_due or is_new) and processes.deploys_on("timer_due")):
+            return
+        self._is_commanded |= (may_lose := processes.deploys_on("loss_possible"))
+        if target is None:
+            await self._commit(self._adopt_schedules)
+        elif may_lose or not self._outline(target).ends_way_back:
+            await self._attempt(target)
+        elif not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "timers follow the earlier deploy: this one cannot be rolled back, so it waits for "
+                "a command. If this process is the service, connect with host=True"
+            )
 
     def _may_deploy(self, *, is_needed: bool) -> bool:
         """Ask the election of `connect`; refuse a request that needs a deploy which is not due."""
@@ -273,8 +320,7 @@ class Deployer:
             version = schema_agreement.agreed(evaluation.rows, self._offer)
             if version is not None and version >= target.version:
                 evaluation.deploy(self._state().rehearsed, target)
-                if self._sets_schedules:
-                    evaluation.adopt_schedules()
+                self._adopt_schedules(evaluation)
 
         await self._commit(switch)
         state = self._state()

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Set
+from contextlib import suppress
 from copy import copy
 from datetime import timedelta
 from functools import partial
@@ -25,6 +26,7 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command
 from dengine_sm.application._model.timers import MILLISECOND, Scheduled, Timers
 from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 C = TypeVar("C", bound=Command[Any, Any, Any])
 
@@ -61,8 +63,11 @@ class Schedule:
         return jump_ms <= _CORRECTION_MS and (isinstance(self.when, str) or jump_ms <= self.when)
 
     def skips(self, timer: Scheduled, time_ms: int) -> bool:
-        """Tell whether a due run is left out."""
-        return self.missed == "skip" and bool(timer[0]) and time_ms - timer[1] > _MISSED_MS
+        """Tell whether a due timer is left out, because even the latest run is missed."""
+        is_late = self.missed == "skip" and bool(timer[0]) and time_ms - timer[1] > _MISSED_MS
+        with suppress(ValueError):  # `set_next` reports it
+            return is_late and self.after(time_ms - _MISSED_MS - 1) > time_ms
+        return is_late
 
 
 def every(interval: timedelta, /, *, missed: Literal["once", "skip"] = "once") -> Callable[[C], C]:
@@ -114,12 +119,34 @@ def in_force(rows: Overlay) -> dict[int, Schedule]:
     return {one[0]: Schedule(*one[1:4]) for one in layout.read(rows, SCHEDULES, {}).values()}
 
 
-def adopt(rows: Overlay, machine: MachineClass, time_ms: int) -> None:
-    """Put the schedules of a class in force, and no others."""
+def declared_by(machine: MachineClass) -> dict[str, str]:
+    """Describe the schedules of a class, by the names of their commands."""
+    found = {name: vars(one).get("schedule") for name, one in machine.operations.items()}
+    return {name: f"{one}, missed={one.missed}" for name, one in found.items() if one}
+
+
+def stored_in(rows: Rows) -> dict[str, str]:
+    """Describe the stored schedules in the same way."""
+    stored = layout.read(rows, SCHEDULES, {})
+    return {name: f"{Schedule(*one[1:4])}, missed={one[3]}" for name, one in stored.items()}
+
+
+def adopt(
+    rows: Overlay, machine: MachineClass, time_ms: int, kept: Set[str], keeps_missed: bool
+) -> None:
+    """Make the schedules of a class take effect, and end the others.
+
+    Args:
+        rows: get the changes.
+        machine: the version in effect.
+        time_ms: the present.
+        kept: the commands whose stored schedules stay as they are.
+        keeps_missed: whether a schedule ends only after its missed or postponed run.
+    """
     timers, before = Timers(rows), layout.read(rows, SCHEDULES, {})
-    after: dict[str, list[Any]] = {}
+    after = {name: before[name] for name in sorted(kept & before.keys())}
     for name, operation in machine.operations.items():
-        if (schedule := vars(operation).get("schedule")) is None:
+        if (schedule := vars(operation).get("schedule")) is None or name in after:
             continue
         number, *stored = before.get(name, [0])
         declared, call = [*attrs.astuple(schedule)], timers.call_of(operation, ())
@@ -130,8 +157,12 @@ def adopt(rows: Overlay, machine: MachineClass, time_ms: int) -> None:
             if old != (new := (*old[:2], call) if stays else (1, schedule.after(time_ms), call)):
                 timers[number] = new
         after[name] = [number, *declared]
-    for name in before.keys() - after.keys():
-        timers.pop(before[name][0], None)
+    for name in sorted(before.keys() - after.keys()):
+        timer = timers.get(before[name][0])
+        if keeps_missed and timer and (not timer[0] or time_ms - timer[1] > _MISSED_MS):
+            after[name] = before[name]
+        else:
+            timers.pop(before[name][0], None)
     if after != before:
         rows.update({SCHEDULES: encode(after) if after else None})
 

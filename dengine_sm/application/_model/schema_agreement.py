@@ -44,10 +44,12 @@ def offer_of(newest: MachineClass) -> dict[int, bytes]:
     return {number: fingerprint(newest, cls) for number, cls in newest.versions.items()}
 
 
-def announce(rows: Overlay, own: dict[int, bytes], node: str, elapsed_ms: int) -> None:
-    """Offer a program's schema; a node without a name is alone."""
+def announce(
+    rows: Overlay, own: dict[int, bytes], node: str, elapsed_ms: int, schedules: dict[str, str]
+) -> None:
+    """Offer a program's schema and schedules; a node without a name is alone."""
     if node:
-        record_heartbeat(rows, node, elapsed_ms, own)
+        record_heartbeat(rows, node, elapsed_ms, own, schedules)
     elif rows.get(NODES):
         rows.update({NODES: None})  # of the cluster that a backup came from
 
@@ -55,6 +57,13 @@ def announce(rows: Overlay, own: dict[int, bytes], node: str, elapsed_ms: int) -
 def live(rows: Rows) -> dict[str, dict[int, bytes]]:
     """Return the offer of each live node."""
     return {name: one[1] for name, one in layout.read(rows, NODES, {}).items() if name}
+
+
+def all_declare(rows: Rows, schedules: dict[str, str]) -> bool:
+    """Tell whether all live nodes offer these schedules; nodes up to 0.3.0 offer none."""
+    return all(
+        one[2:3] == [schedules] for name, one in layout.read(rows, NODES, {}).items() if name
+    )
 
 
 def agreed(rows: Rows, own: dict[int, bytes]) -> int | None:

@@ -1,0 +1,250 @@
+"""Schedules, retention and the choice of a host, among connections with different code."""
+
+from __future__ import annotations
+
+import pytest
+from support.applications import program
+from support.polling import until
+
+from dengine_sm import connect
+from dengine_sm._connect.target import resolve
+from dengine_sm.application._model import periodic, schema_agreement
+from dengine_sm.config import HistorySection
+from dengine_sm.errors import ClientError, ConfigError
+from dengine_sm.node._internal import machine_of
+from dengine_sm.node._retention import covering
+from dengine_sm.storage._overlay import Overlay
+
+pytestmark = pytest.mark.slow
+
+SOURCE = """
+from dengine_sm import cron, every, query
+runs = []
+
+class Jobs(Machine{options}):
+    {fields}
+
+    {schedule}
+    @command
+    def sweep(self) -> None:
+        runs.append(self.now)
+        {body}
+
+    @command
+    def whose(self) -> str:
+        return {name!r}
+
+    @query
+    def read(self, code: str) -> str:
+        return repr(eval(code))
+{more}
+"""
+OFTEN, YEARLY, MONTHLY = (
+    "@every(timedelta(milliseconds=50))",
+    "@cron('0 0 1 1 *')",
+    "@cron('0 0 1 * *')",
+)
+DAY, MONTH = HistorySection(max_age_s=86400), HistorySection(max_age_s=30 * 86400)
+WARNING = "the host runs this process's queries, and has other code"
+
+
+def jobs(schedule="", name="", fields="fax: int = 7", options="", body="", more=""):
+    return program(SOURCE.format(**locals()))
+
+
+def whose(connection):
+    return connection.execute(connection._machine.whose)
+
+
+def read(connection, code):
+    return connection.query(connection._machine.read, code)
+
+
+def hosting(connection):
+    return connection._opener.dispatcher().hosting
+
+
+def state_of(connection):
+    """Wait until a connection hosts the node, and return its state."""
+    return machine_of(until(lambda: hosting(connection).node)).state
+
+
+def schedule_of(connection):
+    with state_of(connection).pinned() as rows:
+        return periodic.stored_in(rows).get("sweep", "").partition(" UTC")[0]
+
+
+def wait_for_runs(code):
+    code.runs.clear()
+    until(lambda: len(code.runs) > 2)
+
+
+def test_a_script_ends_no_schedule_that_the_service_declares(tmp_path):
+    with connect(jobs(YEARLY).Jobs, tmp_path) as service:
+        whose(service)
+        with connect(jobs(name="script").Jobs, tmp_path) as script:
+            assert (whose(script), schedule_of(script)) == ("script", "0 0 1 1 *")
+
+
+def test_a_schedule_ends_when_the_last_process_that_declares_it_has_gone(tmp_path):
+    with connect(jobs(OFTEN).Jobs, tmp_path) as old, connect(jobs().Jobs, tmp_path) as new:
+        whose(new)
+        assert schedule_of(new)
+        old.close()
+
+        until(lambda: not schedule_of(new))
+
+
+def test_the_schedule_of_the_service_returns_after_a_script_has_edited_it(tmp_path):
+    with connect(jobs(YEARLY).Jobs, tmp_path) as service:
+        with connect(jobs(MONTHLY).Jobs, tmp_path) as script:
+            whose(script)
+            assert schedule_of(script) == "0 0 1 * *"
+
+        until(lambda: schedule_of(service) == "0 0 1 1 *")
+
+
+def test_an_old_standby_that_takes_over_leaves_what_a_new_worker_declares(tmp_path):
+    code = jobs(MONTHLY).Jobs
+    with connect(jobs(YEARLY, "old").Jobs, tmp_path, history=DAY) as old:
+        whose(old)
+        with connect(code, tmp_path, history=MONTH) as new, connect(code, tmp_path) as idle:
+            whose(new)
+            until(lambda: hosting(idle).own.host)
+            new.close()
+
+            assert (whose(old), schedule_of(old)) == ("old", "0 0 1 * *")
+            assert resolve(tmp_path).stored_history() == MONTH
+
+
+def test_a_script_cannot_shorten_the_retention_of_a_live_service(tmp_path):
+    with connect(jobs().Jobs, tmp_path, history=MONTH) as service:
+        whose(service)
+        with connect(jobs().Jobs, tmp_path, history=DAY) as script:
+            whose(script)
+
+            assert hosting(script)._retention() == MONTH
+
+
+def test_a_shorter_retention_waits_for_a_command(tmp_path):
+    with connect(jobs().Jobs, tmp_path, history=MONTH):
+        pass
+    with connect(jobs().Jobs, tmp_path, history=DAY) as service:
+        read(service, "0")
+        assert hosting(service)._retention() == MONTH
+        whose(service)
+        assert hosting(service)._retention() == DAY
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ([(0, 0), (5, 0)], (5, 0)),
+        ([(0, 9), (0, 9)], (0, 9)),
+        ([(5, 9), (6, 8)], (6, 9)),
+        ([(5, 9), (4, 0)], (5, 0)),
+        ([(5, 0), (0, 9)], (float("inf"), 0)),
+    ],
+)
+def test_a_covering_retention_keeps_what_any_keeps(given, expected):
+    assert covering(*(HistorySection(*one) for one in given)) == HistorySection(*expected)
+
+
+def test_timers_deploy_after_a_rolling_restart(tmp_path):
+    code = jobs(OFTEN, fields="fax: int = 7\n    count: int = 0", body="self.count += 1")
+
+    with connect(jobs(YEARLY).Jobs, tmp_path) as old, connect(code.Jobs, tmp_path) as new:
+        until(lambda: schedule_of(old) == "0 0 1 1 *")
+        old.close()
+
+        until(lambda: int(read(new, "self.count")) > 2)
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        {"fields": "", "options": ", dropped=['fax']"},
+        {"more": "class Jobs(Jobs, version=2): ..."},
+    ],
+)
+def test_timers_deploy_a_drop_or_a_version_only_for_the_service(tmp_path, caplog, edit):
+    with connect(jobs(OFTEN).Jobs, tmp_path) as first:
+        whose(first)
+    code = jobs(OFTEN, **edit)
+
+    with connect(code.Jobs, tmp_path) as script:
+        until(lambda: "connect with host=True" in caplog.text)
+        assert not state_of(script).is_deployed
+    with connect(jobs(OFTEN).Jobs, tmp_path) as first:
+        assert read(first, "self.fax") == "7"
+
+    with connect(code.Jobs, tmp_path, host=True) as service:
+        until(lambda: state_of(service).is_deployed)
+        wait_for_runs(code)
+
+
+def test_a_client_neither_hosts_nor_holds_up_a_deploy(tmp_path):
+    client = connect(jobs(YEARLY, "client").Jobs, tmp_path, host=False)
+    with connect(jobs(name="old").Jobs, tmp_path) as old, client:
+        assert (whose(client), schedule_of(old)) == ("old", "")
+        old.close()
+
+        with connect((code := jobs(OFTEN, "new")).Jobs, tmp_path):
+            until(lambda: hosting(client).own.host)
+            assert whose(client) == "new"
+            wait_for_runs(code)
+
+
+def test_a_client_says_that_no_service_runs(tmp_path):
+    client = connect(jobs().Jobs, tmp_path / "data", host=False, timeout_s=0.3)
+
+    with pytest.raises(ClientError, match=r"within 0\.3 s: no service runs on") as raised:
+        whose(client)
+
+    client.close()
+    assert raised.value.outcome_known
+    assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    ("where", "settings", "message"),
+    [
+        ("./data", {"host": "localhost"}, "expected True, False or None"),
+        ("./data", {"host": True, "readonly": True}, "only for a directory"),
+        ("127.0.0.1:1", {"host": True}, "only for a directory"),
+        ("./data", {"host": False, "history": DAY}, "changes no retention"),
+    ],
+)
+def test_a_setting_that_contradicts_host_is_refused(where, settings, message):
+    with pytest.raises(ConfigError, match=message):
+        connect(jobs().Jobs, where, **settings)
+
+
+def test_each_other_code_that_answers_queries_gets_one_warning(tmp_path, caplog):
+    with connect(jobs().Jobs, tmp_path, local_queries=False) as old:
+        whose(old)
+        watch = old.watch(old._machine.read, "0")
+        next(watch)
+        assert WARNING not in caplog.text
+
+        with connect(jobs().Jobs, tmp_path) as new:
+            whose(new)
+            until(lambda: WARNING in caplog.text)  # for the watch, which has no new result
+            assert read(old, "1") == read(old, "1")
+            assert caplog.text.count(WARNING) == 1
+
+            with connect(jobs().Jobs, tmp_path) as newest:
+                whose(newest)
+                until(lambda: caplog.text.count(WARNING) == 2)
+        watch.close()
+
+
+def test_the_schedules_of_a_cluster_wait_until_all_live_nodes_have_them(tmp_path):
+    with connect(jobs().Jobs, tmp_path) as connection, state_of(connection).pinned() as view:
+        rows, new, agreed = Overlay(view), {"sweep": "new"}, []
+        schema_agreement.record_heartbeat(rows, "a", 0, {})  # as 0.3.0 does
+        for node, schedules in [("b", new), ("a", {"sweep": "old"}), ("a", new)]:
+            schema_agreement.announce(rows, {}, node, 0, schedules)
+            agreed.append(schema_agreement.all_declare(rows, new))
+
+    assert agreed == [False, False, True]
