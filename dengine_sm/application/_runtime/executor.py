@@ -103,10 +103,6 @@ class Evaluation:
                     timedelta(seconds=round(back_ms / 1000)),
                 )
 
-    def adopt_schedules(self) -> None:
-        """Make the periodic commands of this program take effect."""
-        periodic.adopt(self.rows, self.scope.binding.cls, self.time_ms)
-
     def create(self, version: int) -> None:
         """Begin the state with a version, unless it has begun."""
         if self.rows.get(SCHEMA) is None:
