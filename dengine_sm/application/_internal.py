@@ -32,6 +32,7 @@ from dengine_sm.application._types.records import compared, has_fields, is_recor
 from dengine_sm.application._types.structures import structure_for
 from dengine_sm.application._types.values import (
     JSON,
+    Change,
     Model,
     Record,
     Scalar,

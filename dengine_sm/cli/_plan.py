@@ -12,8 +12,9 @@ import click
 from click.core import ParameterSource
 
 from dengine_sm._base import inputs
+from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
-from dengine_sm.application._internal import Limits, Plan, plan_of
+from dengine_sm.application._internal import Change, Limits, Plan, plan_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._backup import fetch_backup
@@ -22,6 +23,7 @@ from dengine_sm.cli._output import print_result, progress_display
 from dengine_sm.cli._run import import_machine, load_node_config
 from dengine_sm.cli._target import config_options, json_option, machine_option
 from dengine_sm.cli._types import InputFile
+from dengine_sm.config import HistorySection
 from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
@@ -93,6 +95,12 @@ def plan(
             shown.update(task, description=f"checking {name}", completed=count, total=total)
 
         found = plan_of(cls, rows, limits, report)
+    if options["config_file"]:  # only `connect` stores a retention, and the default replaces none
+        directory = Directory(load_node_config(**options), is_configured=True)
+        old, new = directory.stored_history(), directory.config.history
+        if new not in (old, HistorySection()) and directory.socket.parent.is_dir():
+            text = f"changes the retention from {attrs.asdict(old)} to {attrs.asdict(new)}"
+            found.changes.append(Change("retention", "history", text))
     print_result(as_json, _facts(found), "\n".join(map(inputs.printable, _lines(found))))
     if found.problems or (require_rollback and not found.can_roll_back):
         context.exit(_exit_codes.NEGATIVE)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from click.testing import CliRunner
 from support.applications import program
 from support.polling import until
 
 from dengine_sm import connect
 from dengine_sm._connect.target import resolve
 from dengine_sm.application._model import periodic, schema_agreement
+from dengine_sm.cli import main
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import ClientError, ConfigError
 from dengine_sm.node._internal import machine_of
@@ -248,3 +250,22 @@ def test_the_schedules_of_a_cluster_wait_until_all_live_nodes_have_them(tmp_path
             agreed.append(schema_agreement.all_declare(rows, new))
 
     assert agreed == [False, False, True]
+
+
+def test_plan_lists_schedules_and_the_retention(tmp_path):
+    with connect(jobs(YEARLY).Jobs, tmp_path / "data", history=DAY) as service:
+        whose(service)
+    config, file = tmp_path / "node.toml", tmp_path / "planned_jobs.py"
+    config.write_text(f"[node]\ndata_dir = '{tmp_path}/data'\n[history]\nmax_age_s = 60\n")
+    file.write_text(f"from {jobs(MONTHLY).__name__} import Jobs")
+
+    result = CliRunner().invoke(main, ["plan", "--machine", f"{file}:Jobs", str(config)])
+
+    assert result.output.splitlines() == [
+        "Changes:",
+        "  sweep: changes its schedule from 0 0 1 1 * UTC, missed=once"
+        " to 0 0 1 * * UTC, missed=once",
+        "  history: changes the retention from {'max_age_s': 86400, 'max_bytes': 0}"
+        " to {'max_age_s': 60.0, 'max_bytes': 0}",
+        "The deploy would work, and can be rolled back.",
+    ]

@@ -6,6 +6,7 @@ import attrs
 
 from dengine_sm.application._containers.layout import SCHEMA
 from dengine_sm.application._deploy.dry_run import Rehearsal, Report
+from dengine_sm.application._model import periodic
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Outline, Target
@@ -55,6 +56,10 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
     except SchemaError as exc:
         plan.problems += exc.problems
     plan.warnings += _waiting_tasks(newest, rows)
+    old, new = periodic.stored_in(rows), periodic.declared_by(newest)
+    for name in sorted({name for name, _ in old.items() ^ new.items()}):
+        text = f"changes its schedule from {old.get(name, 'none')} to {new.get(name, 'none')}"
+        plan.changes.append(Change("schedule", name, text))
     return plan
 
 
