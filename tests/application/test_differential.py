@@ -15,6 +15,7 @@ import pytest
 from support.applications import node_of
 from support.effort import EFFORT
 from support.nodes import BACKENDS
+from support.site import run, site, version_2
 
 from dengine_sm import Machine, Rejected, Table, command, query, table
 
@@ -302,3 +303,16 @@ def test_a_lookup_sees_a_row_again_once_it_is_valid(caplog):
     assert "a changed row has an invalid value" in caplog.text
     guest.tags = []
     assert found
+
+
+@pytest.mark.slow
+async def test_an_inherited_index_sees_changes_in_a_renamed_field(tmp_path):
+    indexed = "table()", "table(indexes=['age'])"
+    await run(site(indexed), tmp_path, "for n in range(50): self.users[n] = User('ann')")
+    await run(site(indexed, more=version_2()), tmp_path, "pass")
+    renamed = "age: int = 0", "years: Annotated[int, StoredAs('age')] = 0"
+    alone = site(("(Machine)", "(Machine, version=2)"), (" = table()", ""), renamed)
+    count = "self.users.index('age').find(1).count()"
+
+    loop = f"for n, one in enumerate([*self.users.values()], 1): one.years = 1; assert {count} == n"
+    assert await run(alone, tmp_path, loop, count) == "50"
