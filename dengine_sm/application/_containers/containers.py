@@ -634,10 +634,8 @@ def leave_to_collect(
     rows: Overlay, spans: Iterable[tuple[bytes, int, int, Discarded]], also: Changes
 ) -> None:
     """Note the prefixes and positions of rows that nothing uses after some changes."""
-    garbage, new = (
-        StateList[Any](rows, GARBAGE),
-        [PLAIN.pack([*one[:3], one[3].value]) for one in spans],
-    )
+    garbage = StateList[Any](rows, GARBAGE)
+    new = [PLAIN.pack([*one[:3], one[3].value]) for one in spans]
     garbage._splice(len(garbage), len(garbage), new, also)
 
 

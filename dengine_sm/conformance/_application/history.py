@@ -123,16 +123,13 @@ def _record_effects(
 ) -> list[Batch]:
     """Apply entries, and run the calls of each accepted effect on the state before it."""
     stored, batches = {**first_rows}, []
-    state, rerun, tripwire = (
-        Patched(OwnRows(), stored),
-        Rerun(machine),
-        NondeterminismDetector(Path(os.devnull)),
-    )
+    state, rerun = Patched(OwnRows(), stored), Rerun(machine)
+    detector = NondeterminismDetector(Path(os.devnull))
     for entry, effect in effects.commits(state, stored.update, log):
         for call in map(calls.call_in, map(calls.decoded, effects.notes_of(effect)[2])):
             if call and call.data_name and call.data_name != machine.data_name:
                 raise _of_another_class(machine, call.data_name)
-        batches.append(rerun.record(state, entry.index, effect, tripwire))
+        batches.append(rerun.record(state, entry.index, effect, detector))
     return batches
 
 

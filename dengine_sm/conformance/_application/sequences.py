@@ -34,19 +34,17 @@ from dengine_sm.conformance._application.arguments import (
     parts_of,
     reusable_classes,
 )
-from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.case import FIRST_TIME_MS, Case
 from dengine_sm.conformance._harness.effect_log import EffectLog
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
-from dengine_sm.conformance._harness.trial import Trial, draw
+from dengine_sm.conformance._harness.trial import MOST_FINDINGS, Trial, draw
 from dengine_sm.contract import Entry
 
 Invariants: TypeAlias = Mapping[str, Callable[[Any], object]]
 Origin: TypeAlias = tuple[int, type, int]
 """The step that first showed a value, its class, and its position among the step's new ones."""
 
-_FIRST_TIME_MS = 1_700_000_000_000
 _WAITS_MS = (1, 10, 1000, 100_000, 3_600_000, 366 * 86_400_000)
-_MOST_FINDINGS = 10
 _MOST_ITEMS = 50
 """The search takes values from this many items of a container, and tries as many arguments."""
 _MOST_CHARS = 200
@@ -109,7 +107,7 @@ class Search:
                 if not error and not step.origins:
                     self._accepted[step.name].append(step.arguments)
             for what, (finding, length) in run.findings.items():
-                if what not in findings and len(findings) < _MOST_FINDINGS:
+                if what not in findings and len(findings) < MOST_FINDINGS:
                     findings[what] = self._shrink(finding, run.steps[:length])
 
     def never_succeeded(self) -> list[dict[str, Any]]:
@@ -235,7 +233,7 @@ class CallSequence:
             self.findings[what] = finding, len(self.steps)
 
     def _entry(self, data: bytes) -> Entry:
-        return Entry(0, 1, _FIRST_TIME_MS + self._elapsed_ms, self._elapsed_ms, data)
+        return Entry(0, 1, FIRST_TIME_MS + self._elapsed_ms, self._elapsed_ms, data)
 
     def _call(self, reference: EffectLog, call: Operation[Any, Any, Any], kwargs: Arguments) -> Any:
         words = ", ".join(f"{name}={value!r}" for name, value in kwargs.items())

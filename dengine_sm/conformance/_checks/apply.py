@@ -14,7 +14,7 @@ from dengine_sm.conformance._harness.observers import matching_ends, observe
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._scale import size_checks
-from dengine_sm.contract import LogId, Outcome, Survives
+from dengine_sm.contract import Outcome, Survives
 
 
 class ApplyChecks:
@@ -39,11 +39,10 @@ class ApplyChecks:
         with trial.case(trial.sample(trial.if_fast(trial.effort(60, 300, 3000)))) as case:
             small_methods.expect_bookkeeping(case)
         with trial.case(trial.sample(trial.effort(300, 2000, 20_000))) as case:
-            ends = {LogId.ZERO, *(chunk.last_id for chunk in case.chunks)}
             for seen in observe(case):
                 if seen.error:
                     continue  # READ-1
-                for last in {seen.before, seen.after} - ends:
+                for last in {seen.before, seen.after} - case.end_ids:
                     case.expect("last_applied() in another thread", "the end of a chunk", str(last))
                 matching = matching_ends(case, seen)
                 if matching and not any(

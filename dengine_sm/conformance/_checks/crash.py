@@ -110,9 +110,8 @@ def _fill_disks(trial: Trial) -> None:
 def _expect_power_failures(case: Case, *work: Any) -> None:
     for event, directory, steps in fail_power(case.trial, *work):
         case.history = [*map(str, steps), event]
-        durable = _durable(steps)
         try:
-            _expect_recovered(case, directory, durable)
+            _expect_recovered(case, directory, _durable(steps))
         except StorageError:
             # A store that was being created may not open: the node rebuilds it (NODE-5).
             if any(step.is_durable for step in steps):
@@ -150,7 +149,7 @@ def _expect_recovered(case: Case, directory: Path, durable: LogId) -> None:
     """Start on what a crash has left; expect a whole state, and all that was durable."""
     driver = case.open(directory)
     last = driver.last_applied()
-    if last not in [LogId.ZERO, *(chunk.last_id for chunk in case.chunks)]:
+    if last not in case.end_ids:
         case.expect("last_applied() after the crash", "the end of a chunk", str(last))
     case.expect_state("the state after the crash", driver)
     _expect_kept(case, durable, last)

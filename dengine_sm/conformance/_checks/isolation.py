@@ -42,7 +42,7 @@ def machines(trial: Trial) -> None:
 
 def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
     """Compare each neighbour with itself earlier: other checks tell whether its state is right."""
-    trial, half = case.trial, (len(case.chunks) + 1) // 2
+    trial = case.trial
     empty: dict[str, Any] = {}
     before: dict[Driver, dict[str, Any]] = {}
 
@@ -52,16 +52,12 @@ def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
         if not case.findings:
             case.expect_same(what, expected, state)
 
-    def restart(driver: Driver) -> None:
-        if trial.subject.is_durable:
-            driver.restart()
-
     for number, one in enumerate(others, 1):
         driver = case.open(one, name=f"neighbour {number}")
         empty = empty or _look(driver)
         expect("a new state beside another", empty, driver)
-        driver.apply_all(case.chunks[:half])
-        restart(driver)
+        driver.apply_all(case.chunks[: case.half])
+        case.restart_if_durable(driver)
         before[driver] = _look(driver)
     running = [*before]
     while trial.subject.is_durable and len(running) > 2:
@@ -74,7 +70,7 @@ def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
     for neighbour in running:
         neighbour.flush()
     for driver, state in before.items():
-        restart(driver)
+        case.restart_if_durable(driver)
         expect("a restarted state after another was reset and destroyed", state, driver)
 
 

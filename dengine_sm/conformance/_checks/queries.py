@@ -37,7 +37,7 @@ def attack(trial: Trial, kind: str) -> None:
     originals = trial.workload.queries if kind == "query" else keys_in(trial.commands[-20:])[:20]
     hostile = (query_reads if kind == "query" else key_reads)(_hostile(trial, originals))
     with trial.case(trial.sample(60)) as case:
-        driver, half = case.open(), (len(case.chunks) + 1) // 2
+        driver, half = case.open(), case.half
         driver.apply_all(case.chunks[:half])
         before = driver.state()
         for name, read in hostile.items():

@@ -71,7 +71,6 @@ def expect_reset(case: Case) -> None:
     case.apply(driver, *rest)
     case.expect_state("the refilled state", driver, case.last_id)
     driver.reset()
-    if case.trial.subject.is_durable:
-        driver.restart()
+    case.restart_if_durable(driver)
     case.expect_state("the state after reset() and a restart", driver, LogId.ZERO)
     case.apply(driver, first)

@@ -49,10 +49,9 @@ class SnapshotChecks:
 
         def run(case: Case) -> None:
             driver = case.open()
-            before, meanwhile = _halves(case)
-            driver.apply_all(before)
+            driver.apply_all(case.chunks[: case.half])
             directory = trial.directory() / "snapshot"
-            metadata = driver.snapshot(directory, meanwhile)
+            metadata = driver.snapshot(directory, case.chunks[case.half :])
             case.expect("checksum", checksum_of(directory).hex(), metadata.checksum.hex())
             other = case.open(name="another machine")
             other.install(metadata, directory)
@@ -169,14 +168,9 @@ class SnapshotChecks:
             case.expect("last_applied() after that", LogId.ZERO, other.last_applied())
 
 
-def _halves(case: Case) -> tuple[list[EntryBlock], list[EntryBlock]]:
-    half = (len(case.chunks) + 1) // 2
-    return case.chunks[:half], case.chunks[half:]
-
-
 def _install_and_go_on(case: Case) -> None:
     """Install a snapshot and apply the rest; no machine may change it, or need it afterwards."""
-    before, after = _halves(case)
+    before, after = case.chunks[: case.half], case.chunks[case.half :]
     source, first, second = (case.open(name=name) for name in ("the source", "one", "another"))
     source.apply_all(before)
     metadata, directory = case.snapshot(source)
@@ -190,15 +184,14 @@ def _install_and_go_on(case: Case) -> None:
     second.install(metadata, directory)
     case.history.append("the snapshot is deleted")
     shutil.rmtree(directory)
-    if case.trial.subject.is_durable and len(case.log) % 2:
-        second.restart()
+    if len(case.log) % 2:
+        case.restart_if_durable(second)
     case.expect_state("the state without its snapshot", second, metadata.last_included)
     third = case.open(name="a third")
     third.install(*case.snapshot(second))
     for driver in (second, third):
         case.apply(driver, *after)
-        if case.trial.subject.is_durable:
-            driver.restart()
+        case.restart_if_durable(driver)
         case.expect_state("the state after an install and more entries", driver, case.last_id)
 
 

@@ -166,11 +166,6 @@ def _longest_key(trial: Trial, engine: Engine) -> int:
 
 def ranges(trial: Trial, engine: ModelledEngine) -> None:
     """Scan ranges of every kind, over gaps of deleted rows, two at a time, and in held views."""
-    _ranges(trial, engine)
-    held_views(trial, engine)
-
-
-def _ranges(trial: Trial, engine: ModelledEngine) -> None:
     rng = trial.rng
     # Wherever a page ends, the next key extends the last one or follows it closely.
     tails = (b"", b"\0", b"\0\0", b"\1", b"\xff", b"\xff\0", b"\xff\xff")
@@ -193,6 +188,7 @@ def _ranges(trial: Trial, engine: ModelledEngine) -> None:
             compare_next(700)
             view.get([rng.choice(keys)])
             view.scan(b"a", b"b")
+    held_views(trial, engine)
 
 
 def old_views(trial: Trial, engine: ModelledEngine) -> None:

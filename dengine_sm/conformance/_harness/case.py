@@ -32,7 +32,7 @@ _MOST_CALLS = 30
 """A finding shows at most this many lines of its history."""
 _GET = re.compile(r"\w+\.get\(")
 _LONG_GAP = 400
-_FIRST_TIME_MS = 1_700_000_000_000
+FIRST_TIME_MS = 1_700_000_000_000
 _YEAR_MS = 365 * 24 * 3600 * 1000
 
 
@@ -67,6 +67,9 @@ class Case:
         self.log: list[Entry] = list(itertools.chain.from_iterable(self.chunks))
         self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
         """The index after each chunk, and 0."""
+        self.end_ids = {LogId.ZERO, *(chunk.last_id for chunk in self.chunks)}
+        self.half = (len(self.chunks) + 1) // 2
+        """The number of chunks in the first half of the log."""
         self.last_id = self.id_at(len(self.log))
         self.due = Oracle(self._new_model, self.log)
 
@@ -160,6 +163,11 @@ class Case:
         """Write a snapshot into a new directory; return the arguments for `Driver.install`."""
         directory = self.trial.directory() / "snapshot"
         return driver.snapshot(directory), directory
+
+    def restart_if_durable(self, driver: Driver) -> None:
+        """Restart a machine if its state survives that."""
+        if self.trial.subject.is_durable:
+            driver.restart()
 
     def close(self, driver: Driver) -> None:
         """Stop a machine for good, before the case ends."""
@@ -319,6 +327,6 @@ def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:
         times = []
         for _, wait_ms in chunk:
             elapsed_ms += wait_ms
-            times.append((_FIRST_TIME_MS + number // 4 * _YEAR_MS + elapsed_ms, elapsed_ms))
+            times.append((FIRST_TIME_MS + number // 4 * _YEAR_MS + elapsed_ms, elapsed_ms))
         yield EntryBlock(index, 1 + number // 3, times, [command for command, _ in chunk])
         index += len(chunk)

@@ -39,7 +39,7 @@ T = TypeVar("T")
 LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
 
 _WAITS_MS = st.sampled_from([0, 0, 0, 1, 9, 10, 1000, 3_600_000])
-_MOST_FINDINGS = 10
+MOST_FINDINGS = 10
 _SMALL_BYTES = 4096
 _SLOW_READ_S = 0.002
 
@@ -204,7 +204,7 @@ class Trial(BaseTrial):
     ) -> None:
         """Run a function over random histories; keep the shortest for each kind of finding."""
         commands = self.workload.commands if commands is None else commands
-        while len(self.findings) < _MOST_FINDINGS and (finding := self._search(run, commands)):
+        while len(self.findings) < MOST_FINDINGS and (finding := self._search(run, commands)):
             self.findings[finding.what] = finding
 
     def _search(

@@ -50,6 +50,7 @@ _SEARCHED_RANGES = 16
 _ROW_BYTES, _RECORD_BYTES = 32, 128
 _ANSWER_BYTES, _KEPT_ANSWER_BYTES = 32 << 20, 256 << 10
 _MOST_ROWS = 1 << 20
+_ATTRIBUTES = {"create": "create_revision", "mod": "mod_revision"}
 
 
 class _RefusedError(Exception):
@@ -122,8 +123,7 @@ class KeyValueModel:
         self._left -= sum(_size(one.key, b"" if is_short else one.value) for one in found)
         for low, high, name in bounds:
             found = [one for one in found if low <= getattr(one, name) <= (high or 1 << 63)]
-        target = {"create": "create_revision", "mod": "mod_revision"}
-        name = target.get(request.sort_target, request.sort_target)
+        name = _ATTRIBUTES.get(request.sort_target, request.sort_target)
         found.sort(key=lambda one: getattr(one, name), reverse=request.sort_order == "descend")
         more = bool(request.limit) and len(found) > request.limit
         entries = found[: request.limit or None]
@@ -251,8 +251,7 @@ class KeyValueModel:
             if compare.target == "value":
                 return False
             found = [KeyValue(compare.key, b"", 0, 0, 0, 0)]
-        names = {"create": "create_revision", "mod": "mod_revision"}
-        values = [getattr(one, names.get(compare.target, compare.target)) for one in found]
+        values = [getattr(one, _ATTRIBUTES.get(compare.target, compare.target)) for one in found]
         operand: Any = compare.operand
         return {
             "=": all(value == operand for value in values),
@@ -304,11 +303,8 @@ class KeyValueModel:
                 found = [one for one in found if is_in_range(one.key, key, end)]
                 for one in found:
                     self._set(one.key, None)
-                count = len(found)
-                if not wants_previous:
-                    found = []
-                self._spend(found)
-                return DeleteAnswer(self.revision, count, tuple(found))
+                self._spend(returned := found if wants_previous else [])
+                return DeleteAnswer(self.revision, len(found), tuple(returned))
             case Range(revision=revision):
                 answer = self.range(operation)
                 later = sum(event.revision > revision for event in self.events) if revision else 0

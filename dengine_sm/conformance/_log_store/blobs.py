@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, suppress
-from functools import partial
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import expect, require
-from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, own, together
+from dengine_sm.conformance._log_store.trial import (
+    StoreClient,
+    StoreTrial,
+    chunks_of,
+    own,
+    together,
+)
 from dengine_sm.errors import DEngineError
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.storage._model import MismatchError
@@ -20,13 +24,10 @@ class _UploadError(Exception):
     """The source of a blob fails."""
 
 
-async def chunks_of(chunks: Sequence[bytes], *, fails: bool = False) -> AsyncIterator[bytes]:
-    """Yield the chunks of a blob, and let other tasks run between them."""
-    for chunk in chunks:
+async def _failing_chunks() -> AsyncIterator[bytes]:
+    async for chunk in chunks_of([b"never", b"finished"]):
         yield chunk
-        await asyncio.sleep(0)
-    if fails:
-        raise _UploadError
+    raise _UploadError
 
 
 def digest(data: bytes | None) -> str:
@@ -49,7 +50,7 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
 
     async def write(writer: StoreClient, *sizes: int) -> tuple[Any, bytes]:
         chunks = [trial.rng.randbytes(size) for size in sizes]
-        return await writer.write_blob(partial(chunks_of, chunks)), b"".join(chunks)
+        return await writer.write_blob(chunks), b"".join(chunks)
 
     async def compare(what: str, reference: Any, data: bytes | None) -> None:
         expect(what, digest(data), digest(await reader.read_blob(reference)))
@@ -58,7 +59,7 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     old = await together([write(first, 1), write(second, *many), write(third, *many)])
     old.append(await write(first, 10, int(min(largest, first.store.max_bytes / 8)), 1))
     with suppress(_UploadError):
-        await second.write_blob(partial(chunks_of, [b"never", b"finished"], fails=True))
+        await second.write_blob(_failing_chunks)
         raise MismatchError("write_blob whose chunks raise", "their error", "a reference")
     with suppress(StoreUnavailableError):
         async with aclosing(reader.store.read_blob(old[1][0])) as unfinished:

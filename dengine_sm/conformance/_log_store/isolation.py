@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import expect, require
-from dengine_sm.conformance._log_store.blobs import chunks_of
 from dengine_sm.conformance._log_store.records import Written, compare_records
 from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, place_of, random_name
 from dengine_sm.errors import DEngineError
@@ -35,8 +33,7 @@ class _Log:
             self.calls[position], self.written[position] = call, call[1:3]
         for number in range(3):
             chunks = [data, b"%d" % number]
-            reference = await connection.write_blob(partial(chunks_of, chunks))
-            self.blobs.append((reference, b"".join(chunks)))
+            self.blobs.append((await connection.write_blob(chunks), b"".join(chunks)))
         self.manifest = b"%s %d" % (data, len(self.written))
         await connection.publish(self.manifest)
         self.version = (await connection.call("read_manifest"))[1]

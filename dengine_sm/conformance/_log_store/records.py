@@ -10,7 +10,6 @@ from functools import partial
 from itertools import zip_longest
 
 from dengine_sm.conformance._harness.findings import expect, require
-from dengine_sm.conformance._log_store.blobs import chunks_of
 from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, own, place_of, together
 from dengine_sm.errors import DataLossError
 from dengine_sm.log.contract import PurgedError
@@ -182,10 +181,7 @@ async def durability(trial: StoreTrial) -> None:
     for turn in range(min(trial.scale, 3)):
         await _fill(writers, written, 5)
         seen = await reader.read_to(max(written), Place())
-        blob, manifest = (
-            await first.write_blob(partial(chunks_of, [b"blob"])),
-            b"manifest %d" % turn,
-        )
+        blob, manifest = await first.write_blob([b"blob"]), b"manifest %d" % turn
         await first.publish(manifest)
         call = trial.key(), "log", b"sent twice", first.place
         written[position := await first.call("append", *call)] = call[1:3]
@@ -321,9 +317,8 @@ async def trimming(trial: StoreTrial) -> None:
         require("tail of a log that is all trimmed", position >= end, f"at least {end}", position)
     other.place, written = reader.place, {}
     await write_record(other, written, b"after all was trimmed")
-    compare_records(
-        "after all was trimmed", written, await reader.read_to(max(written), reader.place)
-    )
+    later = await reader.read_to(max(written), reader.place)
+    compare_records("after all was trimmed", written, later)
     if not has_deleted:
         trial.partly_tested(
             "reads of trimmed records", "let trim delete some records of a short log"

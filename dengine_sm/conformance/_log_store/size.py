@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 from dengine_sm.conformance._harness.findings import expect, require
-from dengine_sm.conformance._log_store.blobs import chunks_of, digest
+from dengine_sm.conformance._log_store.blobs import digest
 from dengine_sm.conformance._log_store.records import (
     Written,
     compare_records,
@@ -134,13 +134,13 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
         trial.partly_tested("a blob of many chunks", "let the store repeat a chunk that fails")
         writer.attempts = reader.attempts = math.inf
         chunks[:] = [b"few", b"chunks"]
-        large = await writer.write_blob(partial(chunks_of, chunks))
+        large = await writer.write_blob(chunks)
         observed = await reader.read_blob(large)
     writer.attempts = reader.attempts = math.inf
     expect(f"a blob of {len(chunks)} chunks", digest(b"".join(chunks)), digest(observed))
     # Their numbers get one more digit. Equal chunks must not share what a trim deletes.
     small = [[b"equal", b"equal", b"%d" % number] for number in range(11 * min(trial.scale, 10))]
-    references = [await writer.write_blob(partial(chunks_of, one)) for one in small]
+    references = [await writer.write_blob(one) for one in small]
     await writer.publish(b"kept")
     await writer.call("trim_blobs", references[1])
     for reference, one in zip(references[1:], small[1:], strict=True):

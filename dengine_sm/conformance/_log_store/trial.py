@@ -48,6 +48,13 @@ async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     return [task.result() for task in tasks]
 
 
+async def chunks_of(chunks: Sequence[bytes]) -> AsyncIterator[bytes]:
+    """Yield the chunks of a blob, and let other tasks run between them."""
+    for chunk in chunks:
+        yield chunk
+        await asyncio.sleep(0)
+
+
 class StoreTrial(BaseTrial):
     """One run of a check on a log store; `BaseTrial` describes the arguments."""
 
@@ -257,10 +264,11 @@ class StoreClient:
         """Replace the manifest, whatever its version is."""
         await self.call("swap_manifest", manifest, (await self.call("read_manifest"))[1])
 
-    async def write_blob(self, chunks: Callable[[], AsyncIterator[bytes]]) -> Any:
+    async def write_blob(self, chunks: Sequence[bytes] | Callable[[], AsyncIterator[bytes]]) -> Any:
         """Write a blob, and return its reference as another node gets it."""
+        source = chunks if callable(chunks) else partial(chunks_of, chunks)
         reference = await self._ask(
-            "write_blob(...)", lambda paced: self.store.write_blob(paced(chunks()))
+            "write_blob(...)", lambda paced: self.store.write_blob(paced(source()))
         )
         return decode(encode(reference))
 
