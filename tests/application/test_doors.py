@@ -240,7 +240,6 @@ CALLS = {
     ),
     "an empty sum": ("total", {}, Decimal(0)),
     "a Counter in a rejection": ("lack", {}, Short(stock={"a": 2})),
-    "a validator's own exception": ("visit", {"visits": [visit_on("Sunday")]}, TypeError),
     "a refusal with a cause": ("visit", {"visits": [visit_on("Doomsday")]}, TypeError),
     "a TypeError of attrs": ("sit", {"seats": [LETTERED]}, TypeError),
     "a wrong type": ("echo", {"number": "x"}, TypeError),
@@ -418,8 +417,8 @@ async def test_a_validator_that_crashes_on_its_own_result_refuses_nothing(doors,
 async def test_a_crash_hides_no_refusal_of_another_record(doors, kind):
     tagged = Tagged(tags="a,b")
     for name, arguments in [
-        ("visit", {"visits": [visit_on("Monday", tagged), visit_on("Sunday")]}),
-        ("visit", {"visits": [visit_on("Sunday", tagged)]}),
+        ("visit", {"visits": [visit_on("Monday", tagged), visit_on("Noday")]}),
+        ("visit", {"visits": [visit_on("Noday", tagged)]}),
         ("hide", {"secret": Secret(word="abc")}),  # it refuses its own result
     ]:
         for door, one in doors[1][kind].items():
@@ -541,3 +540,18 @@ def test_a_field_may_be_an_argument():
     numbers.extend([1])
 
     assert numbers.extend(numbers.items) == [1, 1]
+
+
+async def test_an_exception_of_ones_own_refuses_a_sent_call_and_warns_locally(doors, caplog):
+    _warn_of_crash.cache_clear()
+    call, arguments = Doors.operations["command_visit"], {"visits": [visit_on("Sunday")]}
+
+    observed = {
+        door: await outcome_of(one, call, arguments) for door, one in doors[1]["command"].items()
+    }
+
+    assert {door for door, one in observed.items() if not isinstance(one, TypeError)} == {
+        "node",
+        "bare",
+    }
+    assert "raised ClosedError" in caplog.text

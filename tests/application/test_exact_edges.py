@@ -6,7 +6,8 @@ import json
 from click.testing import CliRunner
 from support.site import site
 
-from dengine_sm import connect
+from dengine_sm import Machine, command, connect
+from dengine_sm.application._containers import containers
 from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient
 
@@ -33,3 +34,28 @@ def test_a_dump_by_old_code_has_the_newer_fields(tmp_path):
 
     values = {line["field"]: line["value"] for line in map(json.loads, output.splitlines()[1:])}
     assert (values["users"]["nick"], values["motto"]) == ("a", "hi")
+
+
+def test_a_loop_that_misses_appended_items_warns(caplog):
+    class Crawler(Machine):
+        to_visit: list[int]
+
+        @command
+        def add(self, page: int) -> None:
+            self.to_visit.append(page)
+
+        @command
+        def crawl(self, follows: bool) -> None:
+            for page in self.to_visit:
+                self.to_visit.extend([page + 1] * follows)
+
+    containers._warn_of_missed_items.cache_clear()
+    crawler = Crawler()
+    crawler.add(1)
+    crawler.crawl(False)
+    assert not caplog.records
+
+    crawler.crawl(True)
+
+    assert "has not visited" in caplog.text
+    assert "in crawl" in caplog.records[0].stack_info

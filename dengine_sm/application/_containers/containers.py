@@ -9,6 +9,7 @@ Every change is one `Overlay.update`, so that a command which catches an error f
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import (
     Callable,
@@ -25,6 +26,7 @@ from collections.abc import (
 from collections.abc import MutableSet as AbstractMutableSet
 from copy import deepcopy
 from enum import IntEnum
+from functools import lru_cache
 from itertools import chain
 from operator import index as as_index
 from struct import Struct
@@ -493,6 +495,15 @@ class StateSet(AbstractMutableSet[K]):
 
 @borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
 @borrowing(list, "__lt__", "__le__", "__gt__", "__ge__")
+@lru_cache(1024)  # once for each field
+def _warn_of_missed_items(field: bytes) -> None:
+    logging.getLogger("dengine_sm.application").warning(
+        "a loop over a list field has not visited the items that were added in the loop; to visit "
+        "them, use 'while' with an index, or else loop over a copy",
+        stack_info=True,
+    )
+
+
 class StateList(Container, MutableSequence[V]):
     """A list of immutable values; both ends change in constant time.
 
@@ -557,6 +568,8 @@ class StateList(Container, MutableSequence[V]):
             row = rows.get(header[3] + b"o" + _place(header[1] + at))
             yield self._values.unpack(self._present(row))
             at += 1
+        if rows is not self._rows and len(self) > at:
+            _warn_of_missed_items(self._key)
 
     def __setitem__(self, place: Any, value: Any) -> None:
         if not isinstance(place, slice):

@@ -238,12 +238,13 @@ class Operation(Generic[M_contra, P, R_co]):
     def validate(self, args: Sequence[Any], *, were_sent: bool = False) -> None:
         """Run the validators of the records among arguments; raise TypeError if one refuses.
 
-        `were_sent` makes no difference, and stays because 0.3.0 has it.
+        An exception of the user's own class refuses only what another process has sent, as in
+        0.3.0: an object of this process has passed its validators once.
         """
         for one in args if self._has_records else ():
             try:
                 if type(one) is not Parsed:
-                    records.validate(one, _excuse_crash)
+                    records.validate(one, partial(_excuse_crash, were_sent))
             except Exception as exc:  # validators may raise anything
                 raise TypeError(f"{self.name}: {exc} {REFUSED_BY_VALIDATORS}") from exc
 
@@ -301,14 +302,18 @@ command = Command
 query = Query
 
 
-def _excuse_crash(cls: type, error: Exception) -> None:
+def _excuse_crash(were_sent: bool, cls: type, error: Exception) -> None:
     """Raise the error of a validator again, unless it looks like a crash on its own result.
 
     A validator that splits text, for example, gets a list when it runs again.
     """
-    if not all(isinstance(one, _CRASHES) for one in (error, error.__cause__ or error)):
+    cause = error.__cause__ or error
+    is_crash = isinstance(error, _CRASHES) and isinstance(cause, _CRASHES)
+    if isinstance(cause, ValueError | AssertionError | Rejected) or (were_sent and not is_crash):
         raise error
-    if attrs.has(cls) and not records.post_init_of(cls):  # its validators have no results
+    if (
+        is_crash and attrs.has(cls) and not records.post_init_of(cls)
+    ):  # its validators have no results
         raise ValueError(str(error)) from error
     _warn_of_crash(cls.__qualname__, type(error).__name__)
 

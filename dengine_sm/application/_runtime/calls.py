@@ -147,7 +147,7 @@ def arguments_of(newest: MachineClass, call: Call) -> list[Any]:
     except Exception as exc:  # the old encoding is decoded by constructors, which raise anything
         raise TypeError(f"{call.name}: {exc}") from exc
     if call.data_name is not None:
-        caller.validate(args)
+        caller.validate(args, were_sent=True)
     if caller.has_exact_arguments:
         call.args = args
     return args
