@@ -12,6 +12,7 @@ from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.node import _timer
 from dengine_sm.node._capabilities import Capabilities, SupportsReadSets
 from dengine_sm.node._core import NodeCore
+from dengine_sm.node._reads import contained
 from dengine_sm.node._session import Once, Session, session_for
 
 if TYPE_CHECKING:
@@ -119,7 +120,7 @@ class ProposalMethods:
         self, request: bytes, *, consistency: ReadConsistency = _LINEARIZABLE
     ) -> Any:
         warn("Node.query(bytes)", "use query_bytes with SupportsQueries, or a Machine")
-        return await self._core.reads.run(consistency, lambda can: can.query(request))
+        return await self._core.reads.run(consistency, lambda can: contained(can.query, request))
 
     async def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs

@@ -28,9 +28,27 @@ from dengine_sm.node._applier import Applier
 from dengine_sm.node._capabilities import Capabilities
 from dengine_sm.node._lifecycle import MachineManager
 
+A = TypeVar("A")
 T = TypeVar("T")
 
 _APPLY_S = 1.0
+
+
+def contained(query: Callable[[A], T], argument: A) -> T:
+    """Run a query for an event loop, and replace an exception that would stop or cancel a task."""
+    try:
+        return query(argument)
+    except BaseException as exc:
+        if isinstance(exc, Exception) and not isinstance(exc, StopIteration):
+            raise
+        raise _query_error(exc) from exc
+
+
+def _query_error(error: BaseException) -> QueryError:
+    try:
+        return QueryError(f"{type(error).__name__}: {error}")
+    except BaseException:  # its `__str__` is the user's code
+        return QueryError(type(error).__name__)
 
 
 class Reads:
@@ -120,8 +138,8 @@ class Reads:
                 answer: object = can.handle_query(query)
             except (QueryError, StorageError, NotRunningError, UnsupportedError):
                 raise
-            except BaseException as exc:  # even the `SystemExit` of a parser must not stop the node
-                raise QueryError(f"{type(exc).__name__}: {exc}") from exc
+            except Exception as exc:
+                raise _query_error(exc) from exc
             if not isinstance(answer, bytes | bytearray | memoryview):
                 name, observed = type(can.machine).__name__, type(answer).__name__
                 text = f"{name}.handle_query breaks READ-5: expected bytes, observed {observed}"
@@ -180,7 +198,7 @@ class Reads:
         """Run a user's query at the present time."""
         context = copy_context()
         context.run(PRESENT.set, self._clock.present())
-        return await self._queries.run(partial(context.run, read, can))
+        return await self._queries.run(partial(context.run, contained, read, can))
 
     async def soon(self, is_short: bool, read: Callable[[Capabilities], T]) -> T:
         """Read what was applied here, without a thread if that is short."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import cached_property, partial
+from threading import current_thread, main_thread
 from typing import Any, TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT
@@ -23,12 +25,15 @@ from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.read_set import ReadSet, Recording, has_changed
 from dengine_sm.application.failures import InvalidCallError, SchemaError, outdated
 from dengine_sm.contract import ApplyResult, Outcome
+from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay, Patched
 from dengine_sm.storage._rows import STATE, Rows
 from dengine_sm.storage.engine import View
 
 T = TypeVar("T")
 
+UNSAFE_TO_RAISE = (SystemExit, GeneratorExit, CancelledError, StopIteration, CorruptionError)
+"""Raised by a query, these would end its caller's process or task, or start a rebuild."""
 _BINDINGS = 4
 """A program that awaits its deploy reads by two schemas."""
 
@@ -212,7 +217,7 @@ class ReadableState:
             invoke = partial(
                 decimals.run_in, call.context, query.invoke, scope, args, call.codec_of
             )
-            succeeded, answer = query.attempt(_raise_if_foreign, invoke, codec_of=call.codec_of)
+            succeeded, answer = query.attempt(raise_if_foreign, invoke, codec_of=call.codec_of)
             return ApplyResult(0, Outcome.APPLIED if succeeded else Outcome.REJECTED, answer)
 
         sent = calls.call_in(calls.decoded(data))
@@ -229,7 +234,7 @@ class ReadableState:
                 text = "expected a query that this version of the machine has"
                 raise InvalidCallError(text, code="INVALID_ARGUMENT")
             copies = call.received(args, kwargs)
-            succeeded, value = query.attempt(_raise_if_foreign, query.invoke, scope, copies)
+            succeeded, value = query.attempt(raise_if_foreign, query.invoke, scope, copies)
             if not succeeded:
                 raise query.error_in(value)
             return cast("T", value)
@@ -245,8 +250,10 @@ class PatchedView(Patched):
         self.close = view.close
 
 
-def _raise_if_foreign(error: BaseException) -> None:
-    """Raise an error that is not the query's own, but that of a signal or of the storage."""
-    if isinstance(error, Exception):
-        raise_interruption(error)
-    require_own(error)
+def raise_if_foreign(error: BaseException) -> None:
+    """Raise an error that is not the query's own, but that of a signal or of the node."""
+    raise_interruption(error)
+    # Ctrl-C reaches only the main thread. If the storage has failed, `query` raises that later.
+    is_own = isinstance(error, KeyboardInterrupt) and current_thread() is not main_thread()
+    if not (is_own or isinstance(error, UNSAFE_TO_RAISE)):
+        require_own(error)

@@ -32,6 +32,7 @@ from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.application._runtime.effects import Applying, Progress
 from dengine_sm.application._runtime.format1 import EarlierLog, EarlierSnapshot
+from dengine_sm.application._runtime.queries import UNSAFE_TO_RAISE, raise_if_foreign
 from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.application._runtime.sessions import SESSION_MS
 from dengine_sm.application._runtime.state import ApplicationState, complete_rows
@@ -233,7 +234,8 @@ class Application(MachineOnEngine):
             in_force = scope.binding.cls.operations.get(query.name, query)
             try:
                 return in_force.run_in(scope, in_force.received(args, kwargs))
-            except StopIteration as exc:  # no future can carry it
+            except (KeyboardInterrupt, *UNSAFE_TO_RAISE) as exc:
+                raise_if_foreign(exc)
                 raise in_force.failure_of(exc) from exc
 
         return self.state.query(run, 0, read)
