@@ -53,6 +53,13 @@ def _shortened(path: str) -> Iterator[str]:
         yield path
         return
     directory, name = os.path.split(path)
+    if hasattr(os, "O_PATH") and os.path.isdir("/proc/self/fd"):  # needs no temporary directory
+        fd = os.open(directory, os.O_PATH)
+        try:
+            yield f"/proc/self/fd/{fd}/{name}"
+        finally:
+            os.close(fd)
+        return
     base = tempfile.gettempdir()
     base = base if len(os.fsencode(base)) < _LONGEST_PATH_BYTES - 40 else "/tmp"  # noqa: S108  # mkdtemp is safe there
     aside = tempfile.mkdtemp(dir=base)  # a TemporaryDirectory would be deleted by a forked child
