@@ -78,7 +78,7 @@ class TailedState(ReadableState):
         if tail is None:
             if not progress.base:
                 raise NotRunningError("the node has not begun its state yet")
-            tail = Tail(self._path / "log", LogId(progress.term, progress.index))
+            tail = Tail(self._path / "log", LogId(progress.term, progress.index), has_node=True)
             self._ahead = []
         # A rehearsal checks only the rows that it is told of again.
         rehearsal = self.rehearsal

@@ -46,6 +46,7 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._internal import SharedRows, machine_of, open_shared_rows
+from dengine_sm.node._reads import contained
 
 if TYPE_CHECKING:
     from dengine_sm._connect.host import Hosting
@@ -135,7 +136,9 @@ class LocalReader:
         self.running[token := object()] = None
         try:
             async with asyncio.timeout(timeout_s if self._hosting else None):
-                return await self._threads.run(partial(copy_context().run, self._run, query))
+                return await self._threads.run(
+                    partial(copy_context().run, contained, self._run, query)
+                )
         except TimeoutError:
             raise too_late(timeout_s, False) from None
         finally:
@@ -185,11 +188,21 @@ class LocalReader:
             self._has_shared = True
             if shared := open_shared_rows(path, config):
                 state = TailedState(machine, path, shared.view, shared.is_current)
-                self.shared = shared
+                self.shared, watch = shared, partial(self._release_when_replaced, shared)
+                threading.Thread(target=watch, name="dengine_sm reader", daemon=True).start()
                 return lambda: state
         if ON in backend and not self._is_forced:
             raise ConfigError(f"this process has no shared reader for {backend!r}")
-        return Replica(machine, path, math.inf if self._is_forced else REPLICA_BYTES).current
+        max_bytes = math.inf if self._is_forced else REPLICA_BYTES
+        return Replica(machine, path, max_bytes, has_node=True).current
+
+    def _release_when_replaced(self, shared: SharedRows) -> None:
+        """Close a state that a purge has deleted, even if no query comes: its files have data."""
+        while not shared.closed.wait(_RETRY_S):
+            if not shared.is_current():
+                with self._lock:
+                    if self.shared is shared:
+                        self.release()
 
     @property
     def has_plugin_open(self) -> bool:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import math
-import tempfile
 import threading
 from collections.abc import Coroutine, Iterable, Mapping
 from concurrent.futures import Future
@@ -28,6 +27,7 @@ from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageE
 from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
+from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage._memory import MemoryEngine
 
@@ -60,10 +60,18 @@ class Replica:
         machine: the class.
         path: a data directory, in use or not, or a backup.
         max_bytes: the most memory that the state may take.
+        has_node: see `Tail`.
     """
 
-    def __init__(self, machine: type[Machine], path: Path, max_bytes: float = math.inf) -> None:
+    def __init__(
+        self,
+        machine: type[Machine],
+        path: Path,
+        max_bytes: float = math.inf,
+        has_node: bool = False,
+    ) -> None:
         self._machine, self._path, self._max_bytes = machine, path, max_bytes
+        self._has_node = has_node
         self._lock = threading.RLock()
         self._loaded: tuple[Application, Tail | None] | None = None
         self._loading: Future[tuple[Application, Tail | None]] | None = None
@@ -113,10 +121,10 @@ class Replica:
 
     def _load(self) -> tuple[Application, Tail | None]:
         path = self._path
-        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
-            source = past.source_at(path, Path(scratch))
+        with scratch_directory() as scratch:
+            source = past.source_at(path, scratch)
             start, snapshot = past.sound_start(source, source.starts())
-            tail = Tail(path / "log", start) if path.is_dir() else None
+            tail = Tail(path / "log", start, has_node=self._has_node) if path.is_dir() else None
             return self._replayed(snapshot, tail.read() if tail else ()), tail
 
     def _replayed(
@@ -145,10 +153,7 @@ class PastReplica(Replica):
         self._config, self._at = config, at
 
     def _load(self) -> tuple[Application, Tail | None]:
-        with (
-            tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch,
-            configured_source(self._config, Path(scratch)) as source,
-        ):
+        with scratch_directory() as scratch, configured_source(self._config, scratch) as source:
             log_range = past.range_of(source, None, self._at)
             logger.info("%s: %s is %s", self._path, self._at, log_range.last.shown(self._at.zone))
             return self._replayed(log_range.snapshot, log_range.blocks()), None

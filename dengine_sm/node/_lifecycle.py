@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import tempfile
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -47,6 +46,7 @@ from dengine_sm.node import _formats as formats
 from dengine_sm.node._capabilities import Capabilities, Renewals, engine_of
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import EarlierDirectory
+from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.snapshots import SnapshotStore, sessions_in
 from dengine_sm.storage._checks import unseal
@@ -80,8 +80,8 @@ class MachineSource:
 
     def sample(self) -> StateMachine:
         """Return a machine to look at; it must not be started."""
-        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
-            return self.create(Path(scratch))
+        with scratch_directory() as scratch:  # a constructor that breaks START-1 writes there
+            return self.create(scratch)
 
     def formats(self) -> list[str]:
         """Return the snapshot formats that the machine reads; it writes the first."""

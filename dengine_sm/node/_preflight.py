@@ -6,7 +6,7 @@ This takes milliseconds and finds gross mistakes; the conformance kit finds the 
 from __future__ import annotations
 
 import logging
-import tempfile
+import shutil
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing, suppress
@@ -30,6 +30,7 @@ from dengine_sm.errors import ContractViolationError, NotRunningError
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.store import LogStore
 from dengine_sm.node._capabilities import check_capabilities
+from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
 from dengine_sm.storage.engine import (
@@ -47,6 +48,8 @@ _LOOKED_AT = (*_KEYS, b"absent", b"c", b"empty", b"large")
 _RANGES = ((b"", None), (b"a", b"b"), (b"\0", b"a\0"), (b"\xff", None))
 _KEY_BYTES = 1 << 16
 _VALUE_BYTES = 250_000
+_ROOM_BYTES = 16 << 20
+"""With less free space, a full disk could be mistaken for a fault of the plugin."""
 
 _STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
     "name": ("text that is not empty", lambda one: isinstance(one, str) and one != ""),
@@ -77,14 +80,15 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
     Raises:
         PluginError: `findings` has everything that was found.
     """
-    with tempfile.TemporaryDirectory(
-        prefix="dengine-sm-check-", ignore_cleanup_errors=True
-    ) as root:
+    with scratch_directory("dengine-sm-check-") as root:
         try:
-            machine = create(Path(root) / "structure")
+            machine = create(root / "structure")
             findings = _check_and_warn(name, machine)
         except Exception as exc:
             findings = [f"constructing it: {type(exc).__name__}: {exc}"]
+        if not (findings or (root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES)):
+            logger.info("%s: only its methods were checked: no temporary directory has room", name)
+            return
         if not findings and _engine_of(machine):
             findings = _EngineRun(create, survives, Path(root, "engine"), machine).check()
         if not findings:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -33,12 +34,16 @@ class SharedRows:
     ) -> None:
         self.view: Callable[[], View] = reader.view
         """Pins the present state; may raise the engine's exceptions; `StorageError` once closed."""
-        self.close: Callable[[], None] = reader.close
-        """Does not wait for views; each releases the rest when it is closed or dropped."""
+        self.closed, self._reader = threading.Event(), reader
         self._record = os.fspath(data_dir / "STATE")
         self._is_in_use = is_in_use
         self._confirmed: tuple[int, int] | None = None
         """Inode and time of the last record that named this state."""
+
+    def close(self) -> None:
+        """Close the reader; each open view releases the rest when it is closed or dropped."""
+        self.closed.set()
+        self._reader.close()
 
     def is_current(self) -> bool:
         """Tell whether this state is still the one in use; usually costs one `stat`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -16,6 +17,7 @@ from dengine_sm.application import SchemaError
 from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
 from dengine_sm.errors import DataLossError
+from dengine_sm.files import DirectoryLock
 
 SITE = site()
 COUNT = "len(self.users)"
@@ -115,20 +117,37 @@ def test_reads_a_backup_and_follows_a_restored_directory(data, tmp_path, monkeyp
     assert connect(SITE, "monday.tar", readonly=True).query(SITE.show, COUNT) == "1"
 
 
-def test_reads_past_the_noted_end_only_after_a_power_failure(data):
+@pytest.mark.parametrize("size", [1, 5000])
+def test_reads_past_the_noted_end_only_after_a_power_failure(data, tmp_path, size):
+    def count(directory):
+        return connect(SITE, directory, readonly=True).query(SITE.show, COUNT)
+
     synced = data / "log" / "SYNCED"
     old = synced.read_bytes()
     with service_in(data) as service:
-        service.execute(SITE.do, ADD % 1)
+        service.execute(SITE.do, ADD % size)
+        service.execute(SITE.do, ADD % size)
     synced.write_bytes(old)
+    copy = shutil.copytree(data, tmp_path / "copy", ignore=shutil.ignore_patterns(".connect"))
 
-    during_the_sync = connect(SITE, data, readonly=True).query(SITE.show, COUNT)
-    os.utime(synced, (1, 1))
+    with DirectoryLock(data).held():
+        during_the_sync = count(data)
+        os.utime(synced, (1, 1))
+        during_the_recovery = count(data)
 
-    assert (during_the_sync, connect(SITE, data, readonly=True).query(SITE.show, COUNT)) == (
-        "1",
-        "2",
-    )
+    assert (during_the_sync, during_the_recovery, count(copy)) == ("1", "3", "3")
+
+
+@pytest.mark.parametrize("backend", ["file", "sqlite"])
+def test_queries_need_no_temporary_directory(tmp_path, monkeypatch, backend):
+    data = tmp_path / ("long" * 30)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    with service_in(data, backend) as service:
+        service.execute(SITE.do, ADD % 1)
+        past = {"readonly": True, "at": "now"}
+        for options in {}, {"local_queries": False}, {"readonly": True}, past:
+            with connect(SITE, data, **options) as reader:
+                assert reader.query(SITE.show, COUNT) == "1"
 
 
 def test_a_damaged_log_is_no_shorter_state(data):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 from weakref import finalize
@@ -12,8 +13,8 @@ from weakref import finalize
 from dengine_sm._base.platform import boot_time_ns
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import DataLossError
-from dengine_sm.files import storage_errors
+from dengine_sm.errors import DataLossError, StorageLockedError
+from dengine_sm.files import DirectoryLock, storage_errors
 from dengine_sm.log._embedded.segments import (
     FRAME,
     SYNCED,
@@ -61,9 +62,11 @@ class Tail:
     Args:
         directory: holds the files of the log.
         last: the entry after which reading begins.
+        has_node: whether a node has opened the log since any power failure, so SYNCED is exact.
     """
 
-    def __init__(self, directory: Path, last: LogId = LogId.ZERO) -> None:
+    def __init__(self, directory: Path, last: LogId = LogId.ZERO, has_node: bool = False) -> None:
+        self._has_node = has_node
         self._directory, self._synced, self._first = directory, SyncedEnd(directory), last
         self.index = last.index
         """The index of the last entry that was read or skipped."""
@@ -87,9 +90,7 @@ class Tail:
             StorageError: the log is damaged.
         """
         synced, newest, end = self._read_synced()
-        # After a power failure SYNCED may be too old, until a node has opened the log.
-        booted_ns = time.time_ns() - boot_time_ns()
-        reads_all = self._seen is None and self._synced.status.st_mtime_ns < booted_ns
+        reads_all = self._seen is None and self._may_be_too_old(newest, end)
         segment = self._segment or self._open(self._first_path())
         if segment.first_index < newest <= after + 1:
             segment = self._open(self._path_of(newest))
@@ -108,6 +109,23 @@ class Tail:
         if segment.next_index <= max(self.index, after):
             raise PurgedError(f"the log ends before index {max(self.index, after)}")
         self._segment, self._seen, self.index = segment, synced, segment.next_index - 1
+
+    def _may_be_too_old(self, newest: int, end: int) -> bool:
+        """Tell whether a power failure may have left acknowledged entries after the end in SYNCED.
+
+        A node corrects SYNCED when it opens the log. While it runs, what follows is not synced yet.
+        """
+        if self._synced.status.st_mtime_ns < time.time_ns() - boot_time_ns():
+            return True
+        if self._has_node:
+            return False
+        # A copy has new times. The lock is tried last, because no node can start while it is held.
+        with suppress(OSError, StorageLockedError), FileIO(self._path_of(newest)) as file:
+            has_more = any(os.pread(file.fileno(), FRAME.size, end))
+            if has_more or segment_paths(self._directory)[-1] != self._path_of(newest):
+                with DirectoryLock(self._directory.parent).held(is_reader=True):
+                    return True
+        return False
 
     def _read_synced(self) -> tuple[bytes, int, int]:
         torn = None
