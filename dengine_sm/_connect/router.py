@@ -27,6 +27,7 @@ from dengine_sm.client.watch import watch_query
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
+from dengine_sm.node._session import PURGED_IN_FLIGHT, is_purged_key
 from dengine_sm.server._calls import InvalidRequestError, run_query
 from dengine_sm.server._server import refusal_for
 
@@ -222,7 +223,10 @@ class Router:
         try:
             while not self._is_closing:
                 try:
-                    return await attempt(self._route(is_known))
+                    result = await attempt(self._route(is_known))
+                    if not is_known and isinstance(result, ApplyResult) and is_purged_key(result):
+                        raise failure(PURGED_IN_FLIGHT, "UNKNOWN", is_known=False)
+                    return result
                 except ClientError as exc:
                     is_known = is_known and exc.outcome_known
                     if exc.code not in _TEMPORARY or not (is_known or may_repeat):

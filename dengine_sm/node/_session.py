@@ -45,6 +45,7 @@ Resend: TypeAlias = Callable[[Callable[[], Awaitable[ApplyResult]]], ApplyResult
 IS_CUSTOM = Envelope.of(0, 1)
 """Asks a node whether it keeps the sessions of its machine; commits nothing."""
 
+PURGED_IN_FLIGHT = "the answer was lost, and a purge has erased it; the command may have committed"
 _SESSION_REFUSALS = (SESSION_UNKNOWN, SEQUENCE_PASSED)
 _FIRST_PAUSE_S = 0.01
 _LONGEST_PAUSE_S = 0.2
@@ -319,8 +320,16 @@ class Once:
         """
         require(Command, call)
         command = call.to_bytes(args, kwargs, self._key)
-        result, _ = await _send_until_known(self._propose, command, self._timeout_s)
+        result, was_repeated = await _send_until_known(self._propose, command, self._timeout_s)
+        if was_repeated and is_purged_key(result):
+            raise ProposalOutcomeUnknown(PURGED_IN_FLIGHT)
         return cast("R", result_of(call, result))
+
+
+def is_purged_key(result: ApplyResult) -> bool:
+    """Tell whether a result says that a purge has erased the answer for an idempotency key."""
+    value = b"" if result.succeeded else result.value or b""
+    return value.startswith(b"IdempotencyKeyReused", 2) and b"a purge has erased" in value
 
 
 async def _send_until_known(

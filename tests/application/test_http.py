@@ -21,6 +21,7 @@ from support.browser import page_in_browser
 from support.shell import Shell
 
 from dengine_sm import NodeBuilder
+from dengine_sm._admin.purge import purge
 from dengine_sm._base.codec import encode
 from dengine_sm.application._inspect import browse
 from dengine_sm.application._inspect import dump as dumping
@@ -189,6 +190,15 @@ async def test_a_rejection_has_its_name_and_fields(shop: Served) -> None:
 
     body = {"error": "SoldOut", "message": "too late (left=0)", "fields": {"left": 0}}
     assert answers[2] == (409, body)
+
+
+async def test_a_purged_key_has_an_unknown_outcome(shop: Served) -> None:
+    await shop.ask("commands/place", ANN, idempotency_key="k")
+    await purge(shop.node)
+
+    status, body = await shop.ask("commands/place", ANN, idempotency_key="k")
+
+    assert (status, body["fields"]) == (422, {"outcome_known": False})
 
 
 async def test_a_key_runs_a_command_once(shop: Served) -> None:

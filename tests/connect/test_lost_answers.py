@@ -56,8 +56,13 @@ def host(tmp_path):
         yield host
 
 
+@pytest.fixture
+def key():
+    return ""
+
+
 @pytest.fixture(params=["connect", "connect_async", "client"])
-def pay_with_lost_answer(request, host, tmp_path, monkeypatch):
+def pay_with_lost_answer(request, host, tmp_path, monkeypatch, key):
     """Return a function that runs one command as usual, and loses the answer to a second one."""
     network = Network(monkeypatch)
 
@@ -65,7 +70,7 @@ def pay_with_lost_answer(request, host, tmp_path, monkeypatch):
         async with connect_async(SITE, tmp_path) as caller:
             await caller.execute(SITE.pay)
             network.lose_on_grpc(meanwhile)
-            return await caller.execute(SITE.pay)
+            return await (caller.once(key) if key else caller).execute(SITE.pay)
 
     def pay(meanwhile):
         if request.param == "connect_async":
@@ -80,7 +85,7 @@ def pay_with_lost_answer(request, host, tmp_path, monkeypatch):
                 )
             stack.enter_context(caller).execute(SITE.pay)
             lose(meanwhile)
-            return caller.execute(SITE.pay)
+            return (caller.once(key) if key else caller).execute(SITE.pay)
 
     yield pay
     assert network.lost == 1
@@ -96,15 +101,16 @@ def test_a_command_is_sent_again_and_commits_once(host, pay_with_lost_answer):
     assert (result, payments(host)) == (2, 2)
 
 
+@pytest.mark.parametrize("key", ["", "payment-1"])
 def test_a_purged_answer_is_an_unknown_outcome(host, pay_with_lost_answer, tmp_path):
     async def purge():
         async with Client(f"unix:{tmp_path}/.connect/node") as client:
             await call_service(client, PurgeRequest(), PurgeResponse)
 
-    with pytest.raises(ClientError, match="a purge has erased its answer") as raised:
+    with pytest.raises((ClientError, ProposalOutcomeUnknown), match="a purge has erased") as raised:
         pay_with_lost_answer(lambda: asyncio.run(purge()))
 
-    assert not raised.value.outcome_known
+    assert isinstance(raised.value, ProposalOutcomeUnknown) or not raised.value.outcome_known
     assert payments(host) == 2
 
 

@@ -24,6 +24,11 @@ _SWEPT_KEYS = 250
 class IdempotencyKeyReused(Rejected):
     """An idempotency key was used for another command, or with other arguments; nothing ran."""
 
+    @property
+    def outcome_known(self) -> bool:
+        """False if a purge has erased the key's call: this command may have committed earlier."""
+        return not self.message.endswith("a purge has erased its result")
+
 
 class IdempotencyKeys:
     """The keys that were used, oldest first."""
