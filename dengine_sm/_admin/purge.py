@@ -14,7 +14,7 @@ from dengine_sm.application import Application
 from dengine_sm.application._internal import purge as row_purge
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import is_clutter
-from dengine_sm.kv import Compact, Delete, Put, encode_command
+from dengine_sm.kv import Compact, Delete, KeyValueStateMachine, Put, encode_command
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._optional import SupportsLogStore
 from dengine_sm.log.store import SupportsGroupTrim
@@ -68,14 +68,26 @@ async def _erase_in_state(node: Node) -> None:
                 raise ConfigError(f"nothing was purged: {(result.value or b'').decode()}")
             request = result.value
     elif format_of(machine).startswith("kv/"):
+        await _delete_expired_keys(node)
         # A compaction keeps what the change of its revision has overwritten.
-        await node.propose(encode_command(Put(_OWN_KEY, b"")))
+        if not (await node.propose(encode_command(Put(_OWN_KEY, b"")))).succeeded:
+            raise ConfigError(f"nothing was purged: the store refuses the key {_OWN_KEY!r}")
         await node.propose(encode_command(Delete(_OWN_KEY)))
         await node.propose(encode_command(Compact((await node.revisions())[0])))
     elif core_of(node).keeps_sessions():
         await node.propose(b"")  # this node may not have read the first session's entry yet
         if core_of(node).manager.sessions.is_used:
             await core_of(node).proposer.propose(Envelope.of(0, 0))
+
+
+async def _delete_expired_keys(node: Node) -> None:
+    """Append entries until all keys that have expired by now are gone; each entry deletes some."""
+    await node.propose(b"")
+    if isinstance(machine := machine_of(node), KeyValueStateMachine):
+        now_ms = machine.times()[1]
+        # The machine is looked up again, because a rebuild may replace it.
+        while (due := machine_of(node).next_deadline()) is not None and due <= now_ms:
+            await node.propose_many([b""] * 16)
 
 
 def others_in(data_dir: Path, state: Path | None) -> list[str]:

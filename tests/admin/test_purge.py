@@ -6,20 +6,25 @@ import asyncio
 import json
 import os
 import signal
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import attrs
 import pytest
 from admin.test_past import cli, files_in
-from support.applications import config_of, python
+from conformance.stores import Unsynced
+from support.applications import builder, config_of, python
 from support.nodes import BACKENDS
+from support.polling import until
 from support.site import site
 
-from dengine_sm import NodeBuilder, connect
+from dengine_sm import ManualClock, NodeBuilder, RevisionError, connect
 from dengine_sm._admin import purge
 from dengine_sm.application import IdempotencyKeyReused
 from dengine_sm.config import HistorySection
-from dengine_sm.kv import Delete, Put, encode_command
+from dengine_sm.kv import Delete, Put, Range, encode_command
+from dengine_sm.log.shared import SharedLog
 
 MARKER = "forget-me"
 EDITS = (
@@ -80,8 +85,9 @@ def test_no_file_has_a_deleted_value_and_the_rest_is_whole(tmp_path, backend):
         assert [one for one in said["not_reached"] if "directory" in one.split()] == [
             "before-recovery-1 in the data directory"
         ]
-        with pytest.raises(IdempotencyKeyReused, match="a purge has erased its result"):
+        with pytest.raises(IdempotencyKeyReused, match="a purge has erased its result") as raised:
             live.once("key").execute(SITE.do, f"self.owner = User('{MARKER}')")
+        assert not raised.value.outcome_known
         live.execute(SITE.do, "self.users.add(User('max'))")
     with connect(SITE, config) as live:
         names = "[self.users.index('name').find(n).count() for n in ('ada', 'max', 'zoe')]"
@@ -159,3 +165,110 @@ async def test_a_key_value_store_forgets_deleted_keys_while_it_is_written(tmp_pa
         writing.cancel()
         assert await node.read(b"k") == b"new"
         assert holders(tmp_path) == []
+
+
+PHONE = 4915123456789
+
+
+@pytest.mark.parametrize("backend", ENGINES)
+async def test_a_deleted_int_key_is_erased_and_never_generated(tmp_path, backend):
+    async with NodeBuilder(configured(tmp_path, backend)).state_machine(SITE).build() as node:
+        await node.execute(SITE.do, f"self.users[{PHONE}] = User(''); self.users.clear()")
+
+        await purge.purge(node)
+
+        assert not any(PHONE.to_bytes(6, "big") in one for one in files_in(tmp_path).values())
+        await node.execute(SITE.do, "self.users.add(User(''))")
+        assert await node.query(SITE.show, "[*self.users]") == "[4916000000001]"
+
+
+@pytest.mark.parametrize(
+    ("kept", "deleted", "following"),
+    [(1, 9999, 10_000), (1, 12_345, 12_351), (123_456, 56_789, 123_457)],
+)
+async def test_keys_skip_only_after_a_long_deleted_key(tmp_path, kept, deleted, following):
+    async with builder(SITE, tmp_path).build() as node:
+        await node.execute(SITE.do, f"self.users[{kept}] = self.users[{deleted}] = User('')")
+        await node.execute(SITE.do, f"del self.users[{deleted}]")
+
+        await purge.purge(node)
+        await purge.purge(node)
+
+        await node.execute(SITE.do, "self.users.add(User(''))")
+        assert await node.query(SITE.show, "max(self.users)") == str(following)
+
+
+async def test_expired_idempotency_keys_are_erased(tmp_path):
+    clock = ManualClock()
+    async with builder(SITE, tmp_path).clock(clock).build() as node:
+        await asyncio.gather(*(node.once(f"{MARKER}{n}").execute(SITE.do, "") for n in range(3000)))
+        clock.advance(400 * 86_400)
+
+        await purge.purge(node)
+
+        assert holders(tmp_path) == []
+
+
+@pytest.mark.parametrize("backend", ENGINES)
+async def test_expired_keys_and_their_revisions_are_erased(tmp_path, backend):
+    clock, marker = ManualClock(), MARKER.encode()
+    async with NodeBuilder(configured(tmp_path, backend)).clock(clock).build() as node:
+        puts = [Put(b"%b%d" % (marker, n), marker, ttl_ms=1000) for n in range(3000)]
+        await node.propose_many([*map(encode_command, puts)])
+        revision, _ = await node.revisions()
+        clock.advance(2)
+
+        await purge.purge(node)
+
+        assert holders(tmp_path) == []
+        with pytest.raises(RevisionError):
+            await node.range(Range(marker + b"0", revision=revision))
+
+
+@pytest.mark.slow
+async def test_no_record_of_a_shared_log_has_a_deleted_value(tmp_path):
+    def node_at(name):
+        log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
+        return builder(SITE, tmp_path / name).commit_log(log).build()
+
+    def is_in_records():
+        with closing(sqlite3.connect(tmp_path / "log.db")) as db:
+            return any(MARKER.encode().hex().upper() in line for line in db.iterdump())
+
+    async with node_at("a") as first, node_at("b") as second:
+        await first.once("key").execute(SITE.do, f"self.owner = User('{MARKER}')")
+        await first.take_snapshot()
+        await second.execute(SITE.do, "self.owner = None")
+        assert is_in_records()
+
+        await purge.purge(second)
+        assert not is_in_records()
+        await purge.purge(first)
+
+        assert holders(tmp_path / "a") == holders(tmp_path / "b") == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not Path("/proc/self/fd").is_dir(), reason="needs /proc")
+@pytest.mark.parametrize("backend", [one for one in ENGINES if one != "file"])
+def test_an_idle_worker_closes_the_old_state(tmp_path, backend):
+    def deleted_files():
+        links = [os.path.realpath(one) for one in Path(f"/proc/{worker.pid}/fd").iterdir()]
+        lines = links + Path(f"/proc/{worker.pid}/maps").read_text().splitlines()
+        return [one for one in lines if str(tmp_path) in one and one.endswith("(deleted)")]
+
+    with connect(SITE, configured(tmp_path, backend)) as host:
+        host.execute(SITE.do, "pass")
+        code = "import sys, admin.test_purge as t; t.read_and_idle(*sys.argv[1:])"
+        with python("-c", code, str(tmp_path), backend) as worker:
+            assert worker.stdout.readline()
+
+            cli("purge", "--yes", "--target", tmp_path)
+
+            until(lambda: not deleted_files())
+
+
+def read_and_idle(directory, backend):
+    with connect(SITE, configured(Path(directory), backend)) as worker:
+        print(worker.query(SITE.show, "0"), flush=True)
+        signal.pause()

@@ -5,11 +5,14 @@ A request is `ERASE` and CBOR `[when it began, step, position]`; its answer is t
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from decimal import Decimal
+from itertools import islice
+from typing import TYPE_CHECKING, Any
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect
+from dengine_sm.application._containers.selection import END
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model import schema
 from dengine_sm.application._runtime import maintenance
@@ -21,6 +24,7 @@ if TYPE_CHECKING:
 
 FIRST_REQUEST = ERASE + encode([None, 0, 0])
 _ITEMS = 2000
+_KEPT_DIGITS = 4
 
 
 def execute(evaluation: Evaluation, request: bytes) -> tuple[bool, bytes | None]:
@@ -49,6 +53,10 @@ def _forget_answers(evaluation: Evaluation, position: int, began_ms: int) -> int
 
 
 def _forget_keyed_calls(evaluation: Evaluation, position: int, began_ms: int) -> int | None:
+    count = len(evaluation.keys._used)
+    evaluation.keys.expire(began_ms)  # maintenance deletes only some each second
+    if len(evaluation.keys._used) < count:
+        return position
     return evaluation.keys.erase(position, _ITEMS, began_ms)
 
 
@@ -66,8 +74,20 @@ def _renew_bounds(evaluation: Evaluation, position: int, began_ms: int) -> int |
     tables = sorted(name for name in fields if schema.container_of(fields[name]) == Table.__name__)
     if position >= len(tables):
         return None
-    Table(evaluation.rows, layout.field_key(tables[position]))._renew_bounds()
+    table = Table[Any, Any](evaluation.rows, field := layout.field_key(tables[position]))
+    table._renew_bounds()
+    if last := layout.read(evaluation.rows, layout.last_key_row(field)):
+        evaluation.rows.update({layout.last_key_row(field): encode(_blurred(last, table))})
     return position + 1
+
+
+def _blurred(last: int, table: Table[Any, Any]) -> int:
+    """Replace the highest key that a table has had; the result is no lower, so none is reused."""
+    for _, _, (key, _) in islice(table._walk("", b"", END, True), 1):
+        if type(highest := decode_prefix(key[1:])) is int and highest >= last:
+            return highest
+    unit: int = 10 ** max(0, Decimal(last).adjusted() + 1 - _KEPT_DIGITS)
+    return last + -last % unit
 
 
 _STEPS = _forget_answers, _forget_keyed_calls, _finish_conversions, _collect_cleared, _renew_bounds
