@@ -333,7 +333,7 @@ def _rejection(error: Rejected) -> _HttpError:
         fields = shown_fields(error).items()
         found.body["fields"] = {name: json_of(one) for name, one in fields if name != "message"}
         if isinstance(error, IdempotencyKeyReused) and not error.outcome_known:
-            found.body["fields"]["outcome_known"] = False
+            found.body["fields"] = {"outcome_known": False}
         response_of(found.body)
     except Exception as exc:  # its fields have other values than it declares
         return _HttpError(500, "CommandFailed", f"{kind.__name__}: {exc}")

@@ -198,6 +198,7 @@ async def test_keys_skip_only_after_a_long_deleted_key(tmp_path, kept, deleted, 
         assert await node.query(SITE.show, "max(self.users)") == str(following)
 
 
+@pytest.mark.slow
 async def test_expired_idempotency_keys_are_erased(tmp_path):
     clock = ManualClock()
     async with builder(SITE, tmp_path).clock(clock).build() as node:
@@ -209,6 +210,7 @@ async def test_expired_idempotency_keys_are_erased(tmp_path):
         assert holders(tmp_path) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ENGINES)
 async def test_expired_keys_and_their_revisions_are_erased(tmp_path, backend):
     clock, marker = ManualClock(), MARKER.encode()
