@@ -25,6 +25,7 @@ from dengine_sm.config import (
 )
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import read_file, write_file
+from dengine_sm.node._retention import covering
 
 _REPLAYED_BYTES = 16 << 20
 """A takeover replays the log since the last snapshot; this amount takes about a second."""
@@ -33,7 +34,8 @@ Where: TypeAlias = str | os.PathLike[str] | Sequence[str] | NodeConfig
 
 _PRIVATE = ".connect"
 """Nodes ignore names with a dot in their directory."""
-_HISTORY = "history"
+_RETENTION_FILES = "history", "retention"
+"""Version 0.3.0 reads the first, but also overwrites it at each reconnect, so there is a copy."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -80,18 +82,22 @@ class Directory:
     def store_history(self, history: HistorySection) -> None:
         """Store a retention, so that every host follows it."""
         try:
-            write_file(self.path / _PRIVATE / _HISTORY, encode(attrs.astuple(history)))
+            for name in _RETENTION_FILES:
+                write_file(self.path / _PRIVATE / name, encode(attrs.astuple(history)))
         except StorageError as exc:  # another process may be writing the same
             if history != self.stored_history():
                 logger.warning("the retention of the history stays as it was: %s", exc)
 
     def stored_history(self) -> HistorySection:
         """Return the retention that was deployed last."""
-        path = self.path / _PRIVATE / _HISTORY
-        try:
-            return HistorySection(*decode_prefix(read_file(path)))
-        except StorageError:  # while the file is unreadable, all history is kept
-            return HistorySection(max_age_s=math.inf if os.path.lexists(path) else 0.0)
+        return covering(*(_retention_in(self.path / _PRIVATE / name) for name in _RETENTION_FILES))
+
+
+def _retention_in(path: Path) -> HistorySection:
+    try:
+        return HistorySection(*decode_prefix(read_file(path)))
+    except StorageError:  # while the file is unreadable, all history is kept
+        return HistorySection(max_age_s=math.inf if os.path.lexists(path) else 0.0)
 
 
 def socket_of(data_dir: Path) -> Path:

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import pytest
 from click.testing import CliRunner
+from conformance.stores import Unsynced
 from support.applications import program
 from support.polling import until
 
-from dengine_sm import connect
+from dengine_sm import NodeBuilder, NodeConfig, connect
+from dengine_sm._base.codec import encode
 from dengine_sm._connect.target import resolve
-from dengine_sm.application._model import periodic, schema_agreement
+from dengine_sm.application._model import periodic
 from dengine_sm.cli import main
-from dengine_sm.config import HistorySection
+from dengine_sm.config import HistorySection, NodeSection
 from dengine_sm.errors import ClientError, ConfigError
+from dengine_sm.files import write_file
+from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import machine_of
 from dengine_sm.node._retention import covering
-from dengine_sm.storage._overlay import Overlay
 
 pytestmark = pytest.mark.slow
 
@@ -126,6 +129,13 @@ def test_a_script_cannot_shorten_the_retention_of_a_live_service(tmp_path):
             whose(script)
 
             assert hosting(script)._retention() == MONTH
+
+
+def test_a_reconnect_of_an_earlier_release_shortens_no_retention(tmp_path):
+    with connect(jobs().Jobs, tmp_path, history=MONTH):
+        write_file(tmp_path / ".connect/history", encode([60, 0]))  # as 0.3.0 does
+
+    assert resolve(tmp_path).stored_history() == MONTH
 
 
 def test_a_shorter_retention_waits_for_a_command(tmp_path):
@@ -241,15 +251,22 @@ def test_each_other_code_that_answers_queries_gets_one_warning(tmp_path, caplog)
         watch.close()
 
 
-def test_the_schedules_of_a_cluster_wait_until_all_live_nodes_have_them(tmp_path):
-    with connect(jobs().Jobs, tmp_path) as connection, state_of(connection).pinned() as view:
-        rows, new, agreed = Overlay(view), {"sweep": "new"}, []
-        schema_agreement.record_heartbeat(rows, "a", 0, {})  # as 0.3.0 does
-        for node, schedules in [("b", new), ("a", {"sweep": "old"}), ("a", new)]:
-            schema_agreement.announce(rows, {}, node, 0, schedules)
-            agreed.append(schema_agreement.all_declare(rows, new))
+async def test_the_schedules_of_a_cluster_wait_until_all_live_nodes_have_them(tmp_path):
+    def node(name, schedule):
+        config = NodeConfig(NodeSection(name=name, data_dir=tmp_path / name))
+        log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
+        return NodeBuilder(config).state_machine(jobs(schedule).Jobs).commit_log(log).build()
 
-    assert agreed == [False, False, True]
+    def stored(node):
+        with machine_of(node).state.pinned() as rows:
+            return periodic.stored_in(rows)
+
+    async with node("a", YEARLY):
+        for schedule in ("", MONTHLY):
+            async with node("b", schedule) as b:
+                assert stored(b) == {"sweep": "0 0 1 1 * UTC, missed=once"}
+    async with node("a", MONTHLY) as a:
+        assert stored(a) == {"sweep": "0 0 1 * * UTC, missed=once"}
 
 
 def test_plan_lists_schedules_and_the_retention(tmp_path):
@@ -265,7 +282,7 @@ def test_plan_lists_schedules_and_the_retention(tmp_path):
         "Changes:",
         "  sweep: changes its schedule from 0 0 1 1 * UTC, missed=once"
         " to 0 0 1 * * UTC, missed=once",
-        "  history: changes the retention from {'max_age_s': 86400, 'max_bytes': 0}"
+        "  history: changes the retention from {'max_age_s': 86400.0, 'max_bytes': 0}"
         " to {'max_age_s': 60.0, 'max_bytes': 0}",
         "The deploy would work, and can be rolled back.",
     ]
