@@ -62,6 +62,7 @@ M_contra = TypeVar("M_contra", contravariant=True)
 CodecOf: TypeAlias = Callable[[Type], Codec]
 Answer: TypeAlias = tuple[bool, Any]
 """Whether a command succeeded, and its encoded result or error; for a local call, its result."""
+_REFUSALS = ValueError, AssertionError, Rejected
 _CRASHES = TypeError, AttributeError, LookupError
 """What Python raises when code meets a kind of value that it does not expect."""
 
@@ -309,7 +310,8 @@ def _excuse_crash(were_sent: bool, cls: type, error: Exception) -> None:
     """
     cause = error.__cause__ or error
     is_crash = isinstance(error, _CRASHES) and isinstance(cause, _CRASHES)
-    if isinstance(cause, ValueError | AssertionError | Rejected) or (were_sent and not is_crash):
+    refuses = isinstance(error, _REFUSALS) or isinstance(cause, _REFUSALS)
+    if refuses or (were_sent and not is_crash):
         raise error
     if (
         is_crash and attrs.has(cls) and not records.post_init_of(cls)
