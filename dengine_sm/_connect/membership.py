@@ -14,7 +14,7 @@ import io
 import json
 import os
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,7 +26,8 @@ from dengine_sm._connect.fingerprint import CodeFingerprint
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import Declarations, declarations_of, offer_of, periodic
 from dengine_sm.config import HistorySection
-from dengine_sm.files import storage_errors
+from dengine_sm.errors import StorageError
+from dengine_sm.files import is_full_disk, storage_errors
 
 _PREFIX = "process-"
 _HAS_COMMANDED = b"!"
@@ -76,15 +77,25 @@ class Membership:
         declared = [("", settings, False), *sorted(declarations_of(machine))]
         self._text = json.dumps([self._code, declared] if code else [None, []]).encode()
         self._file: _File | None = None
-        self.has_commanded = False
+        self.has_commanded = self._is_put_off = False
 
     def enter(self) -> None:
+        """Create this connection's file; on a full disk, only before its first command."""
+        try:
+            self._create()
+        except StorageError as exc:
+            self._is_put_off = is_full_disk(exc) and not self.has_commanded
+            if not self._is_put_off:
+                raise
+
+    def _create(self) -> None:
         """Create and lock this connection's file unless it is there. The folder must exist."""
         if self._file is not None and self._path.exists():
             return
         self.leave()
         aside = self._path.with_name(f"new-{self._path.name}")
-        with storage_errors(self._path, "write"):
+        with storage_errors(self._path, "write"), ExitStack() as stack:
+            stack.callback(aside.unlink, missing_ok=True)
             self._file = uninherited(lambda: _File(aside, "w"))
             lock(self._file.fileno(), is_shared=False)
             self._file.write(self._text + _HAS_COMMANDED * self.has_commanded)
@@ -101,6 +112,8 @@ class Membership:
     def note_command(self) -> None:
         """Tell the host, before a command is sent, that this process does more than read."""
         if not self.has_commanded:
+            if self._is_put_off:
+                self._create()
             if self._file is not None:
                 with storage_errors(self._path, "write"):
                     self._file.write(_HAS_COMMANDED)

@@ -230,7 +230,7 @@ async def test_expired_keys_and_their_revisions_are_erased(tmp_path, backend):
 @pytest.mark.slow
 async def test_no_record_of_a_shared_log_has_a_deleted_value(tmp_path):
     def node_at(name):
-        log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
+        log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"), timeout_s=5)
         return builder(SITE, tmp_path / name).commit_log(log).build()
 
     def is_in_records():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import tempfile
@@ -148,6 +149,22 @@ def test_queries_need_no_temporary_directory(tmp_path, monkeypatch, backend):
         for options in {}, {"local_queries": False}, {"readonly": True}, past:
             with connect(SITE, data, **options) as reader:
                 assert reader.query(SITE.show, COUNT) == "1"
+
+
+def test_a_worker_joins_and_reads_on_a_full_disk(data, monkeypatch):
+    def write(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def members():
+        return len([*data.glob(".connect/*process-*")])
+
+    with service_in(data):
+        monkeypatch.setattr("dengine_sm._connect.membership._File.write", write)
+        with service_in(data) as worker:
+            assert (worker.query(SITE.show, COUNT), members()) == ("1", 1)
+            monkeypatch.undo()
+            worker.execute(SITE.do, ADD % 1)
+            assert (worker.query(SITE.show, COUNT), members()) == ("2", 2)
 
 
 def test_a_damaged_log_is_no_shorter_state(data):
