@@ -67,6 +67,8 @@ class DataDirectory:
         self.snapshots = path / "snapshots"
         self.is_new = False
         """Whether the directory held nothing when it was opened."""
+        self.is_restored = False
+        """Whether `restore` or `recover` has filled it, and no node has started on it since."""
         self._lock = DirectoryLock(path)
         self._record: _Record | None = None
 
@@ -89,6 +91,8 @@ class DataDirectory:
                 sync_path(self.path.parent)
             self._lock.acquire()
             self.is_new = self.is_empty()  # under the lock: another node may have filled it
+            has_run = self.states() or (self.path / "CLUSTER_ID").exists()
+            self.is_restored = (self.log / "SYNCED").exists() and not has_run
         self._find_state()
 
     def open_to_read(self) -> None:

@@ -288,7 +288,9 @@ class MachineManager:
                     reason = f"its sessions end at index {needed}, and the log starts after that"
                 until = max(until, applied.index)  # reads must not go back at the switch
         level = logging.WARNING
-        if source.survives is Survives.NOTHING or directory.is_new:  # no fault has caused it
+        if directory.is_restored:
+            reason, level = "the directory was restored", logging.INFO
+        elif source.survives is Survives.NOTHING or directory.is_new:  # no fault has caused it
             level = logging.INFO if until or self._log.is_shared else logging.DEBUG
         await self.rebuild(reason or "it is not there", until, level)
 
