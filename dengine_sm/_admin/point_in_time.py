@@ -42,4 +42,4 @@ def restore_range(
             store.publish(copy, snapshot.metadata)
             report(snapshot.size_bytes)
         directory.expect(backend, log_range.format)
-        create_log(directory.log, start, (0, 0), blocks())
+        create_log(directory.log, start, (log_range.snapshot_ms if snapshot else 0, 0), blocks())

@@ -156,6 +156,8 @@ class PastReplica(Replica):
         with scratch_directory() as scratch, configured_source(self._config, scratch) as source:
             log_range = past.range_of(source, None, self._at)
             logger.info("%s: %s is %s", self._path, self._at, log_range.last.shown(self._at.zone))
+            if log_range.warning:
+                logger.warning("%s: at %s, %s", self._path, self._at, log_range.warning)
             return self._replayed(log_range.snapshot, log_range.blocks()), None
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import tzinfo
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,7 @@ from dengine_sm._admin.backup import open_backup, unpack_backup
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import ConfigError, SnapshotError, StorageError
+from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
@@ -28,6 +28,8 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 OLDEST = Moment(-1)
 """Stands for the beginning of the retained history."""
+_SKEW_MS = 1000
+"""A date that is ahead by less is taken for the skew between hosts."""
 _NO_START = "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
 
 logger = logging.getLogger("dengine_sm.snapshots")
@@ -82,6 +84,19 @@ class LogRange:
     last: LogPosition
     oldest: LogPosition
     """The beginning of the retained history."""
+    misdated: int = 0
+    """The number of entries after `last`, if a clock that was ahead has dated the first of them."""
+    snapshot_ms: int = 0
+    """The time of the snapshot's position; 0 if that is not known."""
+
+    @property
+    def warning(self) -> str:
+        """Which commits a time may have left out wrongly; empty if their dates are plausible."""
+        return (
+            f"the commits at positions {self.last.index + 1} to {self.last.index + self.misdated} "
+            "are left out, but some may have been made before that time: the clock was ahead. "
+            "To include them, name a position"
+        ) * bool(self.misdated)
 
     @property
     def is_key_value(self) -> bool:
@@ -125,9 +140,28 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
         first = min(first, last, key=lambda point: point.index)
         start, snapshot = sound_start(source, [one for one in starts if one.index <= first.index])
         format = snapshot.metadata.format if snapshot else source.format
+        misdated = _misdated(source, starts, last) if until and until.time_ms is not None else 0
+        blocks = partial(_blocks, source, start, last.index)
         return LogRange(
-            snapshot, partial(_blocks, source, start, last.index), format, first, last, oldest
+            snapshot, blocks, format, first, last, oldest, misdated, source.time_at(start)
         )
+
+
+def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
+    """Count the entries after a position, if the next one was made before the time that it has.
+
+    The times of a log never go back, so a clock that was ahead misdates all entries until the real
+    time catches up. Elapsed time never runs ahead: an entry is at least as old as any later one, or
+    the present, plus the time that has elapsed between them, less 0.1% for drift.
+    """
+    first, count, ahead_ms, now_ms = None, 0, 0, time.time_ns() // 10**6
+    with suppress(DEngineError):  # damage after a position must not keep it from being restored
+        for block in source.blocks(max(one for one in starts if one.index <= last.index)):
+            if times := block.times[max(0, last.index + 1 - block.first_index) :]:
+                first, count = first or times[0], count + len(times)
+                latest_ms = min(times[-1][0], now_ms) - (times[-1][1] - first[1]) * 999 // 1000
+                ahead_ms = max(ahead_ms, first[0] - latest_ms)
+    return count if ahead_ms > _SKEW_MS else 0
 
 
 def sound_start(source: Source, starts: list[LogId]) -> tuple[LogId, PublishedSnapshot | None]:

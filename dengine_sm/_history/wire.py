@@ -3,11 +3,13 @@
 [format, first, last, oldest]             the positions as [index, time]
 bytes                                     a piece of the snapshot's tar archive
 [first index, term, times, commands]      a block; then the positions of its envelopes, if any
-null                                      the end
+null                                      the end; 0.3.0 reads and sends no more
+[misdated]                                as in `LogRange`
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
@@ -32,7 +34,8 @@ def pieces_of(log_range: LogRange) -> Iterator[bytes]:
     positions = map(attrs.astuple, (log_range.first, log_range.last, log_range.oldest))
     archive = send_files(log_range.snapshot.directory) if log_range.snapshot else ()
     blocks = map(_fields_of, log_range.blocks())
-    items: Iterator[Any] = chain([[log_range.format, *positions]], archive, blocks, [None])
+    end = [None, [log_range.misdated]]
+    items: Iterator[Any] = chain([[log_range.format, *positions]], archive, blocks, end)
     for item in map(encode, items):
         data = len(item).to_bytes(8, "big") + item
         yield from (data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES))
@@ -63,7 +66,10 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
                 index, term, [*map(tuple, times)], with_envelopes(commands, *envelopes)
             )
 
-    return LogRange(snapshot, blocks, format, *(LogPosition(*one) for one in positions))
+    deque(blocks(), 0)
+    misdated = decode_prefix(rest)[0] if (rest := file.read()[8:]) else 0
+    first, last, oldest = (LogPosition(*one) for one in positions)
+    return LogRange(snapshot, blocks, format, first, last, oldest, misdated)
 
 
 def _items(file: BinaryIO) -> Iterator[Any]:

@@ -68,6 +68,8 @@ class Past:
             if until is not None:
                 asked = f"{until} is " if until.index is None else "at "
                 click.echo(asked + log_range.last.shown(until.zone), err=True)
+            if log_range.warning:
+                click.echo(f"warning: {log_range.warning}", err=True)
             yield log_range, scratch
 
 

@@ -86,7 +86,8 @@ def _bumped(log_range: past.LogRange, amount: int, scratch: Path) -> past.LogRan
         raise ConfigError(text)
     replayed = replay.keys_at(log_range, scratch)
     snapshot = with_bumped_revision(replayed, amount, scratch / "bumped", is_entry=False)
-    return attrs.evolve(log_range, snapshot=snapshot, blocks=lambda: iter(()))
+    last_ms = log_range.last.time_ms
+    return attrs.evolve(log_range, snapshot=snapshot, blocks=lambda: iter(()), snapshot_ms=last_ms)
 
 
 def _described(pending: dict[str, list[dict[str, Any]]]) -> list[str]:
