@@ -8,6 +8,9 @@ from dengine_sm.application._containers.table import items_among
 from dengine_sm.application._deploy.plan import Plan, plan_of
 from dengine_sm.application._inspect import browse, dump, pending_tasks, schema_reader, tabular
 from dengine_sm.application._inspect.history import History
+from dengine_sm.application._inspect.masking import masked_command, masked_urls
+from dengine_sm.application._json.exclusions import with_numbers
+from dengine_sm.application._json.text import dumps
 from dengine_sm.application._model import decimals, migration, periodic
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.migration import Declarations, declarations_of

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import re
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -17,10 +15,10 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm.application._internal import History, schema_reader
+from dengine_sm.application._internal import History, dumps, masked_command, masked_urls
 from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import Past, moment_option, past_options
-from dengine_sm.cli._output import progress_display
+from dengine_sm.cli._output import print_json, progress_display
 from dengine_sm.cli._target import json_option
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
@@ -47,19 +45,6 @@ _KV_NAMES = {
     kv.SetUsers: "set users",
 }
 _KV_UPKEEP = {kv.KeepAlive: "keep alive", kv.OpenSession: "sessions", kv.Configure: "configure"}
-_TELLING_WORDS = (
-    r"passw(?:or)?d|passphrase|passcode|secret|token|credential|authorization|cookie"
-    r"|(?:api|access|private|signing|session|ssh)[_-]?key|card[_-]?number"
-    r"|(?<![a-z])(?:pass|pwd?|pin|t?otp|cv[cv]|dsn|jwt|salt|hash)(?![a-z])"
-)
-_SECRET = re.compile(
-    rf'(://[^/:@\s]*:(?=[^/\s]+@)|(?:{_TELLING_WORDS})"\s*:\s*"(?=.))'
-    rf'(?:(?<=:)[^/\s]+(?=@)|(?:[^"\\]|\\.)*)|({_TELLING_WORDS}).+',
-    re.IGNORECASE | re.DOTALL,
-)
-"""A URL's password, or a JSON string with a secret's name. In any other syntax nothing tells where
-a secret ends, so all that follows its name matches.
-"""
 _NOT_RUN = {
     "repeated": "  (a retry; it did not run again)",
     "passed": "  (a later command of its session came first; it did not run here)",
@@ -151,6 +136,8 @@ def _explain(log_range: LogRange, since: Moment | None, until: Moment | None) ->
         raise click.UsageError(f"--since {since} is after --until {until}")
     if since and since.time_ms is not None:
         _note(f"since {since}")
+    if since and not until and _is_after(since.index, log_range.last.index):
+        _note(f"{since} is after the retained history, which ends at {log_range.last.shown()}")
     if log_range.first == log_range.oldest and log_range.oldest.index:
         zone = since.zone if since else None
         _note(f"the retained history begins after {log_range.oldest.shown(zone)}")
@@ -224,7 +211,7 @@ def _shown_command(data: bytes) -> Json:
         text, encoding = data.decode(), "text"
     except UnicodeDecodeError:
         text, encoding = data.decode("latin-1"), "escaped"
-    text = _SECRET.sub(lambda found: (found[1] or f"{found[2]} ") + schema_reader.MASK, text)
+    text = masked_command(text)
     if encoding == "escaped":
         text = text.encode("unicode_escape").decode()
     return {"command": text, "encoding": encoding}
@@ -267,7 +254,9 @@ def _kv_name(command: Any) -> str:
 
 def _kv_call(command: Any) -> Json:
     arguments: Json = {
-        name: value.decode(errors="backslashreplace") if type(value) is bytes else value
+        name: masked_urls(value.decode(errors="backslashreplace"))
+        if type(value) is bytes
+        else value
         for name in ("key", "end", "lease", "ttl_ms", "revision")
         if (value := getattr(command, name, None))
     }
@@ -287,7 +276,7 @@ def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
         time = shown(time_ms, zone)
         if as_json:
             place = {"position": index, "position_before": index - 1, "time": time}
-            click.echo(json.dumps(place | facts))  # ASCII, so that no control character is left
+            print_json(place | facts)
             continue
         unit = "rows" if "rows" in facts else "bytes"
         if not head:
@@ -353,5 +342,5 @@ def _change(change: Json) -> Iterator[str]:
 
 
 def _value(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False)
+    text = dumps(value)
     return text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}…"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm.application._internal import dumps
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -32,7 +32,7 @@ def json_fields(**fields: bytes) -> dict[str, Any]:
 
 def print_json(value: Any) -> None:
     """Print one line of JSON, flushed so that a reader of a pipe sees it."""
-    click.echo(json.dumps(value, ensure_ascii=False, default=str))
+    click.echo(dumps(value, default=str))
 
 
 def print_result(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import signal
@@ -13,6 +12,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 from dengine_sm._base import inputs
+from dengine_sm.application._internal import dumps
 
 LEVELS = ("debug", "info", "warning", "error")
 
@@ -51,8 +51,7 @@ class _JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
-        line = json.dumps(fields, ensure_ascii=False)
-        return line if line.isprintable() else json.dumps(fields)
+        return dumps(fields)
 
 
 def notify(state: str) -> None:

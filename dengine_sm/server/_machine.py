@@ -28,7 +28,7 @@ from dengine_sm.application import (
     Operation,
     Rejected,
 )
-from dengine_sm.application._internal import Parsed, browse, pending_tasks
+from dengine_sm.application._internal import Parsed, browse, pending_tasks, with_numbers
 from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import (
@@ -294,7 +294,11 @@ def _view(kind: str, name: str, after: str) -> Callable[[Application], bytes]:
 
 
 def _encode_result(call: Any, result: Any) -> bytes:
-    return response_of({"result": json_of(shown_result(call, result))})
+    body = response_of({"result": json_of(shown_result(call, result))})
+    # Searching the text spares most results the slower walk by their type.
+    has_bool = b"true" in body or b"false" in body
+    exact = with_numbers(call.result_type, result) if has_bool else result
+    return body if exact is result else _encode_result(call, exact)
 
 
 def _http_error(error: Exception) -> _HttpError:

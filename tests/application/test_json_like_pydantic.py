@@ -3,7 +3,7 @@
 import dataclasses
 import json
 import random
-from datetime import date, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated, Literal
@@ -26,10 +26,12 @@ from pydantic import (
     model_validator,
 )
 from pydantic.alias_generators import to_camel
+from releases.data import samples
 
 from dengine_sm import Page
+from dengine_sm.application._json.exclusions import with_numbers
 from dengine_sm.application._json.reading import from_sent_json, from_text
-from dengine_sm.application._json.text import HTTP
+from dengine_sm.application._json.text import HTTP, dumps, loads
 from dengine_sm.application._types import records
 from dengine_sm.application._types.values import call_codec
 from dengine_sm.application.text import from_json, json_of, json_schema, to_json
@@ -65,6 +67,7 @@ def fits(data, schema, components):
     elif type(data) is list:
         items = schema.get("prefixItems") or [schema.get("items", True)] * len(data)
         parts = [*zip(data, items, strict=True)]
+        parts += [(None, data.count(one) == 1) for one in data if schema.get("uniqueItems")]
     return data in schema.get("enum", [data]) and all(fits(*one, components) for one in parts)
 
 
@@ -76,6 +79,40 @@ def written(hint, value):
     schema = json_schema(type_, components, is_result=True)
     assert fits(json_of(stored), schema, components), (json_of(stored), schema, components)
     return json_of(stored)
+
+
+LOOK_ALIKE = set[samples.Colour | str], set[pydantic.SecretStr], dict[pydantic.SecretStr, int]
+EDGES = [
+    (samples.Samples, [samples.samples(1)]),
+    (samples.Key, samples.KEYS),
+    (int, [True, 10**399, -(2**63) - 1]),
+    (float, [False, 3, 5e-324, 1.7976931348623157e308, float("nan")]),
+    (Decimal, [Decimal("0E-30"), Decimal("NaN"), Decimal("-Infinity")]),
+    (datetime, [datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)]),
+    (tuple[date, time], [(date.min, time.min), (date.max, time.max)]),
+    (timedelta, [timedelta.min, timedelta.max, timedelta(), -timedelta.resolution]),
+    (dict[int, list[int | None]], [{True: [False, None]}]),
+    (
+        tuple[samples.Point, samples.Box[int], bool],
+        [(samples.Point(True), samples.Box(True), True)],
+    ),
+    (set[samples.Colour | str], [{samples.Colour.RED, "RED"}]),
+    (set[pydantic.SecretStr], [{*map(pydantic.SecretStr, "ab")}]),
+    (dict[pydantic.SecretStr, int], [dict.fromkeys(map(pydantic.SecretStr, "ab"), 1)]),
+]
+
+
+@pytest.mark.parametrize(("hint", "values"), EDGES)
+def test_a_result_fits_its_schema_and_is_accepted_as_an_argument(hint, values):
+    type_, components = type_of(hint, {}), {}
+    schema = json_schema(type_, components)
+    for value in values:
+        form = written(hint, with_numbers(type_, value))
+
+        assert fits(form, schema, components)
+        read = json_of(from_json(type_, loads(dumps(form), HTTP)))
+        # A validator changes the name in the samples, and look-alike items merge.
+        assert read == form or hint in (samples.Samples, *LOOK_ALIKE)
 
 
 class Size(Enum):

@@ -121,7 +121,7 @@ def test_tells_what_changed_an_order_while_the_service_runs(shop, tmp_path):
 
     order, paid = (
         '{"status": "new", "card": null, "api_key": "**********"}',
-        r"paid\u001b\x9b\u202e",
+        r"paid\u001b\u009b\u202e",
     )
     assert observed == [
         f"place(id=7, order={order})",

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
-from functools import lru_cache
 from typing import Any, TypeAlias
 from uuid import UUID
 
@@ -21,6 +19,7 @@ from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import CONVERTING, GARBAGE, SCHEMA, field_key
 from dengine_sm.application._inspect import schema_reader
 from dengine_sm.application._inspect.diff import Difference, Side, differences, prefix_of
+from dengine_sm.application._inspect.masking import hidden, is_secret_name, masked
 from dengine_sm.application._inspect.schema_reader import MASK, StoredField, json_in
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._model.tasks import TASK_REPORT
@@ -39,41 +38,13 @@ Parameters: TypeAlias = list[tuple[str, Shape]]
 MOST_CHANGES = 20
 """The most changes that are shown for one commit."""
 
-_SECRET_WORDS = re.compile(
-    r"passw(or)?d|passphrase|passcode|secret|token|credential|authorization|cookie"
-    r"|(api|access|private|signing|session|ssh)_?key|card_?number"
-    r"|(^|_)(pass|pwd?|pin|t?otp|cv[cv]|dsn|jwt|salt|hash|hashes|hashed)s?($|_)"
-)
-_URL_PASSWORD = re.compile(r"(://[^/:@\s]*:)[^/\s]+@")
 _UNRECORDED: Any = object()
 _MISFITS = (TypeError, ValueError, LookupError, AttributeError, ArithmeticError, RecursionError)
 
 
-@lru_cache(1024)
-def _is_secret(name: str) -> bool:
-    words = re.sub(r"(?<=[a-z])(?=[A-Z])|[^A-Za-z]+", "_", name)
-    return bool(_SECRET_WORDS.search(words.lower()))
-
-
-def _masked(value: Any) -> Any:
-    if type(value) is dict:
-        return {k: _hidden(v) if _is_secret(k[-200:]) else _masked(v) for k, v in value.items()}
-    if type(value) is str:
-        return _URL_PASSWORD.sub(rf"\1{MASK}@", value)
-    if type(value) is list:
-        if len(value) == 2 and type(value[0]) is str and _is_secret(value[0][-200:]):
-            return [_masked(value[0]), _hidden(value[1])]  # such as a header
-        return [*map(_masked, value)]
-    return value
-
-
-def _hidden(value: Any) -> Any:
-    return value if value is None or type(value) is bool else MASK
-
-
 def _shown(shape: Shape, data: Any, *, is_secret: bool) -> Any:
     try:
-        return _hidden(data) if is_secret else _masked(json_in(shape, data))
+        return hidden(data) if is_secret else masked(json_in(shape, data))
     except _MISFITS:  # an older caller's form, in which a secret could not be found
         return MASK
 
@@ -131,9 +102,11 @@ class _Step:
         if self.parameters is None:
             return {str(at): MASK for at in range(1, len(self.values) + 1)}
         # Nothing tells which argument of `set_password(user, new)` is the secret.
-        hides_all = _is_secret(self.name) and not any(_is_secret(n) for n, _ in self.parameters)
+        hides_all = is_secret_name(self.name) and not any(
+            is_secret_name(n) for n, _ in self.parameters
+        )
         return {
-            name: _shown(shape, data, is_secret=hides_all or _is_secret(name))
+            name: _shown(shape, data, is_secret=hides_all or is_secret_name(name))
             for (name, shape), data in zip(self.parameters, self.values, strict=False)
         }
 
@@ -315,11 +288,11 @@ class History:
         return any(_is_key(shape, data, given) for given in self._keys)
 
     def _change(self, name: str, difference: Difference) -> Json:
-        change, is_secret = Json(field=name), _is_secret(name)
+        change, is_secret = Json(field=name), is_secret_name(name)
         hides_value = is_secret
         if difference.key is not None:
             change["key"] = key = _shown(*self._key(name, difference), is_secret=is_secret)
-            hides_value |= type(key) is str and _is_secret(key[-200:])  # settings["api_token"]
+            hides_value |= type(key) is str and is_secret_name(key[-200:])  # settings["api_token"]
         for side, fields in ("before", self._old or {}), ("after", self._new):
             if (packed := getattr(difference, side)) is None:
                 continue

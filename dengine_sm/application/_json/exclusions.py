@@ -15,6 +15,7 @@ from dengine_sm.application._json.writing import json_of, object_or_pairs
 from dengine_sm.application._types import records
 from dengine_sm.application._types.structures import NamedItems, Record, Structure
 from dengine_sm.application._types.values import Collection, OneOf, Type, call_codec
+from dengine_sm.application._types.wire_compat import _mapped
 
 
 def without_excluded(type_: Type, value: Any) -> Any:
@@ -34,6 +35,19 @@ def without_excluded(type_: Type, value: Any) -> Any:
         for name, item in items.items()
         if not ((is_excluded := type_.exclusions.get(name)) and is_excluded(item))
     }
+
+
+def with_numbers(type_: Type, value: Any) -> Any:
+    """Return a value with 0 or 1 for each bool that stands for a number, as JSON Schema demands."""
+    codec, found = call_codec(type_), []
+
+    def converted(part: Type, data: Any) -> Any:
+        if type(data) is bool and part.kind in ("int", "float"):
+            found.append(data := int(data))
+        return _mapped(part, data, converted)
+
+    data = converted(type_, codec.encode(value))
+    return codec.decode(data) if found else value
 
 
 @lru_cache(1024)

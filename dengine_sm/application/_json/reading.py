@@ -214,9 +214,9 @@ def has_rules(type_: Type) -> bool:
 
 
 def may_be_pairs(type_: Collection) -> bool:
-    """Tell whether `json_of` may give the items of a dict as pairs."""
+    """Tell whether two keys of a dict, or two items of a set, may look alike in JSON."""
     key = type_.parts[0]
-    kinds = ("union", "bytes", "float", "JSON")
+    kinds = ("union", "bytes", "float", "JSON", "SecretStr")
     return any(one.kind in kinds for one in key.reachable()) or has_rules(key)
 
 

@@ -109,7 +109,7 @@ def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema
         return _structure(type_, components, is_result)
     parts = [json_schema(part, components, is_result=is_result) for part in _described(type_)]
     if isinstance(type_, Collection):
-        return _collection(type_, parts, is_result)
+        return _collection(type_, parts)
     if isinstance(type_, OneOf):
         return {"anyOf": parts}
     if isinstance(type_, Choice):
@@ -133,7 +133,7 @@ def _described(type_: Type) -> Sequence[Type]:
     return type_.parts[1:] if is_object else type_.parts
 
 
-def _collection(type_: Collection, parts: list[Schema], is_result: bool) -> Schema:
+def _collection(type_: Collection, parts: list[Schema]) -> Schema:
     if type_.cls is dict:
         schema = {"type": "object", "additionalProperties": parts[-1]}
         if not may_be_pairs(type_):
@@ -141,9 +141,8 @@ def _collection(type_: Collection, parts: list[Schema], is_result: bool) -> Sche
         return {"anyOf": [schema, {"type": "array", "items": _fixed(parts), "minItems": 1}]}
     if not type_.is_open:
         return _fixed(parts)
-    # Items that differ only in an excluded field look alike.
-    unique = {"uniqueItems": True} if type_.cls in (set, frozenset) and not is_result else {}
-    return {"type": "array", "items": parts[0], **unique}
+    is_unique = type_.cls in (set, frozenset) and not may_be_pairs(type_)
+    return {"type": "array", "items": parts[0]} | ({"uniqueItems": True} if is_unique else {})
 
 
 def _fixed(parts: list[Schema]) -> Schema:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from decimal import MAX_EMAX, MAX_PREC, Context, Decimal
+from functools import partial
 from typing import Any, NoReturn
 
 import attrs
@@ -58,19 +60,27 @@ def _constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is no JSON value")
 
 
-def dumps(data: Any, *, ensure_ascii: bool = False) -> str:
-    """Encode as `json.dumps` does; also a `Decimal`, and an integer of any length, as a number."""
+def dumps(data: Any, *, ensure_ascii: bool = False, default: Any = None) -> str:
+    """Encode as `json.dumps` does, but escape every character that is not printable.
+
+    An integer may have any length. Without `default`, a `Decimal` is written as a number.
+    """
     try:
-        return json.dumps(data, ensure_ascii=ensure_ascii)
+        text = json.dumps(data, ensure_ascii=ensure_ascii, default=default)
+        return text if text.isprintable() else re.sub("[^ -~]", _escaped, text)
     except (TypeError, ValueError):
         if type(data) is int or type(data) is Decimal:
             return str(_decimal(data) if type(data) is int else data)
         if not isinstance(data, list | dict):
             raise
+    write = partial(dumps, ensure_ascii=ensure_ascii, default=default)
     if isinstance(data, list):
-        return f"[{', '.join(dumps(one, ensure_ascii=ensure_ascii) for one in data)}]"
-    pairs = ([dumps(one, ensure_ascii=ensure_ascii) for one in pair] for pair in data.items())
-    return f"{{{', '.join(map(': '.join, pairs))}}}"
+        return f"[{', '.join(map(write, data))}]"
+    return f"{{{', '.join(f'{write(key)}: {write(one)}' for key, one in data.items())}}}"
+
+
+def _escaped(found: re.Match[str]) -> str:
+    return found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1]
 
 
 def _decimal(number: int) -> Decimal:

@@ -1,0 +1,181 @@
+"""What the listings of an application's data mask, and the unusual values that they show."""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from base64 import b64encode
+from datetime import UTC, datetime
+
+import pytest
+from click.testing import CliRunner
+from support.applications import builder, program
+
+from dengine_sm import ManualClock, connect
+from dengine_sm.application._inspect import masking
+from dengine_sm.cli import main
+
+MASK = "*" * 10
+
+
+def cli(*words):
+    result = CliRunner().invoke(main, [*map(str, words)])
+    assert result.exit_code == 0, result.output
+    return result
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "smtp://ann@example.com:{}@mail.example.com",
+        "redis://:{}@cache:6379/0",
+        "https://{}@example.com/repository.git",
+        "postgresql://db/shop?user=ann&password={}&sslmode=require",
+        "https://example.com/a?X-Amz-Signature={}&b=1#access_token={}",
+        "jdbc:sqlserver://db;user=ann;Pwd={}",
+        "host=db password={} user=ann",
+        "from amqp://a:{}@one/ to amqp://b:{}@two/,amqp://c:{}@three",
+        r'["https:\/\/ann:{}@example.com\/","ann@example.com"]',
+        "https://example.com/?next=https%3A%2F%2F{}%40example.org",
+    ],
+)
+def test_masks_the_credentials_of_a_url_wherever_it_stands(url):
+    def places(text):
+        return [
+            text,
+            {text: None, "a": [{"b": text}]},
+            {"base64": b64encode(b"\xff" + text.encode()).decode()},
+        ]
+
+    assert masking.masked(places(url.replace("{}", "LEAK"))) == places(url.replace("{}", MASK))
+    assert "LEAK" not in masking.masked_command("set " + url.replace("{}", "LEAK"))
+
+
+@pytest.mark.parametrize("password", ["a/b", "a@b/c", "a#b?c", 'a"b', "a:b", "12a"])
+def test_masks_a_password_that_is_not_escaped(password):
+    assert masking.masked(f"pg://ann:{password}@db/shop") == f"pg://ann:{MASK}@db/shop"
+
+
+@pytest.mark.parametrize(
+    "text", ["user:ann@example.com", "http://example.com:80/@ann", "http://[::1]/?to=a@b&monkey=1"]
+)
+def test_leaves_text_without_credentials(text):
+    assert masking.masked(text) == text
+
+
+def test_keeps_the_items_whose_keys_differ_only_in_a_password():
+    key = f"a://b:{MASK}@c"
+
+    assert masking.masked({"a://b:1x@c": 1, "a://b:2x@c": 2}) == [[key, 1], [key, 2]]
+
+
+ODD = """
+from datetime import timedelta
+from typing import Any
+from dengine_sm import after_commit, task
+
+Value = tuple[int, float, str, dict[int, bytes], Any]
+
+@task(attempts=1)
+def fail(value: Value) -> None:
+    raise ValueError("\\\\ud800\\\\x9b")
+
+class Odd(Machine):
+    items: dict[int, Value]
+    number: int = 0
+
+    @command
+    def put(self, value: Value) -> None:
+        self.items[value[0]], self.number = value, value[0]
+        self.call_later(timedelta(days=1), Odd.put, value)
+        after_commit(fail, value)
+""".replace("\\\\", "\\")
+
+
+@pytest.mark.slow
+def test_lists_unusual_values_as_printable_json(tmp_path):
+    odd, data, nested = program(ODD), tmp_path / "data", [10**5000]
+    for _ in range(98):
+        nested = [nested]
+    value = (
+        -(10**5000),
+        float("nan"),
+        "\x7f\x9b\u2028\u202e\U000e0001é",
+        {10**5000: b"\xff"},
+        nested,
+    )
+    with connect(odd.Odd, data) as service:
+        service.execute(odd.Odd.put, value)
+        listings = [["history", "--field", "items", "--json"], ["dump"]]
+        listings += [[kind, "list", "--json"] for kind in ("tasks", "timers")]
+        for words in listings:
+            lines = cli(*words, "--target", data).stdout.split("\n")[:-1]
+            assert lines
+            for line in lines:
+                assert line.isprintable()
+                assert "cannot be shown" not in line
+                json.loads(line, parse_int=str, parse_constant=pytest.fail)
+    assert "put(value=[-1000" in cli("history", "--from", data, "--field", "items").stdout
+    assert "rows: 2" in cli("export", tmp_path / "odd.sqlite", "--from", data).stdout
+
+
+COUNTER = """
+class Counter(Machine):
+    count: int = 0
+
+    @command
+    def add(self) -> None:
+        self.count += 1
+
+    @query
+    def get(self) -> int:
+        return self.count
+"""
+
+
+def at(time_ms):
+    return datetime.fromtimestamp(time_ms / 1000, UTC)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ahead_s", [0, 3600, 10**8])
+async def test_a_time_says_which_commits_a_clock_that_was_ahead_leaves_out(
+    tmp_path, ahead_s, caplog
+):
+    counter, start = program(COUNTER).Counter, (int(time.time()) - 86_400) * 1000
+    clock = ManualClock(start)
+    async with builder(counter, tmp_path).clock(clock).build() as node:
+        await node.execute(counter.add)
+        last = node.status().last_applied.index
+        for jump_s in ahead_s, -ahead_s, 0:
+            clock.advance(60)
+            clock.set_wall(clock.wall_ms() + jump_s * 1000)
+            await node.execute(counter.add)
+        text = f"positions {last + 1} to {node.status().last_applied.index} are left out"
+    until = at(start + 150_000)
+
+    said = cli("history", "--from", tmp_path, "--until", until.isoformat()).stderr
+    with connect(counter, tmp_path, readonly=True, at=until) as past:
+        assert past.query(counter.get) == (1 if ahead_s else 3)
+
+    assert (text in said, text in caplog.text, "ahead" in said) == (bool(ahead_s),) * 3
+
+
+@pytest.mark.slow
+def test_a_restored_directory_dates_its_start_and_starts_without_a_warning(tmp_path, caplog):
+    counter, data, restored = program(COUNTER).Counter, tmp_path / "data", tmp_path / "restored"
+    with connect(counter, data) as service:
+        service.execute(counter.add)
+        cli("snapshot", "--target", data)
+    until = datetime.now(UTC)
+    cli("restore", data, "--until", until.isoformat(), "--data-dir", restored)
+
+    with connect(counter, restored, readonly=True, at=until) as past:
+        assert past.query(counter.get) == 1
+    with caplog.at_level(logging.INFO), connect(counter, restored) as service:
+        assert service.query(counter.get) == 1
+
+    said = [(one.levelname, one.message) for one in caplog.records if "rebuilding" in one.message]
+    assert said == [("INFO", "rebuilding the state: the directory was restored")]
+    assert "is after the retained history" in cli("history", "--from", data, "--since", 99).stderr
