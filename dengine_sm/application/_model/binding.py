@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
 import attrs
 
+from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
 from dengine_sm.application._containers.identity_map import IdentityMap, TrackingDict, TrackingList
@@ -18,7 +20,9 @@ from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, version_of
 from dengine_sm.application._types import enums
+from dengine_sm.application._types.record_origins import Omitted, lost
 from dengine_sm.application._types.shapes import RecordShape, Shape, parse_shape
+from dengine_sm.application._types.unknown_fields import unknown_in
 from dengine_sm.application._types.values import Merge, Scalar, Type, call_codec
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.storage._overlay import Overlay
@@ -46,21 +50,28 @@ class Binding:
         newest: the newest class of this program.
         rows: have the schema.
         limits: for what is written.
+        omitted: the fields that the caller of a command does not know.
 
     Raises:
         SchemaError: the class cannot read the state.
     """
 
-    def __init__(self, newest: MachineClass, rows: Rows, limits: Limits | None = None) -> None:
-        self.newest, self.limits = newest, limits or Limits()
+    def __init__(
+        self,
+        newest: MachineClass,
+        rows: Rows,
+        limits: Limits | None = None,
+        omitted: Omitted = frozenset(),
+    ) -> None:
+        self.newest, self.limits, self._omitted = newest, limits or Limits(), omitted
         self.stored: Schema = layout.read(rows, SCHEMA)
         self.cls = cls = version_of(newest, self.stored["version"])
-        merge = Merge(is_pending=True)
+        merge = Merge(is_pending=True, omitted=omitted)
         own = schema.merged(newest, self.stored, merge)["fields"]
         if any(one.kind == "drop" for one in merge.changes) and schema.has_dropped(
             rows, newest, cls
         ):
-            merge = Merge(is_pending=True, may_drop=False)
+            merge = Merge(is_pending=True, may_drop=False, omitted=omitted)
             own = schema.merged(newest, self.stored, merge)["fields"]
         schema.require_usable(newest, cls, merge, rows)
         self.changes = [*dict.fromkeys(merge.changes)]
@@ -112,7 +123,7 @@ class Binding:
         self.lacks_fields |= is_marked
         cache = None if isinstance(type_, Scalar) or type_.is_mutable or is_marked else self._cache
         column = Column(type_.codec_for(own), stamp, cache, max_bytes)
-        column.stored, column.is_behind = stored, bool(self.unknown)
+        column.stored, column.is_behind = stored, bool(self.unknown or self._omitted)
         column.marked = own if is_marked else None
         column.contents = type_.contents
         return column
@@ -142,6 +153,48 @@ class Binding:
         if identity_map is not None:
             held.identity_map = identity_map
         return StateSet(held) if field.container is set else held
+
+    def require_kept(self, before: Any, rows: Overlay, new: Mapping[str, set[bytes]]) -> None:
+        """Raise `NewerDataError` if a command may have lost a newer value by copying a record.
+
+        A copy cannot be told from a new record. So a command must not both remove a newer value
+        from the state, and store a record of that class that it has not read.
+
+        Args:
+            before: the rows, pinned before the command.
+            rows: after the command.
+            new: see `Origins.new`.
+        """
+        removed, replaced = Counter[Any](), Counter[Any]()
+        for name, (*keys, column) in self.columns.items():
+            for pair in self._changed_values(name, before, rows) if column.marked and new else ():
+                shape, data = column.marked, [row and column.data_in(row) for row in pair]
+                was, now = (Counter(unknown_in(shape, one)) for one in data)  # type: ignore[arg-type]  # it is marked
+                removed.update(was)
+                removed.subtract(now)
+                if keys and any(encode(data[1]) in inserted for inserted in new.values()):
+                    replaced += was - now  # even if the original has moved to another place
+        for cls, key, _ in +removed + replaced:
+            if cls in new:
+                raise lost(cls, key, f"removes such a {cls}, and stores a new or copied one")
+
+    def _changed_values(self, name: str, before: Any, rows: Overlay) -> Iterator[list[Any]]:
+        """Yield the old and the new packed value of each row of a field that may have changed."""
+        if (kind := self.cls.fields[name].container) is None:
+            yield [before.get(self.keys[name]), rows.get(self.keys[name])]
+            return
+        sides = [self.container(name, view) for view in (Overlay(before), rows)]
+        old, new = (one._prefix() + b"o" if kind is list else one._item_prefix() for one in sides)
+        keys = {*before.overwritten}
+        if len(old) > 1 and old != new:  # the field was cleared, and its rows are collected later
+            keys.update(key for key, _ in rows.scan(old, old[:-1] + bytes([old[-1] + 1])))
+        for key in sorted(keys):
+            pairs = zip(sides, (old, new), strict=True)
+            found = [(one, at and key.startswith(at) and one._rows.get(key)) for one, at in pairs]
+            yield [
+                (row if kind is list else one._item_in(row)[1]) if row else None
+                for one, row in found
+            ]
 
 
 def _lookup_of(key: Type) -> tuple[bool, list[Any]]:

@@ -15,7 +15,7 @@ from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
 from dengine_sm.application._model.timers import Timers
-from dengine_sm.application._types.record_origins import ORIGINS, Origins
+from dengine_sm.application._types.record_origins import ORIGINS, NewerDataError, Origins
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay
@@ -35,6 +35,8 @@ class Scope:
         """Whether a method has read `now`."""
         self.seed: tuple[int, ...] = ()
         """Of the random numbers; a new object for each command."""
+        self.origins: Origins | None = None
+        """Set if the scope serves one run of a command for an older caller."""
         self._random: tuple[Any, Random | None] = (None, None)
         self.identity_map = IdentityMap() if binding.mutable else None
         self.machine = object.__new__(binding.cls) if machine is None else machine
@@ -115,14 +117,19 @@ class Scope:
                 identity_map.begin((*args, *kwargs.values()))
             identity_map.queries += read_only
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
-        is_traced = self.binding.lacks_fields and savepoint == 1 and not read_only
-        untraced = ORIGINS.set(Origins()) if is_traced else None
+        untraced = None
+        if (self.binding.lacks_fields or self.origins) and savepoint == 1 and not read_only:
+            untraced, before = ORIGINS.set(origins := self.origins or Origins({})), rows.pin()
         try:
             result = function(self.machine, *args, **kwargs)
             if savepoint == 1:
                 result = copied(result)
                 if identity_map is not None:
                     identity_map.flush()
+                if untraced is not None:
+                    if origins.must_rerun:
+                        raise NewerDataError("an argument was incomplete")
+                    self.binding.require_kept(before, rows, origins.new)
             if read_only and (
                 rows.has_changed()
                 or (savepoint > 1 and identity_map and identity_map.has_changed())

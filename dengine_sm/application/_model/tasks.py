@@ -46,6 +46,7 @@ from dengine_sm.application._model.operations import named
 from dengine_sm.application._model.scope import RUNNING
 from dengine_sm.application._model.timers import code_of
 from dengine_sm.application._types.scalars import Codec
+from dengine_sm.application._types.unknown_fields import passed_on
 from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
 from dengine_sm.storage._overlay import Overlay
 
@@ -141,10 +142,10 @@ class Task(Generic[P, R]):
         with named(self.name):
             call = self._signature.bind(*args, **kwargs)
             call.apply_defaults()
-            return {
-                name: call_codec(types[name]).encode(value)
-                for name, value in call.arguments.items()
+            data = {
+                name: call_codec(types[name]).encode(one) for name, one in call.arguments.items()
             }
+        return {name: passed_on(types[name], call.arguments[name], data[name]) for name in data}
 
 
 class MissingTaskError(TypeError):

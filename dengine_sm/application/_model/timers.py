@@ -29,7 +29,9 @@ from dengine_sm.application._containers.layout import (
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command, Operation
+from dengine_sm.application._types.record_origins import arguments_in
 from dengine_sm.application._types.scalars import Codec
+from dengine_sm.application._types.unknown_fields import passed_on
 from dengine_sm.application._types.values import Merge
 from dengine_sm.storage._deadlines import NEVER, Deadlines
 from dengine_sm.storage._overlay import Overlay
@@ -116,6 +118,9 @@ class ArgumentReader:
 
     def decode(self, values: list[Any]) -> Sequence[Any]:
         """Return all arguments, in order."""
+        return arguments_in(self._decode, values)
+
+    def _decode(self, values: list[Any]) -> Sequence[Any]:
         pairs = zip(self.codecs.items(), values, strict=True)
         return self.bind((), {name: codec.decode(data) for (name, codec), data in pairs})
 
@@ -193,7 +198,7 @@ class Timers(StateDict[int, Scheduled]):
 
     def call_of(self, operation: Operation[Any, Any, Any], args: Sequence[Any]) -> bytes:
         """Return a call for a timer, and store the types of its arguments."""
-        values = operation.encode(args)
+        values = [*map(passed_on, operation.types, args, operation.encode(args))]
         identity, signature = _signature(operation)
         if identity not in self.signatures:
             self.signatures[identity] = signature

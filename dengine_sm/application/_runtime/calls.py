@@ -25,6 +25,7 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Operation, Query, of_part
 from dengine_sm.application._model.tasks import TASK_REPORT
 from dengine_sm.application._runtime import effects
+from dengine_sm.application._types.record_origins import arguments_in
 from dengine_sm.application._types.scalars import SCALARS, Codec
 from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec
 
@@ -72,6 +73,12 @@ class Call:
     def codec_of(self) -> Callable[[Type], Codec]:
         """How its arguments and its answer are encoded."""
         return adapter(EarlierCodecs) if self.data_name is None else call_codec
+
+    def decode(self, caller: Operation[Any, Any, Any]) -> Sequence[Any]:
+        """Return the arguments, given the method that encoded them; or raise TypeError."""
+        if caller._has_records and self.data_name is not None:
+            return arguments_in(caller.decode, self.values)
+        return caller.decode(self.values, self.codec_of)
 
     def fields(self) -> list[Any]:
         """Return the array that encodes it."""
@@ -137,13 +144,13 @@ def caller_of(newest: MachineClass, version: int, name: str) -> Operation[Any, A
     return machine.operations[name]
 
 
-def arguments_of(newest: MachineClass, call: Call) -> list[Any]:
+def arguments_of(newest: MachineClass, call: Call) -> Sequence[Any]:
     """Return the arguments that a client has sent, after their validators; or raise TypeError."""
     if call.data_name not in (None, newest.data_name):
         raise TypeError(f"this node runs {newest.data_name}, not {call.data_name!r:.80}")
     caller = caller_of(newest, call.version, call.name)
     try:
-        args = caller.decode(call.values, call.codec_of)
+        args = call.decode(caller)
     except Exception as exc:  # the old encoding is decoded by constructors, which raise anything
         raise TypeError(f"{call.name}: {exc}") from exc
     if call.data_name is not None:
@@ -181,7 +188,7 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
     return call
 
 
-def query_in(machine: MachineClass, data: bytes) -> tuple[Call, list[Any]]:
+def query_in(machine: MachineClass, data: bytes) -> tuple[Call, Sequence[Any]]:
     """Return a client's query of the class in force, and its arguments; or raise TypeError."""
     item, suffix = _split(data)
     call = _call_for(machine, item)

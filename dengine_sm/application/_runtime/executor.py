@@ -9,8 +9,9 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from datetime import timedelta
-from functools import partial
+from functools import lru_cache, partial
 from threading import get_ident
 from typing import Any
 
@@ -35,6 +36,7 @@ from dengine_sm.application._runtime.idempotency import IdempotencyKeys
 from dengine_sm.application._runtime.sessions import Sessions
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin
+from dengine_sm.application._types.record_origins import OlderArguments, Origins, arguments_in
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.application.failures import refusal
 from dengine_sm.kv._commands import OpenSession, encode_command
@@ -73,6 +75,9 @@ class Evaluation:
         """Whether a command or timer of this batch has needed an edit that is not in force."""
         self.scope: Scope
         self._schema: bytes | None = None
+        self._bind_older = lru_cache(16)(
+            lambda to, keys: Binding(newest, self.rows, to.limits, keys)
+        )
         self.swept_ms = 0
         """When expired sessions and keys were last deleted."""
 
@@ -196,8 +201,7 @@ class Evaluation:
         spare, call.spare = call.spare, None
         if spare is not None:
             return spare
-        caller = calls.caller_of(self.newest, call.version, call.name)
-        return caller.decode(call.values, call.codec_of)
+        return call.decode(calls.caller_of(self.newest, call.version, call.name))
 
     def run(
         self,
@@ -211,7 +215,10 @@ class Evaluation:
         scope, watchdog = self.scope, self.watchdog
         scope.seed, watchdog.running = seed, (operation.name, get_ident())
         try:
-            result = operation.invoke(scope, args, codec_of)
+            if type(args) is OlderArguments and not self.rows.is_replaying:
+                result = self._run_for_older(operation, args, codec_of)
+            else:
+                result = operation.invoke(scope, args, codec_of)
         except BaseException as exc:
             self.runs.append((seed, timer, type(exc).__name__))
             raise
@@ -219,6 +226,21 @@ class Evaluation:
             watchdog.running = None
         self.runs.append((seed, timer, self.rows.released))
         return result
+
+    def _run_for_older(self, operation: Any, args: OlderArguments, codec_of: CodecOf | None) -> Any:
+        """Run a command until its records have the newer fields of those that they overwrite."""
+        omitted = frozenset((type(one[0]), k) for one in args.incomplete.values() for k in one[2])
+        binding = self._bind_older(self.scope.binding, omitted)
+        decode, values = args.source[0], deepcopy(args.source[1])  # the log has the call as sent
+        while True:
+            scope, given = Scope(binding, self.rows), arguments_in(decode, values)
+            scope.set_times(self.time_ms, self.elapsed_ms)
+            scope.seed, scope.origins = self.scope.seed, Origins(getattr(given, "incomplete", {}))
+            try:
+                return operation.invoke(scope, given, codec_of)
+            except Exception:
+                if not scope.origins.must_rerun:
+                    raise
 
     def check_failure(self, error: BaseException, operation: Operation[Any, Any, Any]) -> None:
         """Raise if a command's error is not its own."""

@@ -9,7 +9,8 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm.application._types import widening
-from dengine_sm.application._types.record_origins import traced
+from dengine_sm.application._types.record_origins import NewerDataError as NewerDataError
+from dengine_sm.application._types.record_origins import Omitted, traced
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import (
     BARE,
@@ -39,10 +40,6 @@ class NotInForceError(Exception):
     """A command wrote something that some nodes could not read yet."""
 
 
-class NewerDataError(TypeError):
-    """Older code has met a value that it cannot read, or could not keep."""
-
-
 @attrs.frozen
 class Change:
     """One thing that a deploy does."""
@@ -66,6 +63,8 @@ class Merge:
     is_key: bool = False
     may_drop: bool = True
     """False if the types have dropped their fields before, and newer code has added them again."""
+    omitted: Omitted = frozenset()
+    """The fields to mark as unknown although the types have them, because a caller does not."""
     problems: list[str] = attrs.field(factory=list)
     unknown: list[str] = attrs.field(factory=list)
     """What is stored and the types lack. That is no problem for code that was in force before."""
@@ -169,7 +168,7 @@ class Type:
             if isinstance(shape, ScalarShape) and (shape.kind == WIDENED or shape.wide):
                 codec = widening.adapted(codec, shape, NotInForceError)
             if isinstance(shape, RecordShape) and shape.unknown and not shape.is_key:
-                codec = traced(codec, shape.unknown)
+                codec = traced(codec, shape)
             made[key] = codec
         return made[key]
 

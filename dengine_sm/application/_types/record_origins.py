@@ -1,66 +1,147 @@
-"""Remembers the data that each record with unknown fields was decoded from, during a command.
+"""Remembers where each record with unknown fields came from, during a command.
 
 A record thus keeps these fields wherever the command puts it. Its encoded form names the origin by
 a number, which `unknown_fields.py` replaces before anything is stored.
+
+A Python caller sends every field that it knows, so an argument with a missing field comes from
+older code. If the command stores it over another record, the missing fields are taken from that
+record, and the command runs again. Its own code thus works with the stored values.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._types.scalars import Codec
+from dengine_sm.application._types.shapes import RecordShape
 
 ORIGIN = "@"
 """The key of the origin's number in the data of a record."""
+PASSED_ON = {"": ""}
+"""Stands for the unknown fields in the shape of an argument for a timer or task."""
+
+Omitted: TypeAlias = frozenset[tuple[type, str]]
+"""The fields that a caller does not know, each as a class and a stored name."""
+Incomplete: TypeAlias = dict[int, tuple[Any, dict[str, Any], set[str], Callable[[Any], Any]]]
+"""Arguments by their ids: the record, its data, the missing fields, and the encoder of calls."""
+INCOMPLETE: ContextVar[Incomplete | None] = ContextVar("incomplete", default=None)
+
+
+class NewerDataError(TypeError):
+    """Older code has met a value that it cannot read, or could not keep."""
+
+
+class OlderArguments(list[Any]):
+    """The arguments of a call that has records with missing fields, and how to decode it again."""
+
+    source: tuple[Callable[[list[Any]], Sequence[Any]], list[Any]]
+    incomplete: Incomplete
+
+
+def arguments_in(decode: Callable[[list[Any]], Sequence[Any]], values: list[Any]) -> Sequence[Any]:
+    """Decode arguments; they are `OlderArguments` if a record among them has missing fields."""
+    token = INCOMPLETE.set(found := {})
+    try:
+        args = decode(values)
+    finally:
+        INCOMPLETE.reset(token)
+    if found:
+        args = OlderArguments(args)
+        args.source, args.incomplete = (decode, values), found
+    return args
 
 
 class Origins:
-    """The origins of the records that one command has decoded."""
+    """The origins of the records that one command has decoded, or received from older code."""
 
-    def __init__(self) -> None:
+    def __init__(self, incomplete: Incomplete) -> None:
         self.data: list[dict[str, Any]] = []
         self._numbers: dict[bytes, int] = {}
         """Equal data has one number, so that an unchanged record encodes as its copy does."""
-        self._records: dict[int, tuple[object, int, object]] = {}
+        self._records: dict[int, tuple[object, int, RecordShape]] = {}
         """The records by their ids. Holding a record here keeps its id from being reused."""
+        self._incomplete, self.must_rerun = incomplete, False
+        self._unstored: dict[int, Codec | None] = dict.fromkeys(incomplete)
+        """The incomplete arguments that are not stored yet, each with the codec of its place."""
+        self._defaults = {
+            (type(record), key, encode(data_of(record)[key]))
+            for record, _, missing, data_of in incomplete.values()
+            for key in missing
+        }
+        self.new: dict[str, set[bytes]] = {}
+        """The classes of the stored records without an origin; for each, the inserted data."""
 
-    def note(self, record: object, data: dict[str, Any], unknown: object) -> None:
+    def note(self, record: object, data: dict[str, Any], shape: RecordShape) -> None:
         """Remember the data that a record was decoded from."""
         number = data.get(ORIGIN)
         if number is None:
             number = self._numbers.setdefault(encode(data), len(self.data))
             self.data += [data] * (number == len(self.data))
-        self._records[id(record)] = record, number, unknown
+        self._records[id(record)] = record, number, shape
 
-    def mark_of(self, record: object, unknown: object) -> dict[str, int]:
-        """Return the item that names a record's origin in its data; a new record has none."""
-        found = self._records.get(id(record))
-        return {ORIGIN: found[1]} if found and found[2] == unknown else {}
+    def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
+        """Return a record's data, which names its origin; an incomplete argument's is negative.
+
+        Newer code may have split the class in two, so a record that moves to a place with other
+        unknown fields counts as new.
+        """
+        data, found = codec.encode(record), self._records.get(id(record))
+        if shape.unknown is PASSED_ON and found and found[1] >= 0:
+            for cls, key, _ in newer_values(found[2], self.data[found[1]]):
+                if key not in data:
+                    raise lost(cls, key, "passes the record to a timer or task, not its key")
+        elif shape.unknown is PASSED_ON:  # what the caller has omitted stays omitted
+            self.new.setdefault(shape.name, set())
+            return {
+                k: v for k, v in data.items() if (type(record), k, encode(v)) not in self._defaults
+            }
+        elif id(record) in self._incomplete:
+            if id(record) in self._unstored:
+                self._unstored[id(record)] = codec
+            data[ORIGIN] = -id(record)
+        elif found and found[2].unknown == shape.unknown:
+            data[ORIGIN] = found[1]
+        return data
+
+    def complete(self, number: int, old: dict[str, Any] | None) -> None:
+        """Give an argument the missing fields of the record that it first overwrites."""
+        if (codec := self._unstored.pop(-number, None)) and old is not None:
+            _, data, missing, data_of = self._incomplete[-number]
+            data |= {key: one for key, one in data_of(codec.decode(old)).items() if key in missing}
+            self.must_rerun = True
 
 
 ORIGINS: ContextVar[Origins | None] = ContextVar("origins", default=None)
 
 
-def traced(codec: Codec, unknown: object) -> Codec:
-    """Wrap the codec of a record, so that decoding notes its origin and encoding names it.
+def lost(cls: str, key: str, reason: str) -> NewerDataError:
+    """Return the error for a command that would lose the value of a newer field."""
+    text = f"this code or its caller lacks the field {cls}.{key}, and would lose its value"
+    return NewerDataError(f"{text}: the command {reason}")
 
-    Args:
-        codec: the codec to wrap.
-        unknown: the types of the unknown fields. Newer code may have split the class in two, so a
-            record that moves to a place with other unknown fields counts as new.
-    """
+
+def newer_values(shape: RecordShape, data: dict[str, Any]) -> Iterator[tuple[str, str, bytes]]:
+    """Yield class, name and value of each unknown field that does not have its default."""
+    for key in shape.unknown:
+        if key in data and data[key] != shape.fills.get(key, data):
+            yield shape.name, key, encode(data[key])
+
+
+def traced(codec: Codec, shape: RecordShape) -> Codec:
+    """Wrap the codec of a record, so that decoding notes its origin and encoding names it."""
 
     def decode(data: Any) -> Any:
         if (origins := ORIGINS.get()) is None or type(data) is not dict:
             return codec.decode(data)
         record = codec.decode({key: one for key, one in data.items() if key != ORIGIN})
-        origins.note(record, data, unknown)
+        origins.note(record, data, shape)
         return record
 
     def encode_traced(record: Any) -> Any:
         origins = ORIGINS.get()
-        return codec.encode(record) | (origins.mark_of(record, unknown) if origins else {})
+        return origins.marked(record, shape, codec) if origins else codec.encode(record)
 
     return Codec(encode_traced, decode, codec.identify)

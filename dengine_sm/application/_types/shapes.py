@@ -174,7 +174,7 @@ class RecordShape(Shape):
     required: Sequence[str] = ()
     """Mark: the optional fields that the stored type still requires."""
     unknown: Mapping[str, str] = {}
-    """Mark: the annotation of each stored field that the class does not have."""
+    """Mark: the annotation of each stored field that the class, or the caller, does not have."""
     needed: Sequence[str] = ()
     """Mark: the unknown fields that have no default."""
     is_key: bool = False

@@ -23,6 +23,7 @@ from dengine_sm.application._types.base import (
     dict_contents,
 )
 from dengine_sm.application._types.hints import hints_of, require_distinct, stored_name, unqualified
+from dengine_sm.application._types.record_origins import INCOMPLETE
 from dengine_sm.application._types.scalars import Codec, checker, identity
 from dengine_sm.application._types.shapes import RecordShape, Shape
 
@@ -154,11 +155,12 @@ class Structure(Type):
         if not merge.is_pending:
             fills = {key: one for key, one in stored.fills.items() if key not in missing}
             return attrs.evolve(own, fills=fills, dropped=sorted({*stored.dropped, *missing}))
+        omitted = [k for k in stored.fields if (self.cls, k) in merge.omitted and not merge.is_key]
         return attrs.evolve(
             own,
             fills=stored.fills,
             dropped=stored.dropped,
-            unknown={key: str(stored.fields[key]) for key in missing},
+            unknown={key: str(stored.fields[key]) for key in missing + omitted},
             needed=sorted({*missing} - {*stored.fills, *stored.optional}),
             is_key=merge.is_key and bool(missing),
         )
@@ -211,6 +213,16 @@ class Structure(Type):
             for name, codec in codecs.items()
             if (key := keys[name]) in known or name not in self.optional
         }
+
+    def _noted(self, record: Any, data: dict[str, Any], codec: Codec) -> Any:
+        """Return a decoded record, and report it if it is an argument with missing fields."""
+        if (found := INCOMPLETE.get()) is not None:
+            missing = {
+                k for name, k in self.keys.items() if k not in data and name not in self.optional
+            }
+            if missing:
+                found[id(record)] = record, data, missing, codec.encode
+        return record
 
     def _refuse_unknown(self, names: set[Any]) -> None:
         if names:
@@ -332,12 +344,12 @@ class Record(Structure):
             if data.get(_DERIVES, 1) != 1:  # a call is logged as it came
                 raise TypeError(f"{self.name} has no field {_DERIVES!r}")
             if _DERIVES not in data:
-                return build(values)
+                return self._noted(build(values), data, own)
             record = build(deepcopy(values) if self.is_mutable else values)
             records.derive_attributes(record, values)
-            return record
+            return self._noted(record, data, own)
 
-        return Codec(encode, decode, self._identifier(codecs, shape))
+        return (own := Codec(encode, decode, self._identifier(codecs, shape)))
 
 
 def _is_cache(cls: type, name: str) -> bool:
@@ -411,10 +423,10 @@ class Model(Structure):
             if (
                 is_usual
                 and type(value) is cls
-                and (own := value.__dict__).keys() == fields
+                and (given := value.__dict__).keys() == fields
                 and not value.__pydantic_private__
             ):
-                data = {key: one(own[name]) for name, key, one in encoders}
+                data = {key: one(given[name]) for name, key, one in encoders}
             else:
                 data = self._encoded(pydantic_support.attributes_of(check(value)), codecs, shape)
             if keeps_unset and (unset := names.difference(value.__pydantic_fields_set__)):
@@ -430,11 +442,11 @@ class Model(Structure):
             else:
                 values = self._decoded(data, codecs, shape, _DERIVES)
             unset = data.get(UNSET, [])
-            return build(
-                values, [name for name in fields if keys[name] in unset or keys[name] not in data]
-            )
+            unset = [name for name in fields if keys[name] in unset or keys[name] not in data]
+            model = build(values, unset)
+            return model if found == with_unset else self._noted(model, data, own)
 
-        return Codec(encode, decode, self._identifier(codecs, shape))
+        return (own := Codec(encode, decode, self._identifier(codecs, shape)))
 
 
 class NamedItems(Structure):
@@ -484,13 +496,14 @@ class NamedItems(Structure):
                 parts.pop()
             return parts
 
-        return Codec(
-            lambda value: self._encoded(
-                dict(zip(codecs, check(value), strict=True)), codecs, shape
-            ),
-            lambda data: tuple.__new__(cls, self._decoded(data, codecs, shape).values()),
-            identify,
-        )
+        def encode(value: Any) -> Any:
+            return self._encoded(dict(zip(codecs, check(value), strict=True)), codecs, shape)
+
+        def decode(data: Any) -> Any:
+            value = tuple.__new__(cls, self._decoded(data, codecs, shape).values())
+            return value if data.keys() == shape.fields.keys() else self._noted(value, data, own)
+
+        return (own := Codec(encode, decode, identify))
 
 
 class TypedKeys(Structure):

@@ -1,0 +1,182 @@
+"""Newer fields keep their values through the calls, copies, timers and tasks of older code."""
+
+from __future__ import annotations
+
+import pytest
+from support.applications import builder, node_of
+from support.site import run, site
+
+from dengine_sm import CommandFailed, ManualClock
+from dengine_sm.application._model.operations import result_of
+
+TAKE = """
+    @command
+    def take(self, code: str, user: User) -> None:
+        exec(code, globals() | {"self": self, "user": user})
+"""
+MORE = """
+from copy import deepcopy
+from dataclasses import replace
+from dengine_sm import after_commit, task
+
+@task
+def greet(users: list[User]) -> None: ...
+"""
+BODY = "dataclasses.dataclass\nclass User:"
+KINDS = {
+    "dataclass": [],
+    "frozen": [(BODY, "dataclasses.dataclass(frozen=True)\nclass User:")],
+    "model": [(f"@{BODY}", "class User(pydantic.BaseModel):")],
+    "tuple": [
+        (f"@{BODY}", "class User(NamedTuple):"),
+        ("dataclasses.field(default_factory=list)", "[]"),
+    ],
+}
+FILL = (
+    "for n in 1, 2: self.users[n] = User(name=f'u{n}', credit=n * 100, visited=[Address('x', n)])\n"
+    "self.named['a'] = self.owner = self.users[1]; self.queue[:] = self.users.values()"
+)
+STATE = "self.users, self.named, self.queue, self.owner"
+LOST = r"lacks the field (User.credit|Address.zip)"
+
+
+async def releases(directory, kind="dataclass"):
+    """Return old and new code, after the new code has stored credits of 100 and 200."""
+    old = site(*KINDS[kind], Site=TAKE, more=MORE)
+    indexed = "table()", "table(indexes=['credit'])"
+    newer = {"User": "credit: int = 0", "Address": "zip: int = 0"}
+    new = site(*KINDS[kind], indexed, Site=TAKE, more=MORE, **newer)
+    await run(old, directory, "pass")
+    await run(new, directory, FILL)
+    return old, new
+
+
+async def send(node, caller, code, user="User(name='Ann', visited=[Address('x')])"):
+    """Send a call as a process with the caller's code encodes it."""
+    argument = eval(user, caller.take.function.__globals__)
+    return result_of(caller.take, await node.propose(caller.take.to_bytes((code, argument), {})))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_an_older_callers_record_keeps_the_fields_of_the_one_it_overwrites(tmp_path, kind):
+    old, new = await releases(tmp_path, kind)
+
+    async with node_of(new, tmp_path) as node:
+        await send(node, old, "self.users[1] = self.named['a'] = self.owner = user")
+        await send(node, old, "self.users[3] = user")
+
+        users = "self.users[1], self.named['a'], self.owner, self.users[3]"
+        shown = f"[(one.name, one.credit, one.visited[0].zip) for one in ({users})]"
+        assert await node.query(new.show, shown) == repr([("Ann", 100, 1)] * 3 + [("Ann", 0, 0)])
+        assert await node.query(new.show, "[*self.users.index('credit').find(100).keys()]") == "[1]"
+
+
+@pytest.mark.parametrize(
+    ("code", "credit"),
+    [
+        ("self.users[1].credit -= 5", 95),
+        ("self.users[1] = user; self.users[2].age = self.users[1].credit", 100),
+        ("self.users[1] = user; assert user.credit", 100),
+    ],
+)
+async def test_newer_code_works_with_the_stored_value_for_an_older_caller(tmp_path, code, credit):
+    old, new = await releases(tmp_path)
+
+    async with node_of(new, tmp_path) as node:
+        await send(node, old, code)
+
+        assert await node.query(new.show, "self.users[1].credit") == str(credit)
+
+
+async def test_a_current_caller_resets_a_field(tmp_path):
+    _, new = await releases(tmp_path)
+
+    async with node_of(new, tmp_path) as node:
+        await send(node, new, "self.users[1] = user")
+
+        assert await node.query(new.show, "self.users[1].credit") == "0"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "self.users[1] = replace(user, age=1)",
+        "self.users[1] = self.users[2] = user",
+        "del self.users[1]; self.users[3] = user",
+        "self.queue[0] = user",
+        "user.credit += 10; self.users[1] = user",
+    ],
+)
+async def test_an_older_callers_command_fails_where_it_would_lose_a_field(tmp_path, code):
+    old, new = await releases(tmp_path)
+
+    async with node_of(new, tmp_path) as node:
+        before = await node.query(new.show, STATE)
+        with pytest.raises(CommandFailed, match=LOST):
+            await send(node, old, code)
+
+        assert await node.query(new.show, STATE) == before
+
+
+@pytest.mark.parametrize("runs_in", ["old", "new"])
+async def test_a_timer_with_a_record_of_older_code_keeps_the_stored_value(tmp_path, runs_in):
+    old, new = await releases(tmp_path)
+    code = "self.call_later(timedelta(minutes=1), Site.take, 'self.users[1] = user', user)"
+    clock = ManualClock()
+
+    async with builder(old if runs_in == "old" else new, tmp_path).clock(clock).build() as node:
+        await send(node, old, code)
+    async with builder(new, tmp_path).clock(clock).build() as node:
+        clock.advance(120)
+        await node.execute(new.do, "pass")
+
+        assert (
+            await node.query(new.show, "self.users[1].name, self.users[1].credit") == "('Ann', 100)"
+        )
+
+
+@pytest.mark.parametrize(
+    ("kind", "code"),
+    [
+        ("frozen", "self.users[1] = replace(self.users.pop(1), age=1)"),
+        ("dataclass", "self.named['b'] = deepcopy(self.users[1]); del self.users[1]"),
+        ("dataclass", "self.named['b'] = u = self.users.pop(1); self.users[1] = replace(u)"),
+        ("dataclass", "self.users[2] = replace(self.users.pop(1))"),
+        ("model", "self.users[3] = self.named.pop('a').model_copy()"),
+        ("tuple", "self.queue.append(self.queue.pop(0)._replace(age=1))"),
+        ("dataclass", "u = replace(self.users[1]); self.users.clear(); self.users[1] = u"),
+        ("dataclass", "u = replace(self.named['a']); self.named.clear(); self.named['a'] = u"),
+        ("dataclass", "self.queue.append(replace(self.owner)); self.owner = None"),
+        ("dataclass", "after_commit(greet, [self.users[1]])"),
+        ("dataclass", "after_commit(greet, [replace(self.users.pop(1), visited=[])])"),
+        ("frozen", "self.call_later(timedelta(1), Site.take, '', self.users[1])"),
+    ],
+)
+async def test_a_copy_by_older_code_loses_no_field(tmp_path, kind, code):
+    old, new = await releases(tmp_path, kind)
+    before = await run(new, tmp_path, show=STATE)
+
+    with pytest.raises(CommandFailed, match=LOST):
+        await run(old, tmp_path, code)
+
+    assert await run(new, tmp_path, show=STATE) == before
+
+
+async def test_position_in_a_list_is_no_identity(tmp_path):
+    old, new = await releases(tmp_path)
+
+    await run(old, tmp_path, "self.queue[:] = [deepcopy(one) for one in self.queue[::-1]]")
+    twins = "self.queue[0].name = self.queue[1].name"
+    assert await run(new, tmp_path, twins, "[one.credit for one in self.queue]") == "[200, 100]"
+    with pytest.raises(CommandFailed, match=LOST):
+        await run(old, tmp_path, "self.queue[:] = [deepcopy(self.queue[1])]")
+
+
+async def test_older_code_moves_one_record_and_inserts_another(tmp_path):
+    old, new = await releases(tmp_path)
+
+    await run(old, tmp_path, "self.named['b'] = self.users.pop(2); self.users[3] = User('eve')")
+
+    assert (
+        await run(new, tmp_path, show="self.named['b'].credit, self.users[3].credit") == "(200, 0)"
+    )
