@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import shutil
 from contextlib import AsyncExitStack
+from itertools import pairwise
 
 import pytest
 from support.applications import node_of
 from support.deploys import COMMITTED, History, Worker, outcome_of, seeds
+from support.ledgers import CallHistory
 from support.shops import Code
 
 from dengine_sm import connect_async
@@ -53,3 +55,15 @@ async def test_some_code_always_serves_every_value(tmp_path, seed):
         )
         if refusals or role == "script":
             await run(history.deployed[-1], "worker")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(3))
+async def test_a_newer_field_keeps_its_value_or_the_call_fails(tmp_path, seed):
+    history = CallHistory(seed, tmp_path)
+
+    for release, following in pairwise([0, 1, 2, *history.rng.choices(range(3), k=3), 0, 1, 2, 2]):
+        await history.serve(release, following, calls=12)
+
+    assert history.kept
+    assert history.refused
