@@ -57,11 +57,7 @@ class Binding:
     """
 
     def __init__(
-        self,
-        newest: MachineClass,
-        rows: Rows,
-        limits: Limits | None = None,
-        omitted: Omitted = frozenset(),
+        self, newest: MachineClass, rows: Rows, limits: Limits | None = None, omitted: Omitted = ()
     ) -> None:
         self.newest, self.limits, self._omitted = newest, limits or Limits(), omitted
         self.stored: Schema = layout.read(rows, SCHEMA)
@@ -188,13 +184,13 @@ class Binding:
         keys = {*before.overwritten}
         if len(old) > 1 and old != new:  # the field was cleared, and its rows are collected later
             keys.update(key for key, _ in rows.scan(old, old[:-1] + bytes([old[-1] + 1])))
+
+        def value_at(key: bytes, held: Any, prefix: bytes) -> Any:
+            row = held._rows.get(key) if prefix and key.startswith(prefix) else None
+            return held._item_in(row)[1] if row and kind is not list else row
+
         for key in sorted(keys):
-            pairs = zip(sides, (old, new), strict=True)
-            found = [(one, at and key.startswith(at) and one._rows.get(key)) for one, at in pairs]
-            yield [
-                (row if kind is list else one._item_in(row)[1]) if row else None
-                for one, row in found
-            ]
+            yield [value_at(key, sides[0], old), value_at(key, sides[1], new)]
 
 
 def _lookup_of(key: Type) -> tuple[bool, list[Any]]:

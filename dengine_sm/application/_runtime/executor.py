@@ -75,9 +75,7 @@ class Evaluation:
         """Whether a command or timer of this batch has needed an edit that is not in force."""
         self.scope: Scope
         self._schema: bytes | None = None
-        self._bind_older = lru_cache(16)(
-            lambda to, keys: Binding(newest, self.rows, to.limits, keys)
-        )
+        self._bind_older = lru_cache(16)(lambda b, keys: Binding(newest, self.rows, b.limits, keys))
         self.swept_ms = 0
         """When expired sessions and keys were last deleted."""
 

@@ -63,7 +63,7 @@ class Merge:
     is_key: bool = False
     may_drop: bool = True
     """False if the types have dropped their fields before, and newer code has added them again."""
-    omitted: Omitted = frozenset()
+    omitted: Omitted = ()
     """The fields to mark as unknown although the types have them, because a caller does not."""
     problems: list[str] = attrs.field(factory=list)
     unknown: list[str] = attrs.field(factory=list)

@@ -10,7 +10,7 @@ record, and the command runs again. Its own code thus works with the stored valu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, TypeAlias
 
@@ -23,7 +23,7 @@ ORIGIN = "@"
 PASSED_ON = {"": ""}
 """Stands for the unknown fields in the shape of an argument for a timer or task."""
 
-Omitted: TypeAlias = frozenset[tuple[type, str]]
+Omitted: TypeAlias = Collection[tuple[type, str]]
 """The fields that a caller does not know, each as a class and a stored name."""
 Incomplete: TypeAlias = dict[int, tuple[Any, dict[str, Any], set[str], Callable[[Any], Any]]]
 """Arguments by their ids: the record, its data, the missing fields, and the encoder of calls."""
@@ -43,7 +43,7 @@ class OlderArguments(list[Any]):
 
 def arguments_in(decode: Callable[[list[Any]], Sequence[Any]], values: list[Any]) -> Sequence[Any]:
     """Decode arguments; they are `OlderArguments` if a record among them has missing fields."""
-    token = INCOMPLETE.set(found := {})
+    token = INCOMPLETE.set(found := Incomplete())
     try:
         args = decode(values)
     finally:

@@ -217,10 +217,8 @@ class Structure(Type):
     def _noted(self, record: Any, data: dict[str, Any], codec: Codec) -> Any:
         """Return a decoded record, and report it if it is an argument with missing fields."""
         if (found := INCOMPLETE.get()) is not None:
-            missing = {
-                k for name, k in self.keys.items() if k not in data and name not in self.optional
-            }
-            if missing:
+            required = {key for name, key in self.keys.items() if name not in self.optional}
+            if missing := required - data.keys():
                 found[id(record)] = record, data, missing, codec.encode
         return record
 
