@@ -203,6 +203,8 @@ async def test_expired_idempotency_keys_are_erased(tmp_path):
     clock = ManualClock()
     async with builder(SITE, tmp_path).clock(clock).build() as node:
         await asyncio.gather(*(node.once(f"{MARKER}{n}").execute(SITE.do, "") for n in range(3000)))
+    # A node that has added no keys since its start deletes only a few at a time.
+    async with builder(SITE, tmp_path).clock(clock).build() as node:
         clock.advance(400 * 86_400)
 
         await purge.purge(node)
