@@ -40,6 +40,7 @@ from dengine_sm.application._model.tasks import (
 from dengine_sm.application._runtime.idempotency import IdempotencyKeyReused
 from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.application._types.hints import StoredAs
+from dengine_sm.application._types.secret import Secret
 from dengine_sm.application.failures import CommandFailed, Rejected, SchemaError, UnreadableResult
 
 __all__ = [
@@ -58,6 +59,7 @@ __all__ = [
     "Query",
     "Rejected",
     "SchemaError",
+    "Secret",
     "Selection",
     "StoredAs",
     "Table",

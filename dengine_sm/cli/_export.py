@@ -24,7 +24,7 @@ from dengine_sm.errors import ConfigError
 )
 @click.argument("file", type=OutputFile(dir_okay=False), metavar="FILE.sqlite")
 @moment_option("--at", "Export an earlier state.")
-@click.option("--reveal-secrets", is_flag=True, help="Write each SecretStr in place of its mask.")
+@click.option("--reveal-secrets", is_flag=True, help="Write each secret in place of its mask.")
 @past_options
 @json_option
 def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_json: bool) -> None:

@@ -2,27 +2,125 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
+import sqlite3
 import time
 from base64 import b64encode
+from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
 from click.testing import CliRunner
-from support.applications import builder, program
+from support.applications import application_of, builder, node_of, program
 
 from dengine_sm import ManualClock, connect
-from dengine_sm.application._inspect import masking
+from dengine_sm.application._inspect import browse, dump, masking
+from dengine_sm.application._tasks import admin
 from dengine_sm.cli import main
 
 MASK = "*" * 10
+BANK = """
+import pydantic, typing
+from datetime import timedelta
+from typing import Annotated
+from dengine_sm import Secret, after_commit, task
+
+Code = typing.NewType("Code", Annotated[int, MARK])
+
+class Owner(pydantic.BaseModel):
+    name: str
+    maiden: Annotated[str | None, MARK] = pydantic.Field(None, alias="maidenName")
+
+class Card(typing.TypedDict):
+    owner: Owner
+    digits: list[Code]
+
+@task(attempts=1)
+def mail(to: str, text: Annotated[str, MARK], card: Card) -> None:
+    raise ValueError
+
+class Bank(Machine):
+    cards: Table[int, Card]
+    words: dict[str, Annotated[str, MARK]]
+    logins: Annotated[dict[str, Owner], MARK]
+    seen: set[Annotated[str, MARK]]
+    master: Annotated[bytes, MARK] = b""
+
+    @command
+    def open(self, user: str, word: Annotated[str, MARK], card: Card) -> None:
+        self.cards[1], self.words[user], self.master = card, word, word.encode()
+        self.logins.update({word: Owner(name=word), word * 2: Owner(name=word)})
+        self.seen.add(word)
+        self.call_later(timedelta(0), Bank.note, word)
+        self.call_later(timedelta(days=1), Bank.open, user, word, card)
+        after_commit(mail, user, word, card)
+
+    @command
+    def note(self, word: Annotated[str, MARK]) -> None:
+        self.seen.add(word + "!")
+
+    @query
+    def word(self, user: str) -> str:
+        return self.words[user]
+"""
+FIELDS = "cards", "words", "logins", "seen", "master"
 
 
 def cli(*words):
     result = CliRunner().invoke(main, [*map(str, words)])
     assert result.exit_code == 0, result.output
     return result
+
+
+def exported(data, *flags):
+    cli("export", file := data.with_name("out.sqlite"), "--from", data, *flags)
+    with closing(sqlite3.connect(file)) as database:
+        return str([[*database.execute(f"SELECT * FROM {one}")] for one in FIELDS])
+
+
+def views_of(node):
+    """Return what the status page, `tasks`, `timers` and both kinds of dump show."""
+    application = application_of(node)
+    with application.state.reading() as scope:
+        views = [browse.fields(scope), [browse.page(scope, one, "") for one in FIELDS[:4]]]
+        views += [admin.page(scope, kind, "") for kind in admin.KINDS]
+        views += [[*dump.dump(scope)], [*dump.without_code(scope.rows, "Bank")]]
+    return [*map(str, [*views, application.recent_calls.shown()])]
+
+
+def opened(mark, data, word):
+    return asyncio.run(_opened(mark, data, word))
+
+
+async def _opened(mark, data, word):
+    bank = program(BANK.replace("MARK", mark))
+    card = {"owner": bank.Owner(name="ann", maidenName=word), "digits": [int(word * 2, 36)]}
+    async with node_of(bank.Bank, data) as node:
+        await node.execute(bank.Bank.open, "ann", word, card)
+        await node.execute(bank.Bank.note, word)
+        assert await node.query(bank.Bank.word, "ann") == word
+        return views_of(node)
+
+
+@pytest.mark.slow
+def test_a_mark_masks_every_listing_and_can_be_added_and_removed(tmp_path):
+    data = tmp_path / "data"
+    plain = opened("None", data, "FIRST")
+
+    views = opened("Secret", data, "LEAK")
+    views += [cli("history", "--from", data, "--field", one).stdout for one in FIELDS]
+    views += [cli("history", "--from", data).stdout, exported(data)]
+
+    assert all("FIRST" in one for one in plain)
+    assert [one for one in views if "LEAK" in one or MASK not in one] == []
+    assert [one for one in views[1:6] if "ann" not in one or str(int("LEAK" * 2, 36)) in one] == []
+    assert f'timer note(word="{MASK}")' in views[-2]
+    assert "LEAK" in exported(data, "--reveal-secrets")
+    assert all("THIRD" in one for one in opened("None", data, "THIRD"))
+    listed = cli("history", "--from", data).stdout
+    assert ("THIRD" in listed, "LEAK" in listed) == (True, False)
 
 
 @pytest.mark.parametrize(

@@ -5,13 +5,22 @@ Containers are opened without an identity map, which would keep every mutable va
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import Any, TypeAlias
 
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
 from dengine_sm.application._containers.table import Table
+from dengine_sm.application._inspect.schema_reader import MASK, json_in, marked
+from dengine_sm.application._json.pydantic_rules import rules_of
 from dengine_sm.application._json.text import dumps
-from dengine_sm.application._json.writing import json_of
+from dengine_sm.application._json.writing import Write, json_of
+from dengine_sm.application._model.definition import Field
 from dengine_sm.application._model.scope import Scope
+from dengine_sm.application._runtime.commit_metadata import marks_in
+from dengine_sm.application._types.secret import secret_parameters
+from dengine_sm.application._types.shapes import Shape
+from dengine_sm.application._types.values import Structure, Type, call_codec, type_of
 from dengine_sm.application.failures import Rejected
 
 Json: TypeAlias = dict[str, Any]
@@ -22,12 +31,38 @@ PAGE_ITEMS = 20
 _SHOWN_CHARACTERS = 500
 _MOST_POSITIONS = 10_000
 """One page of a dict looks at no more positions than this."""
+_POSITION = type_of(int, {})
 
 
-def _shown(value: Any) -> str:
+def form_of(type_: Type, value: Any, is_secret: bool, write: Write = json_of) -> Any:
+    """Return a value as JSON data, with a mask in each place that `Secret` marks."""
+    if is_secret:
+        return None if value is None else MASK
+    shape = _marked_shape(type_, write)
+    return write(value) if shape is None else json_in(shape, call_codec(type_).encode(value))
+
+
+@lru_cache(1024)
+def _marked_shape(type_: Type, write: Write) -> Shape | None:
+    marks = marks_in(type_)
+    for one in type_.reachable() if marks and write is json_of else ():
+        if isinstance(one, Structure) and (rules := rules_of(one.cls)):  # `json_in` omits nothing
+            omitted = [name for name, rule in rules.fields.items() if rule.is_excluded]
+            marks |= {f"{one.name}.{one.keys.get(name)}" for name in omitted}
+    return marked(type_.graph({}), marks) if marks else None
+
+
+def shown_arguments(call: Any, values: Iterable[Any]) -> dict[str, str]:
+    """Return the arguments of a command as text."""
+    secrets = secret_parameters(call.function, call.names)
+    named = zip(call.arguments, call.types, values, strict=True)
+    return {name: _shown(type_, value, name in secrets) for name, type_, value in named}
+
+
+def _shown(type_: Type, value: Any, is_secret: bool) -> str:
     """Return a value as JSON text, cut; JavaScript would round large numbers."""
     try:
-        return _cut(dumps(json_of(value)))
+        return _cut(dumps(form_of(type_, value, is_secret)))
     except (TypeError, ValueError, RecursionError) as exc:
         return _cut(f"(cannot be shown: {exc})")
 
@@ -46,7 +81,8 @@ def fields(scope: Scope) -> list[Json]:
     for name, field in scope.binding.cls.fields.items():
         types = ", ".join(map(str, field.types))
         if field.container is None:
-            described.append({"name": name, "type": types, "value": _shown(scope.read(name))})
+            value = item_of(field, None, scope.read(name), _shown)
+            described.append({"name": name, "type": types} | value)
         else:
             kind, size = field.container.__name__, len(_container(scope, name))
             described.append({"name": name, "type": f"{kind}[{types}]", "size": size})
@@ -70,10 +106,18 @@ def page(scope: Scope, name: str, after: str) -> Json:
         items, cursor = _list_page(held, _position(after))
     elif isinstance(held, StateSet):
         items, cursor = _dict_page(held._items, _position(after))  # type: ignore[arg-type]  # stored
-        return {"items": [{"value": _shown(key)} for key, _ in items], "cursor": cursor}
+        items = [(None, key) for key, _ in items]
     else:
         items, cursor = _dict_page(held, _position(after))
-    return {"items": [{"key": _shown(k), "value": _shown(v)} for k, v in items], "cursor": cursor}
+    return {"items": [item_of(field, *item, _shown) for item in items], "cursor": cursor}
+
+
+def item_of(field: Field, key: Any, value: Any, show: Callable[[Type, Any, bool], Any]) -> Json:
+    """Return an item of a field; that of a set or a single value has no key."""
+    item = {"value": show(field.types[-1], value, "" in field.secrets)}
+    if field.has_keys:
+        return {"key": show(field.types[0], key, " key" in field.secrets)} | item
+    return item if key is None else {"key": show(_POSITION, key, False)} | item
 
 
 def _position(cursor: str) -> int:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
+from itertools import count, repeat
 from typing import Any
 
-from dengine_sm.application._inspect.browse import Json, _container
+from dengine_sm.application._inspect.browse import Json, _container, form_of, item_of
 from dengine_sm.application._inspect.schema_reader import (
     StoredField,
     fields_in,
@@ -36,15 +38,11 @@ def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
 
 
 def _items(scope: Scope, name: str) -> Iterator[Json]:
-    field = scope.binding.cls.fields[name]
-    if field.container is None:
-        yield {"value": stored_json_of(scope.read(name))}
-    elif field.container is set:
-        yield from ({"value": stored_json_of(one)} for one in _container(scope, name))
-    else:
-        held = _container(scope, name)
-        for key, value in held.items() if field.has_keys else enumerate(held):
-            yield {"key": stored_json_of(key), "value": stored_json_of(value)}
+    field, show = scope.binding.cls.fields[name], partial(form_of, write=stored_json_of)
+    held: Any = _container(scope, name) if field.container else [scope.read(name)]
+    positions = count() if field.container is list else repeat(None)
+    for key, value in held.items() if field.has_keys else zip(positions, held, strict=False):
+        yield item_of(field, key, value, show)
 
 
 def without_code(rows: Rows, machine: str | None, prefix: str = "") -> Iterator[bytes]:

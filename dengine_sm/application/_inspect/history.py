@@ -20,13 +20,14 @@ from dengine_sm.application._containers.layout import CONVERTING, GARBAGE, SCHEM
 from dengine_sm.application._inspect import schema_reader
 from dengine_sm.application._inspect.diff import Difference, Side, differences, prefix_of
 from dengine_sm.application._inspect.masking import hidden, is_secret_name, masked
-from dengine_sm.application._inspect.schema_reader import MASK, StoredField, json_in
+from dengine_sm.application._inspect.schema_reader import MASK, StoredField, json_in, marked
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._model.tasks import TASK_REPORT
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.commit_metadata import SIGNATURE
 from dengine_sm.application._runtime.effects import Effect
+from dengine_sm.application._types.secret import SECRETS
 from dengine_sm.application._types.shapes import CollectionShape, RecordShape, Shape, parse_shape
 from dengine_sm.errors import ConfigError
 from dengine_sm.storage._overlay import Overlay, Patched
@@ -143,6 +144,7 @@ class History:
         self._prefixes: dict[str, bytes] = {}
         self._kinds = defaultdict[str, set[str | None]](set)
         self._signatures: dict[bytes, tuple[int, str, Parameters]] = {}
+        self._marks: set[str] = set()
 
     def check_field(self) -> None:
         """Raise `ConfigError` unless the filters match a field of some commit or of the rows."""
@@ -158,7 +160,7 @@ class History:
             raise ConfigError(f"--key: {self._field} has no keys; expected a table, dict or set")
 
     def _fields_in(self, rows: Rows) -> dict[str, StoredField]:
-        fields = schema_reader.fields_in(rows)
+        fields = schema_reader.fields_in(rows, self._marks)
         for name, field in fields.items():
             self._kinds[name].add(field.kind)
         return fields
@@ -170,15 +172,17 @@ class History:
         # The first effect has the whole state.
         before = self._rows if effect.base else OwnRows()
         after = self._after if effect.base else Patched(before, effect.rows)
-        if self._old is None or SCHEMA in effect.rows:
+        is_edited = SCHEMA in effect.rows or SECRETS in effect.rows
+        if self._old is None or is_edited:
+            self._marks = {*layout.read(before, SECRETS, ()), *layout.read(after, SECRETS, ())}
             self._old, self._new = self._fields_in(before), self._fields_in(after)
-            self._prefixes = {}
+            self._prefixes, self._signatures = {}, {}
         try:
             return self._describe(effect, before, after)
         finally:
             for name in [name for name in self._prefixes if field_key(name) in effect.rows]:
                 del self._prefixes[name]
-            if SCHEMA in effect.rows:
+            if is_edited:
                 self._old = None
 
     def _describe(self, effect: Effect, before: Rows, after: Rows) -> Json | None:
@@ -247,11 +251,11 @@ class History:
             found = layout.read(rows, SIGNATURE + id) or Timers(Overlay(rows)).signatures.get(id)
             if found:
                 version, name, names, shapes = found
-                self._signatures[id] = (
-                    version,
-                    name,
-                    [*zip(names, map(parse_shape, shapes), strict=True)],
-                )
+                parameters = [
+                    (one, marked(parse_shape(shape), self._marks, f"{name}({one})"))
+                    for one, shape in zip(names, shapes, strict=True)
+                ]
+                self._signatures[id] = version, name, parameters
         return self._signatures.get(id, (0, "", []))
 
     # Changes

@@ -7,6 +7,7 @@ from typing import Any
 from dengine_sm.application._inspect.browse import PAGE_ITEMS, Json, _cut, _shown
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, stored_call
+from dengine_sm.application._types.secret import secret_parameters
 
 
 def tasks(scope: Scope, after: str) -> Json:
@@ -25,7 +26,9 @@ def tasks(scope: Scope, after: str) -> Json:
 def _task(stored: list[Any], signatures: list[list[Any]]) -> Json:
     id, _, name, values, failures, error = stored
     try:
-        arguments = {k: _shown(v) for k, v in stored_call(stored, signatures)[1].items()}
+        task, given = stored_call(stored, signatures)
+        secrets = secret_parameters(task.function, task._names)
+        arguments = {k: _shown(task._types[k], one, k in secrets) for k, one in given.items()}
     except Exception:  # the function has changed or is gone, which its error will say
         arguments = dict.fromkeys(values, "(unknown type)")
     failed = {"failures": failures, "error": _cut(error)}

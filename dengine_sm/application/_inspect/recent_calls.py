@@ -13,6 +13,7 @@ from dengine_sm.application._inspect.browse import _SHOWN_CHARACTERS, Json, _cut
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._types.scalars import EPOCH
+from dengine_sm.application._types.secret import secret_parameters
 
 RECENT_CALLS = 50
 _KEPT_BYTES = 2048
@@ -67,13 +68,14 @@ class RecentCalls:
             operation = calls.caller_of(self._newest, call.version, call.name)
         except TypeError:  # of a version that this program does not have
             return {}
-        shown = {}
+        shown, secrets = {}, secret_parameters(operation.function, operation.names)
         for name, type_, value in zip(
             operation.arguments, operation.types, call.values, strict=False
         ):
             try:
-                is_kept = type(value) is not _Long
-                shown[name] = _shown(call.codec_of(type_).decode(value)) if is_kept else value
+                if type(value) is not _Long:
+                    value = _shown(type_, call.codec_of(type_).decode(value), name in secrets)
+                shown[name] = value
             except Exception:  # the class was edited; constructors may raise anything
                 shown[name] = "(unknown type)"
         return shown

@@ -5,8 +5,10 @@ Fields have their stored names: what `StoredAs` or an alias calls them is only i
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
+
+import attrs
 
 from dengine_sm._base.codec import decode_prefix
 from dengine_sm.application._containers import layout
@@ -16,6 +18,7 @@ from dengine_sm.application._json.writing import _order, object_or_pairs, stored
 from dengine_sm.application._model.schema import container_of
 from dengine_sm.application._types.pydantic_support import EXTRA
 from dengine_sm.application._types.scalars import SCALARS
+from dengine_sm.application._types.secret import SECRETS
 from dengine_sm.application._types.shapes import (
     CollectionShape,
     RecordShape,
@@ -37,6 +40,20 @@ _SCALARS = {cls.__name__: codec.decode for cls, codec in SCALARS.items()}
 # Values
 
 
+def marked(shape: Shape, marks: Collection[str], place: str = "") -> Shape:
+    """Flag the parts of a newly made shape that `Secret` marks; `place` names the whole of it."""
+    for record in shape.reachable() if marks else ():
+        fields: Any = getattr(record, "fields", {})
+        for key in [key for key in fields if f"{record.name}.{key}" in marks]:
+            fields[key] = attrs.evolve(fields[key], other={"secret": True})
+    return attrs.evolve(shape, other={"secret": True}) if place in marks else shape
+
+
+def is_marked(shape: Shape) -> bool:
+    """Tell whether `marked` has flagged a shape."""
+    return "secret" in shape.other
+
+
 def json_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
     """Return stored data in the form that `stored_json_of` gives its value.
 
@@ -47,6 +64,8 @@ def json_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
     """
     if data is None:
         return None
+    if is_marked(shape) and not reveals:
+        return MASK
     if isinstance(shape, ScalarShape):
         if shape.kind == "JSON":
             return data["j"] if type(data) is dict else data
@@ -132,18 +151,23 @@ class StoredField:
         name: the stored name of the field.
         entry: the field's entry in the schema.
         version: the version of the schema.
+        marks: the places that `Secret` marks.
     """
 
-    def __init__(self, rows: Rows, name: str, entry: dict[str, Any], version: int) -> None:
+    def __init__(
+        self, rows: Rows, name: str, entry: dict[str, Any], version: int, marks: Collection[str]
+    ) -> None:
         self.name, self.version = name, version
         self.kind = container_of(entry)
         """`Table`, `dict`, `set` or `list`; None for a single value."""
-        *keys, self.shape = map(parse_shape, entry["types"])
-        self.key_shape: Shape | None = keys[0] if keys else None
+        *keys, values = map(parse_shape, entry["types"])
+        self.shape = marked(values, marks, name)
+        self.key_shape = marked(keys[0], marks, f"{name} key") if keys else None
         """The shape of the keys: `int` for a list, and None for a set or a single value."""
         self._rows, self._key = Overlay(rows), layout.field_key(name)
         self._stamps = {entry["stamp"]: (version, self.shape)} | {
-            stamp: (since, parse_shape(shape)) for stamp, (since, shape) in entry["earlier"].items()
+            stamp: (since, marked(parse_shape(shape), marks, name))
+            for stamp, (since, shape) in entry["earlier"].items()
         }
         arguments = self._rows, self._key, _PACKED
         self.container: Any = None
@@ -200,10 +224,11 @@ def version_in(rows: Rows) -> int | None:
     return version
 
 
-def fields_in(rows: Rows) -> dict[str, StoredField]:
-    """Return the fields of a state by their stored names."""
+def fields_in(rows: Rows, marks: Collection[str] = ()) -> dict[str, StoredField]:
+    """Return the fields of a state by their stored names; `marks` add to the stored ones."""
+    marks = {*marks, *layout.read(rows, SECRETS, ())}
     schema = layout.read(rows, layout.SCHEMA, {"fields": {}})
     return {
-        name: StoredField(rows, name, entry, schema["version"])
+        name: StoredField(rows, name, entry, schema["version"], marks)
         for name, entry in schema["fields"].items()
     }

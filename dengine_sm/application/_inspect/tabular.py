@@ -49,8 +49,8 @@ def flattened(field: schema_reader.StoredField, notes: list[str], *, reveals: bo
     """Return a field with a column for each field of its records; `notes` receives warnings."""
     shape, key_shape = field.shape, field.key_shape
     head = [("key", _class_of(key_shape))] if key_shape else []
-    fields, extra = {}, {}
-    if isinstance(shape, RecordShape) and not schema_reader.is_root(shape):
+    fields, extra, is_masked = {}, {}, schema_reader.is_marked(shape) and not reveals
+    if isinstance(shape, RecordShape) and not (schema_reader.is_root(shape) or is_masked):
         fields = schema_reader.fields_of(shape)
         extra = {EXTRA: "model_extra"} if shape.unset else {}
     if len(head) + len(fields) > _MOST_COLUMNS:
@@ -91,6 +91,8 @@ def _is_scalar(shape: Shape) -> bool:
 
 
 def _cell(shape: Shape, reveals: bool) -> Cell:
+    if schema_reader.is_marked(shape) and not reveals:
+        return lambda _: schema_reader.MASK
     root = isinstance(shape, RecordShape) and schema_reader.is_root(shape) and shape.fields["root"]
     if root and _is_scalar(root):
         cell = _cell(root, reveals)

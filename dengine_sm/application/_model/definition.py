@@ -16,6 +16,7 @@ from dengine_sm.application._containers.indexes import Declared, Order, orders_o
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.operations import Command, Operation, named
 from dengine_sm.application._types.hints import require_distinct, stored_name, unaliased
+from dengine_sm.application._types.secret import secret_parts
 from dengine_sm.application._types.values import Type, call_codec, type_of
 
 _NO_DEFAULT: Any = object()
@@ -36,6 +37,8 @@ class Field:
     """Its name in the schema and in the rows."""
     inherits_indexes: bool = False
     """A table without `table(...)`: it keeps the indexes that an earlier version has left to it."""
+    secrets: Sequence[str] = ()
+    """The parts that `Secret` marks; see `secret_parts`."""
 
     @property
     def has_keys(self) -> bool:
@@ -143,7 +146,8 @@ def _own_fields(cls: type, names: Mapping[str, Any]) -> dict[str, Field]:
             continue
         with named(f"{cls.__name__}.{name}"):
             field = _field(unaliased(hint, names), vars(cls).get(name, _NO_DEFAULT), names)
-            fields[name] = attrs.evolve(field, stored_as=stored_name(extras[name], ""))
+            stored_as, secrets = stored_name(extras[name], ""), secret_parts(extras[name])
+            fields[name] = attrs.evolve(field, stored_as=stored_as, secrets=secrets)
     return fields
 
 

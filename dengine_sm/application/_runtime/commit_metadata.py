@@ -19,7 +19,7 @@ effect that needs it writes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
@@ -27,6 +27,8 @@ from dengine_sm.application._containers.layout import CONVERTING
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.timers import _signature
 from dengine_sm.application._runtime.calls import Call
+from dengine_sm.application._types.secret import SECRETS, secret_parameters
+from dengine_sm.application._types.values import Structure, Type
 from dengine_sm.storage._overlay import Overlay
 
 SIGNATURE = b"\x01call "
@@ -42,9 +44,18 @@ class Notes:
         self._newest = newest
         self._stored: dict[tuple[int, str], bytes] = {}
         """The ids of the signatures that were seen in the state, by version and name."""
+        marks = sorted({one for cls in newest.versions.values() for one in _marks_of(cls)})
+        self._marks, self._checks_marks = encode(marks) if marks else None, True
 
     def sign(self, rows: Overlay, requests: Sequence[Call | bytes]) -> list[bytes]:
-        """Return the ids of the calls' signatures, and add those that the rows lack."""
+        """Return the ids of the calls' signatures, and store missing ones and the secret marks."""
+        # Code with marks checks in each commit, since other code may have replaced them. Code
+        # without any removes them once, and then leaves those of newer processes alone.
+        if self._checks_marks:
+            if rows.get(SECRETS) == self._marks:
+                self._checks_marks = self._marks is not None
+            elif requests or rows.changes:
+                rows.update({SECRETS: self._marks})
         ids = []
         for called in {(one.version, one.name): 0 for one in requests if type(one) is Call}:
             if id := self._stored.get(called) or self._add(rows, *called):
@@ -61,6 +72,22 @@ class Notes:
         else:
             self._stored[version, name] = id
         return id
+
+
+def _marks_of(cls: MachineClass) -> Iterator[str]:
+    """Yield the places that `Secret` marks in a class."""
+    for field in cls.fields.values():
+        yield from (field.stored_as + part for part in field.secrets)
+        yield from marks_in(*field.types)
+    for one in cls.operations.values():
+        yield from (f"{one.name}({name})" for name in secret_parameters(one.function, one.names))
+        yield from marks_in(*one.types)
+
+
+def marks_in(*types: Type) -> set[str]:
+    """Return the places that `Secret` marks in the records within some types."""
+    records = [one for type_ in types for one in type_.reachable() if isinstance(one, Structure)]
+    return {f"{one.name}.{key}" for one in records for key in one.secrets}
 
 
 def outcomes_of(

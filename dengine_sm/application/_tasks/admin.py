@@ -61,8 +61,8 @@ def _timer(scope: Scope, number: int, timer: Scheduled, schedule: object) -> Jso
     arguments = dict.fromkeys(scope.timers.signatures[signature][2], "(unknown type)")
     with suppress(Exception):  # the class was edited; constructors may raise anything
         if reader is not None:
-            names = scope.binding.cls.operations[name].arguments
-            arguments = dict(zip(names, map(browse._shown, reader.decode(values)), strict=True))
+            command = scope.binding.cls.operations[name]
+            arguments = browse.shown_arguments(command, reader.decode(values))
     state = "parked" if number in scope.timers.parked else "pending" if reader else "waiting"
     times = {"due": _time(scope, *timer[:2]), "schedule": schedule and str(schedule)}
     return {"id": str(number), "name": name, "arguments": arguments, "state": state, **times}

@@ -25,6 +25,7 @@ from dengine_sm.application._types.base import (
 from dengine_sm.application._types.hints import hints_of, require_distinct, stored_name, unqualified
 from dengine_sm.application._types.record_origins import INCOMPLETE
 from dengine_sm.application._types.scalars import Codec, checker, identity
+from dengine_sm.application._types.secret import has_secret
 from dengine_sm.application._types.shapes import RecordShape, Shape
 
 _DERIVES = "+"
@@ -54,6 +55,8 @@ class Structure(Type):
         self.keys = {name: stored_name(extras.get(name), name) for name in self.annotations}
         """The stored name of each attribute."""
         require_distinct(self.keys, self.name)
+        self.secrets = [key for name, key in self.keys.items() if has_secret(extras.get(name))]
+        """The stored names of the fields that `Secret` marks."""
         self.exclusions = records.exclusions_of(self.cls, extras)
         """Outside of pydantic's classes: for each marked field, whether results omit a value."""
         dropped = getattr(self.cls, "__dropped__", ())

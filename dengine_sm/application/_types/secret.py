@@ -1,0 +1,51 @@
+"""The `Secret` mark.
+
+A mark is no part of a shape, so adding or removing one never changes the schema. The row `SECRETS`
+lists the marked places for readers without the application's code:
+
+    "orders", "orders key"      the values, or the keys, of a machine's field
+    "Order.card"                a record's field
+    "pay(card)"                 a command's parameter
+
+Fields have their stored names. Release 0.3.0 ignores the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, get_args, get_origin, get_type_hints
+
+SECRETS = b"\x01secrets"
+
+
+class Secret:
+    """Marks a parameter or field as secret: `card: Annotated[str, Secret]`.
+
+    The history, dumps, exports, the lists of tasks and timers, and the status page mask its value.
+    The application and its callers see it as usual, and it is stored without encryption.
+    """
+
+
+def has_secret(hint: Any, aliases: tuple[Any, ...] = ()) -> bool:
+    """Tell whether an annotation has the mark at any depth, also in an alias or a `NewType`."""
+    if hint is Secret or isinstance(hint, Secret):
+        return True
+    inner = getattr(hint, "__value__", None) or getattr(hint, "__supertype__", None)
+    if inner and inner not in aliases and has_secret(inner, (*aliases, inner)):
+        return True
+    return any(has_secret(part, aliases) for part in get_args(hint))
+
+
+def secret_parts(hint: Any) -> list[str]:
+    """Return the suffixes of the marked places of a machine's field: "" for values, " key"."""
+    if getattr(get_origin(hint), "__name__", "") not in ("dict", "Table"):
+        return ["", " key"] * has_secret(hint)
+    return [
+        part for part, one in zip((" key", ""), get_args(hint), strict=False) if has_secret(one)
+    ]
+
+
+def secret_parameters(function: Any, names: Mapping[str, Any]) -> set[str]:
+    """Return the names of a function's marked parameters."""
+    hints = get_type_hints(function, None, dict(names), include_extras=True)
+    return {name for name, hint in hints.items() if has_secret(hint)}
