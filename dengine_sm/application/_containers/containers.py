@@ -493,7 +493,6 @@ class StateSet(AbstractMutableSet[K]):
         return f"{{{repr(list(self))[1:-1]}}}" if self else "set()"
 
 
-@borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
 @lru_cache(1024)  # once for each field
 def _warn_of_missed_items(field: bytes) -> None:
     logging.getLogger("dengine_sm.application").warning(
@@ -503,6 +502,7 @@ def _warn_of_missed_items(field: bytes) -> None:
     )
 
 
+@borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
 @borrowing(list, "__lt__", "__le__", "__gt__", "__ge__")
 class StateList(Container, MutableSequence[V]):
     """A list of immutable values; both ends change in constant time.
