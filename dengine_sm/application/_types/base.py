@@ -45,7 +45,10 @@ class Change:
     """One thing that a deploy does."""
 
     kind: str
-    """`add`, `widen`, `drop`, `version` or `convert`; for an index, `build` or `remove`."""
+    """`add`, `widen`, `drop`, `version`, `convert`, `schedule` or `retention`.
+
+    For an index, it is `build` or `remove`.
+    """
     place: str
     text: str
 
