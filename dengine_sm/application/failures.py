@@ -24,7 +24,7 @@ import attrs
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.deprecation import adapter
 from dengine_sm.application._types.coercion import coerced
-from dengine_sm.application._types.hints import stored_name
+from dengine_sm.application._types.hints import require_distinct, stored_name
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec, type_of
 from dengine_sm.application._types.wire_compat import fitted
@@ -77,6 +77,7 @@ class Rejected(_FieldsError):  # noqa: N818 - says what happened
             hints = get_type_hints(cls, None, dict(cls._names))
             extras = get_type_hints(cls, None, dict(cls._names), include_extras=True)
             cls._keys = {name: stored_name(extras[name], name) for name in cls._field_names()}
+            require_distinct(cls._keys, cls.__name__)
             cls._known_types = {
                 name: type_of(hints[name], cls._names) for name in cls._field_names()
             }
