@@ -32,6 +32,7 @@ from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
 from dengine_sm.application._containers.indexes import Declared, Fields, Keys, Order
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.selection import END, Index, Selection
+from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import Rejected
 from dengine_sm.storage._overlay import Overlay
@@ -441,7 +442,12 @@ class Table(MappingContainer[K, V]):
         changes, order = Changes(), self._orders[""]
         items: dict[bytes, list[bytes]] = {}
         for _, old, item in self._walk("", b"", END, False):
-            new = _limited(order.key(self._keys.unpack(item[0])), "the key")
+            try:
+                new = _limited(order.key(self._keys.unpack(item[0])), "the key")
+            except NewerDataError:
+                new = key_of(
+                    sortable_at(self._keys.stored, self._keys.data_in(item[0])), order.values
+                )
             # Release 0.2.0 may have stored a key in two forms; then neither row is lost.
             if new in items and new == old:
                 items[new], item = item, items[new]
