@@ -7,6 +7,7 @@ from support.applications import builder, node_of
 from support.site import run, site
 
 from dengine_sm import CommandFailed, ManualClock
+from dengine_sm.application import SchemaError
 from dengine_sm.application._model.operations import result_of
 
 TAKE = """
@@ -180,3 +181,72 @@ async def test_older_code_moves_one_record_and_inserts_another(tmp_path):
     assert (
         await run(new, tmp_path, show="self.named['b'].credit, self.users[3].credit") == "(200, 0)"
     )
+
+
+OPEN = f"@{BODY}", "class User(pydantic.BaseModel, extra='allow'):"
+
+
+async def test_an_extra_key_that_becomes_a_field_has_one_place(tmp_path):
+    old, new = site(OPEN), site(OPEN, User="born: date | None = None")
+    await run(old, tmp_path, "self.owner = User(name='ann', born='2000-01-02')")
+    shown = "self.owner.born.year, self.owner.model_dump()['born'].year, self.owner.model_extra"
+
+    assert await run(new, tmp_path, "pass", shown) == "(2000, 2000, {})"
+    assert (
+        await run(new, tmp_path, "self.owner.born = date(1999, 1, 1)", shown) == "(1999, 1999, {})"
+    )
+    with pytest.raises(CommandFailed, match=r"User\.born, .* stores an extra key of that name"):
+        await run(old, tmp_path, "self.owner.born = '1980-01-01'")
+
+
+async def test_a_renamed_field_does_not_hide_an_extra_key(tmp_path):
+    await run(site(OPEN), tmp_path, "self.owner = User(name='ann', age=3, years=4)")
+    new = site(OPEN, ("age: int", "years: Annotated[int, StoredAs('age')]"))
+
+    with pytest.raises(CommandFailed, match="years: is a renamed field and a stored extra key"):
+        await run(new, tmp_path, "self.owner")
+
+
+async def test_two_fields_of_a_rejection_cannot_share_a_stored_name(tmp_path):
+    more = "class Full(Rejected):\n    a: int\n    b: Annotated[int, StoredAs('a')]"
+
+    with pytest.raises(CommandFailed, match="a and b are both stored as 'a'"):
+        await run(site(more=more), tmp_path, "raise Full(a=1, b=2)")
+
+
+async def test_a_deploy_warns_of_a_shared_factory_value(tmp_path, caplog):
+    token = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
+    tags = "tags: list[str] = dataclasses.field(default_factory=list)"
+    old, plain = site(), site(User=f"{token}\n    {tags}")
+    new = site(("table()", "table(unique=['token'])"), User=f"{token}\n    {tags}")
+    await run(old, tmp_path, "pass")
+
+    await run(plain, tmp_path, "pass")
+    assert "users.token: existing rows, and rows that older code inserts, share" in caplog.text
+    assert "tags" not in caplog.text
+
+    await run(old, tmp_path, "for name in 'ab': self.users.add(User(name))")
+    with pytest.raises(SchemaError, match="deploy that field without it first"):
+        await run(new, tmp_path)
+    await run(plain, tmp_path, "for one in self.users.values(): one.token = uuid.uuid4()")
+    assert await run(new, tmp_path, show="len([*self.users.index('token').range()])") == "2"
+
+
+@pytest.mark.parametrize("name", ["Plan", "Tier"])
+async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, name):
+    edits = ("Plan(Enum)", "Plan(IntEnum)"), ("table()", "table(indexes=['plan', 'seat'])")
+    seat = "seat: 'Seat | None' = None"
+    edits += (("Table[Seat, int]", "Table[Plan, int]"),)
+    old = site(*edits, Plan="PRO = 2", User=seat, Seat="letter: str")
+    swapped = ("FREE = 1", "FREE = 3"), ("row: int", "letter: str"), ("class Plan", f"class {name}")
+    more = {"Plan": f"PRO = 2\n    TEAM = 1\nPlan = {name}", "Seat": "row: int"}
+    new = site(*edits, *swapped, User=f"{seat}\n    nick: str = ''", **more)
+    put = "self.users[%d] = User('', plan=Plan.%s, seat=Seat(row=%d, letter='%s'))"
+    await run(old, tmp_path, put % (1, "FREE", 1, "z") + "; self.seats[Plan.FREE] = 1")
+    await run(new, tmp_path, put % (2, "PRO", 2, "a") + "; self.seats[Plan.PRO] = 2")
+    await run(new, tmp_path, "self.seats[Plan.TEAM] = 3")
+
+    shown = "[[*self.users.index(one).range().keys()] for one in ('plan', 'seat')]"
+    assert await run(old, tmp_path, "self.seats[Plan.FREE] += 10", shown) == "[[1, 2], [1, 2]]"
+    assert await run(new, tmp_path, "pass", shown) == "[[2, 1], [2, 1]]"
+    assert await run(new, tmp_path, show="[*self.seats.values()]") == "[3, 2, 11]"

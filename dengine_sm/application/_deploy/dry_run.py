@@ -146,7 +146,7 @@ def _refuse_misfits(scans: dict[str, _Scan], indexes: dict[str, dict[str, list[b
     if problems:
         raise SchemaError(
             f"an index cannot be built: {summary_of(problems)}. Nothing was changed; correct the "
-            "rows with the earlier code",
+            "rows. If the index is on a new field, deploy that field without it first",
             problems=problems,
         )
 

@@ -70,6 +70,7 @@ class Binding:
             merge = Merge(is_pending=True, may_drop=False, omitted=omitted)
             own = schema.merged(newest, self.stored, merge)["fields"]
         schema.require_usable(newest, cls, merge, rows)
+        self.merge = merge
         self.changes = [*dict.fromkeys(merge.changes)]
         """What the class would add, widen or drop."""
         self.unknown = [*dict.fromkeys(merge.unknown)]

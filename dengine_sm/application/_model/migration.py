@@ -74,6 +74,8 @@ class Outline:
             self.extended = schema.merged(binding.newest, binding.stored, Merge())
         elif self.versions:  # the converters would lose it
             schema.refuse(binding.cls, binding.unknown, "Add these to the earlier version, too")
+        else:
+            self.extended = schema.sorted_as(cls, binding.stored, binding.merge)
         self.changes = [*binding.changes, *self._of_versions(binding.cls)]
         self.ends_way_back = any(one.kind in ("drop", "version") for one in self.changes)
         self.indexes: dict[str, dict[str, bool]] = {}
@@ -83,7 +85,7 @@ class Outline:
         self.resorted: dict[str, set[str]] = {}
         """Unique ones that only get another order. Release 0.2.0 may have let duplicates in."""
         self.rekeyed: set[str] = set()
-        self.warnings: list[str] = []
+        self.warnings = [*dict.fromkeys(binding.merge.warnings)]
         for key, name, field in fields_by_stored_name(cls):
             if field.container is Table and key in self._stored:
                 self._outline_table(name, field, self._stored[key], self.extended["fields"][key])

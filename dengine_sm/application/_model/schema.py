@@ -28,6 +28,7 @@ from dengine_sm.application._containers.layout import EARLIER_SCHEMAS, FINISHED_
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._types import enums
+from dengine_sm.application._types.shapes import RecordShape, parse_shape, serialize_shape
 from dengine_sm.application._types.values import Change, Merge, Structure
 from dengine_sm.application.failures import SchemaError
 from dengine_sm.storage._overlay import Overlay
@@ -57,6 +58,25 @@ def with_enums(entry: dict[str, Any], field: Field) -> dict[str, Any]:
     # All of them: other code may keep an index that this class lacks.
     values = enums.sort_values(field.types) | enums.sort_values(sorted_by)
     return entry | {"container": BY_VALUE, "enums": dict(sorted(values.items()))}
+
+
+def sorted_as(cls: MachineClass, stored: Schema, merge: Merge) -> Schema:
+    """Return a newer schema whose tables sort enums and named tuples as an older class does."""
+    fields = {**stored["fields"]}
+    for key, field in ((one.stored_as, one) for one in cls.fields.values() if one.orders):
+        shapes = [*map(parse_shape, fields[key]["types"])]
+        for one in (part for shape in shapes for part in shape.reachable()):
+            if isinstance(one, RecordShape) and (order := merge.orders.get((*one.order,))):
+                one.become(attrs.evolve(one, order=order))
+        values, entry = {**fields[key].get("enums", {})}, with_enums(fields[key], field)
+        for enum in enums.classes_in(field.types) if "enums" in entry else ():
+            name, own = merge.enums.get(enum, enum.__name__), entry["enums"].get(enum.__name__, {})
+            # A newer member keeps its value, unless an older one has that value again.
+            newer = {k: v for k, v in values.pop(name, {}).items() if v not in own.values()}
+            values |= {name: dict(sorted((newer | own).items()))} if own else {}
+        fields[key] = entry | {"types": [*map(serialize_shape, shapes)]}
+        fields[key] |= {"enums": dict(sorted(values.items()))} if "enums" in entry else {}
+    return stored | {"fields": fields}
 
 
 def container_of(entry: dict[str, Any]) -> str | None:

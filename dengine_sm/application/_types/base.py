@@ -72,6 +72,9 @@ class Merge:
     unknown: list[str] = attrs.field(factory=list)
     """What is stored and the types lack. That is no problem for code that was in force before."""
     changes: list[Change] = attrs.field(factory=list)
+    warnings: list[str] = attrs.field(factory=list)
+    orders: dict[tuple[str, ...], Sequence[str]] = attrs.field(factory=dict)
+    """For the stored order of each named tuple's fields, the order in the class."""
     enums: dict[type, str] = attrs.field(factory=dict)
     """The stored name of each enum, which may have been renamed."""
     done: dict[tuple[Type, Shape], Shape] = attrs.field(factory=dict)

@@ -203,6 +203,12 @@ def validated(cls: Any, values: Mapping[str, Any], named: Collection[str] = ()) 
         raise
 
 
+def field_value(cls: Any, name: str, given: Any) -> Any:
+    """Return a value as the type of a model's field; raise ValueError if it is none."""
+    adapter = sys.modules["pydantic"].TypeAdapter(cls.__pydantic_fields__[name].annotation)
+    return adapter.validate_python(given)
+
+
 def raise_if_invalid(cls: Any, error: Any) -> None:
     """Raise a `ValidationError` as a TypeError of one line, without the input."""
     if _is_subclass(type(error), "pydantic_core", "ValidationError"):

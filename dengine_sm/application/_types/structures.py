@@ -28,6 +28,7 @@ from dengine_sm.application._types.scalars import Codec, checker, identity
 from dengine_sm.application._types.secret import has_secret
 from dengine_sm.application._types.shapes import RecordShape, Shape
 
+_SHARED_DEFAULT = "existing rows, and rows that older code inserts, share one value of its factory"
 _DERIVES = "+"
 """Key in the data of a record whose post-init method sets attributes that are no fields."""
 UNSET = "-"
@@ -82,10 +83,12 @@ class Structure(Type):
     def encoded_default(self, name: str) -> Any:
         """Return the data of a default. A factory runs once, so all steps of a deploy agree."""
         if name not in self._defaults:
-            field = self.attributes[name]
-            data = field.codec_for(field.graph({})).encode(self.default_of(name))
-            self._defaults.setdefault(name, data)
+            self._defaults.setdefault(name, self._new_default(name))
         return self._defaults[name]
+
+    def _new_default(self, name: str) -> Any:
+        field = self.attributes[name]
+        return field.codec_for(field.graph({})).encode(self.default_of(name))
 
     def is_required(self, name: str) -> bool:
         """Tell whether `construct` needs a field."""
@@ -131,6 +134,8 @@ class Structure(Type):
             elif name not in self.optional:
                 try:
                     fills[key] = self.encoded_default(name)
+                    if merge.is_pending and self._new_default(name) != fills[key]:
+                        merge.warnings.append(f"{at}: {_SHARED_DEFAULT}")
                 except Exception as exc:  # a factory may raise anything
                     merge.problems.append(f"{at}: is new, and stored values lack it: {exc}")
         loosened = sorted(stored.fields.keys() & {*own.optional} - {*stored.optional})
@@ -444,6 +449,16 @@ class Model(Structure):
                 values = self._decoded(data, codecs, shape, _DERIVES)
             unset = data.get(UNSET, [])
             unset = [name for name in fields if keys[name] in unset or keys[name] not in data]
+            extra: Any = values.get(pydantic_support.EXTRA)
+            for name in fields & extra.keys() if extra else ():  # the key has become a field
+                if name in unset:
+                    values[name] = pydantic_support.field_value(cls, name, extra[name])
+                    unset.remove(name)
+                elif keys[name] != name:
+                    raise TypeError(
+                        f"{self.name}.{name}: is a renamed field and a stored extra key"
+                    )
+                del extra[name]
             model = build(values, unset)
             return model if found == with_unset else self._noted(model, data, own)
 
@@ -479,6 +494,7 @@ class NamedItems(Structure):
         pairs = zip(self.keys.values(), stored.order, strict=False)
         if merge.is_key and any(new != old for new, old in pairs):
             merge.problems.append(f"{place}: stored keys begin with {', '.join(stored.order)}")
+        merge.orders[*stored.order,] = [*dict.fromkeys([*self.keys.values(), *stored.order])]
         return super()._extended(stored, place, merge)
 
     def _codec(self, shape: RecordShape, made: Codecs) -> Codec:

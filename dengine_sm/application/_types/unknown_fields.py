@@ -17,7 +17,14 @@ import attrs
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._types.base import NotInForceError, Type
-from dengine_sm.application._types.record_origins import ORIGIN, ORIGINS, PASSED_ON, newer_values
+from dengine_sm.application._types.pydantic_support import EXTRA
+from dengine_sm.application._types.record_origins import (
+    ORIGIN,
+    ORIGINS,
+    PASSED_ON,
+    lost,
+    newer_values,
+)
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import (
     CollectionShape,
@@ -68,6 +75,9 @@ def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None)
     data |= {key: before[key] for key in unknown if key in (old or ())}
     if unset := [key for key in before.get(UNSET, ()) if key in unknown]:
         data[UNSET] = sorted({*data.get(UNSET, ()), *unset})
+    for key, _ in data.get(EXTRA, ()):
+        if key in unknown and key in data and key not in unset:
+            raise lost(shape.name, key, "stores an extra key of that name")
     for key in shape.needed:
         if key not in data:
             raise NotInForceError(f"{shape.name} without the field {key}")
