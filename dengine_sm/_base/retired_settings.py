@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
-import logging
 import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
 import attrs
+
+from dengine_sm._base.log_once import warn_once
 
 T = TypeVar("T")
 
@@ -87,13 +87,8 @@ def remember(instance: object, old: Mapping[str, Any]) -> None:
 
 def warn_operator(message: str) -> None:
     """Warn of something in a file or on a command line; Python hides the warning by default."""
-    _log_once(message)
+    warn_once("dengine_sm.config", "%s", message)
     warnings.warn(message, DeprecationWarning, stacklevel=2)
-
-
-@functools.cache
-def _log_once(message: str) -> None:
-    logging.getLogger("dengine_sm.config").warning("%s", message)
 
 
 def _warn_caller(message: str) -> None:

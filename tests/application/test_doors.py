@@ -29,7 +29,7 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._model.operations import _warn_of_crash
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application.failures import answer_of, error_of
 from dengine_sm.application.text import json_of
 from dengine_sm.cli import main
@@ -403,7 +403,7 @@ async def test_text_is_validated_once(doors, kind):
 
 @pytest.mark.parametrize("kind", ["command", "query"])
 async def test_a_validator_that_crashes_on_its_own_result_refuses_nothing(doors, kind, caplog):
-    _warn_of_crash.cache_clear()
+    warn_once.cache_clear()
     call, arguments = Doors.operations[f"{kind}_tag"], {"tagged": Tagged(tags="a,b")}
 
     observed = [await outcome_of(one, call, arguments) for one in doors[1][kind].values()]
@@ -543,7 +543,7 @@ def test_a_field_may_be_an_argument():
 
 
 async def test_an_exception_of_ones_own_refuses_a_sent_call_and_warns_locally(doors, caplog):
-    _warn_of_crash.cache_clear()
+    warn_once.cache_clear()
     call, arguments = Doors.operations["command_visit"], {"visits": [visit_on("Sunday")]}
 
     observed = {

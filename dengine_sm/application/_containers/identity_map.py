@@ -8,13 +8,12 @@ holds the same objects.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator, KeysView, Sequence
-from functools import lru_cache
 from operator import is_
 from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers.containers import (
     COPIES,
     Changes,
@@ -172,7 +171,7 @@ class IdentityMap:
         if len(places) > _MANY_HELD:
             self._comparisons += len(places)
             if self._comparisons > _MANY_COMPARISONS:
-                _warn_once(_QUADRATIC, self.command)
+                warn_once("dengine_sm.application", _QUADRATIC, self.command)
         return has_saved
 
     def _save_and_watch(self, field: bytes, place: Any) -> bool:
@@ -190,7 +189,7 @@ class IdentityMap:
                 tracked = Tracked(tracked.value, row, tracked.column, tracked.save)
                 self.put((field, place), tracked)
         except (TypeError, ValueError):  # it may be right by the end of the command
-            _warn_once(_UNSAVED, self.command)
+            warn_once("dengine_sm.application", _UNSAVED, self.command)
             return False
         if (watch := Watch(tracked.value, self.paths[field])).is_held(_FEWEST_REFERENCES):
             places[place] = watch, since
@@ -269,11 +268,6 @@ class IdentityMap:
 _UNUSED = Tracked([], b"", PLAIN, PLAIN.replacing)
 _FEWEST_REFERENCES = getrefcount(_UNUSED.value)
 """The reference count of a value that only the identity map holds."""
-
-
-@lru_cache(256)
-def _warn_once(text: str, command: str) -> None:
-    logging.getLogger("dengine_sm.application").warning(text, command)
 
 
 class _Tracking(Container):

@@ -15,11 +15,10 @@ Release 6286cdb left out the class. Such calls are answered in that release's en
 from __future__ import annotations
 
 import inspect
-import logging
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from types import MappingProxyType, NoneType
 from typing import (
     Any,
@@ -36,6 +35,7 @@ from typing import (
 import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._model import decimals
 from dengine_sm.application._types import records
 from dengine_sm.application._types.scalars import Codec
@@ -65,6 +65,10 @@ Answer: TypeAlias = tuple[bool, Any]
 _REFUSALS = ValueError, AssertionError, Rejected
 _CRASHES = TypeError, AttributeError, LookupError
 """What Python raises when code meets a kind of value that it does not expect."""
+_CRASHED = (
+    "a validator of %s raised %s when it ran again on an argument, so its remaining checks "
+    "were skipped: let it accept its own result, and raise ValueError to refuse a value"
+)
 
 
 class Parsed(list[Any]):
@@ -313,21 +317,9 @@ def _excuse_crash(were_sent: bool, cls: type, error: Exception) -> None:
     refuses = isinstance(error, _REFUSALS) or isinstance(cause, _REFUSALS)
     if refuses or (were_sent and not is_crash):
         raise error
-    if (
-        is_crash and attrs.has(cls) and not records.post_init_of(cls)
-    ):  # its validators have no results
-        raise ValueError(str(error)) from error
-    _warn_of_crash(cls.__qualname__, type(error).__name__)
-
-
-@lru_cache(1024)  # once for each class and error
-def _warn_of_crash(record: str, error: str) -> None:
-    logging.getLogger("dengine_sm.application").warning(
-        "a validator of %s raised %s when it ran again on an argument, so its remaining checks "
-        "were skipped: let it accept its own result, and raise ValueError to refuse a value",
-        record,
-        error,
-    )
+    if is_crash and attrs.has(cls) and not records.post_init_of(cls):
+        raise ValueError(str(error)) from error  # validators of attrs have no results
+    warn_once("dengine_sm.application", _CRASHED, cls.__qualname__, type(error).__name__)
 
 
 def require_own(error: BaseException) -> None:
