@@ -43,11 +43,13 @@ from dengine_sm.kv import CompareAndSwap, Delete, Event, Put, decode_command, en
 from dengine_sm.kv._commands import encode_put
 from dengine_sm.kv._results import TOO_LARGE
 from dengine_sm.kv._state import end_of_prefix
+from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, read_machine
+from dengine_sm.node._session_table import Refusal
 from dengine_sm.rpc import Later, RpcError, Status
-from dengine_sm.server import _history, _jobs, _sessions
+from dengine_sm.server import _history, _jobs
 
 T = TypeVar("T")
 
@@ -268,9 +270,14 @@ class Calls:
             size += sum(len(result.value) for result in results)
         return response
 
-    def ApplyInSession(self, request: node_pb.ApplyInSessionRequest) -> Awaitable[Any]:
+    async def ApplyInSession(self, request: node_pb.ApplyInSessionRequest) -> Any:
         """Open a session of a custom state machine, or commit a command in it."""
-        return _sessions.apply_in_session(self._node, self._space, request)
+        if self._space.is_limited and request.command:
+            self._space.admit(len(request.command))
+        envelope = Envelope.of(request.session_id, request.sequence, request.command)
+        result = await core_of(self._node).propose_envelope(envelope)
+        is_refusal = isinstance(result, Refusal)
+        return node_pb.ApplyInSessionResponse(result=_command_result(result), is_refusal=is_refusal)
 
     def Get(self, request: node_pb.GetRequest) -> bytes | Awaitable[bytes]:
         """Return values at one point in time, unless the keys are independent."""
