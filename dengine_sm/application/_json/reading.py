@@ -325,23 +325,16 @@ class _Reader:
         items = []
         for key, item in pairs:
             place = f"[{key!r:.40}]"
-            items.append(
-                (
-                    self._at(place, read_key, key_type, key),
-                    self._at(place, read, item_type, item),
-                )
-            )
+            found_key = self._at(place, read_key, key_type, key)
+            items.append((found_key, self._at(place, read, item_type, item)))
         return _made(dict, items)
 
     def _structure(self, type_: Structure, value: Any) -> Any:
         rules = rules_of(type_.cls)
         if isinstance(type_, Model) and type_.is_root:
             return _made(type_.construct, self._fields(type_, {"root": value}))
-        if (
-            isinstance(type_, NamedItems)
-            and type(value) is list
-            and len(value) <= len(type_.fields)
-        ):
+        is_positional = isinstance(type_, NamedItems) and type(value) is list
+        if is_positional and len(value) <= len(type_.fields):
             value = dict(zip(type_.fields, value, strict=False))
         if type(value) is not dict:
             raise _misfit(type_, value)

@@ -119,11 +119,10 @@ def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema
         return ({"type": "string"} if {*map(type, choices)} == {str} else {}) | {"enum": choices}
     if not isinstance(type_, Scalar):
         return {}
-    if pydantic_support.is_url(type_.cls) or pydantic_support.is_secret(type_.cls):
-        return {
-            "type": "string",
-            "format": "uri" if pydantic_support.is_url(type_.cls) else "password",
-        }
+    if pydantic_support.is_url(type_.cls):
+        return {"type": "string", "format": "uri"}
+    if pydantic_support.is_secret(type_.cls):
+        return {"type": "string", "format": "password"}
     return deepcopy(_SCALARS.get(type_.kind, {"type": "string"}))
 
 
