@@ -192,7 +192,9 @@ class Odd(Machine):
 
 
 @pytest.mark.slow
-def test_lists_unusual_values_as_printable_json(tmp_path):
+def test_lists_unusual_values_as_printable_json(tmp_path, caplog):
+    # xdist cannot report a captured traceback that has a lone surrogate.
+    caplog.set_level("CRITICAL", "dengine_sm.application")
     odd, data, nested = program(ODD), tmp_path / "data", [10**5000]
     for _ in range(98):
         nested = [nested]
