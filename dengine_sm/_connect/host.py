@@ -24,6 +24,7 @@ from pathlib import Path
 
 import attrs
 
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._connect.command_socket import MOST_BYTES, CommandServer
@@ -175,6 +176,9 @@ class Hosting:
         event = RetentionCompared(is_settled, covering(own, stored) == own, is_deploying)
         if self.report(event) is Action.STORE_RETENTION:
             self.directory.store_history(own)
+        elif self.node and not (event.is_settled or event.is_longer):
+            text = "%s: the shorter retention waits for a command, or for host=True"
+            warn_once(logger.name, text, str(self.directory.path))
 
     def _retention(self) -> HistorySection:
         """Return the stored retention, extended so that it keeps what live processes declare."""

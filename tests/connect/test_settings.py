@@ -10,6 +10,7 @@ from support.polling import until
 
 from dengine_sm import NodeBuilder, NodeConfig, connect
 from dengine_sm._base.codec import encode
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.target import resolve
 from dengine_sm.application._model import periodic
 from dengine_sm.cli import main
@@ -138,12 +139,13 @@ def test_a_reconnect_of_an_earlier_release_shortens_no_retention(tmp_path):
     assert resolve(tmp_path).stored_history() == MONTH
 
 
-def test_a_shorter_retention_waits_for_a_command(tmp_path):
+def test_a_shorter_retention_waits_for_a_command(tmp_path, caplog):
     with connect(jobs().Jobs, tmp_path, history=MONTH):
         pass
     with connect(jobs().Jobs, tmp_path, history=DAY) as service:
         read(service, "0")
         assert hosting(service)._retention() == MONTH
+        assert "the shorter retention waits" in caplog.text
         whose(service)
         assert hosting(service)._retention() == DAY
 
@@ -286,3 +288,14 @@ def test_plan_lists_schedules_and_the_retention(tmp_path):
         " to {'max_age_s': 60.0, 'max_bytes': 0}",
         "The deploy would work, and can be rolled back.",
     ]
+
+
+def test_a_new_schedule_without_a_command_is_announced(tmp_path, caplog):
+    warn_once.cache_clear()
+    with connect(jobs().Jobs, tmp_path) as service:
+        whose(service)
+
+    with connect(jobs(YEARLY).Jobs, tmp_path) as script:
+        until(lambda: schedule_of(script))
+
+    assert "deploys its new schedules: sweep" in caplog.text

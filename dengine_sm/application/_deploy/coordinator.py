@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Literal, Protocol, TypeAlias, runtime_checkable
 
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_daemon
 from dengine_sm.application._model import migration, periodic, schema_agreement
@@ -35,6 +36,10 @@ from dengine_sm.storage._overlay import Overlay
 _CHECKING_S, _LOOK_S = 0.1, 0.5
 _CHECKED = ("version", "build")
 _AT_START = (*_CHECKED, "drop")
+_NEW_SCHEDULES = (
+    "no other code is running, so this process deploys its new schedules: %s. A service avoids "
+    "this warning with host=True; a script that must not deploy needs host=False or readonly=True"
+)
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -192,6 +197,8 @@ class Deployer:
         if not (is_pending and (is_due or is_new) and processes.deploys_on("timer_due")):
             return
         self._is_commanded |= (may_lose := processes.deploys_on("loss_possible"))
+        if not may_lose and (new := self._schedules.keys() - stored.keys()):
+            warn_once("dengine_sm.application", _NEW_SCHEDULES, ", ".join(sorted(new)))
         if target is None:
             await self._commit(self._adopt_schedules)
         elif may_lose or not self._outline(target).ends_way_back:

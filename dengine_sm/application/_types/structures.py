@@ -10,6 +10,7 @@ from typing import Any, get_origin
 
 import attrs
 
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import (
     Change,
@@ -33,6 +34,11 @@ _DERIVES = "+"
 """Key in the data of a record whose post-init method sets attributes that are no fields."""
 UNSET = "-"
 """Key in the data of a model: the fields that are not in its `model_fields_set`."""
+
+_UNFIT_EXTRA = (
+    "%s.%s: a row has an extra key of that name with a value of another type. The field has its "
+    "default there, and model_extra has the stored value"
+)
 
 
 class Structure(Type):
@@ -452,7 +458,11 @@ class Model(Structure):
             extra: Any = values.get(pydantic_support.EXTRA)
             for name in fields & extra.keys() if extra else ():  # the key has become a field
                 if name in unset:
-                    values[name] = pydantic_support.field_value(cls, name, extra[name])
+                    try:
+                        values[name] = pydantic_support.field_value(cls, name, extra[name])
+                    except ValueError:  # 0.3.0 reads such a row, so it must stay readable
+                        warn_once("dengine_sm.application", _UNFIT_EXTRA, self.name, name)
+                        continue
                     unset.remove(name)
                 elif keys[name] != name:
                     raise TypeError(
