@@ -385,10 +385,17 @@ def test_the_time_limit_applies_to_each_call(monkeypatch) -> None:
 
     class Thread(threading.Thread):
         def join(self, timeout=None):
-            if reads:
+            # Let exactly one blocked read go on, and return when the next one has blocked.
+            if self.is_blocked():
                 turn.release()
-            while self.is_alive() and not answered.acquire(timeout=0.01):
-                pass
+            if self.is_blocked():
+                answered.release()
+
+        def is_blocked(self):
+            while self.is_alive():
+                if answered.acquire(timeout=0.01):
+                    return True
+            return False
 
     monkeypatch.setattr(_preflight, "threading", SimpleNamespace(Thread=Thread))
 
