@@ -76,6 +76,7 @@ async def test_an_older_callers_record_keeps_the_fields_of_the_one_it_overwrites
     ("code", "credit"),
     [
         ("self.users[1].credit -= 5", 95),
+        ("self.users[1].name = user.name; del self.users[2]", 100),
         ("self.users[1] = user; self.users[2].age = self.users[1].credit", 100),
         ("self.users[1] = user; assert user.credit", 100),
     ],
@@ -106,6 +107,10 @@ async def test_a_current_caller_resets_a_field(tmp_path):
         "del self.users[1]; self.users[3] = user",
         "self.queue[0] = user",
         "user.credit += 10; self.users[1] = user",
+        "self.users[1].credit = user.credit",
+        "for name, value in vars(user).items(): setattr(self.owner, name, value)",
+        "self.queue[0].visited[0].zip = user.visited[0].zip",
+        "self.named['b'] = user; self.named['a'].credit = user.credit",
     ],
 )
 async def test_an_older_callers_command_fails_where_it_would_lose_a_field(tmp_path, code):

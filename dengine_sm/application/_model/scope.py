@@ -130,6 +130,8 @@ class Scope:
                     if origins.must_rerun:
                         raise NewerDataError("an argument was incomplete")
                     self.binding.require_kept(before, rows, origins.new)
+                    if origins.error:
+                        raise origins.error
             if read_only and (
                 rows.has_changed()
                 or (savepoint > 1 and identity_map and identity_map.has_changed())

@@ -71,8 +71,11 @@ class Origins:
             for record, _, missing, data_of in incomplete.values()
             for key in missing
         }
+        self._missing = {one[:2] for one in self._defaults}
         self.new: dict[str, set[bytes]] = {}
         """The classes of the stored records without an origin; for each, the inserted data."""
+        self.error: NewerDataError | None = None
+        """Fails the command when it ends, unless it has to run again."""
 
     def note(self, record: object, data: dict[str, Any], shape: RecordShape) -> None:
         """Remember the data that a record was decoded from."""
@@ -104,7 +107,17 @@ class Origins:
             data[ORIGIN] = -id(record)
         elif found and found[2].unknown == shape.unknown:
             data[ORIGIN] = found[1]
+            if self._defaults and found[1] >= 0:
+                self._check_reset(type(record), shape, data, shape.fills | self.data[found[1]])
         return data
+
+    def _check_reset(self, cls: type, shape: RecordShape, new: Any, old: Any) -> None:
+        """Fail if a field gets its default, which may be copied from an incomplete argument."""
+        for key in shape.unknown:
+            if (cls, key) in self._missing and key in new and new[key] != old.get(key):
+                is_fill = new[key] == shape.fills.get(key, new)
+                if is_fill or (cls, key, encode(new[key])) in self._defaults:
+                    self.error = lost(shape.name, key, "resets it to the default")
 
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
         """Give an argument the missing fields of the record that it first overwrites."""
