@@ -168,6 +168,25 @@ async def test_a_copy_by_older_code_loses_no_field(tmp_path, kind, code):
     assert await run(new, tmp_path, show=STATE) == before
 
 
+@pytest.mark.parametrize("runs_in", ["old", "new"])
+async def test_a_timer_that_would_lose_a_field_waits_only_in_older_code(tmp_path, caplog, runs_in):
+    old, new = await releases(tmp_path)
+    inner = "self.users[3] = replace(user); del self.users[1]"
+    clock, is_new = ManualClock(), runs_in == "new"
+
+    async with builder(old, tmp_path).clock(clock).build() as node:
+        await send(node, old, f"self.call_later(timedelta(minutes=1), Site.take, {inner!r}, user)")
+    machine = new if is_new else old
+    async with builder(machine, tmp_path).clock(clock).build() as node:
+        clock.advance(120)
+        await node.execute(machine.do, "pass")
+
+        shown = "[*self.users], len(self.timers), len(self.__scope__.timers.parked)"
+        assert await node.query(machine.show, shown) == repr(([1, 2], 1, int(is_new)))
+    assert ("timer 1 is quarantined, because older code" in caplog.text) == is_new
+    assert ("waits for a deploy" in caplog.text) != is_new
+
+
 async def test_position_in_a_list_is_no_identity(tmp_path):
     old, new = await releases(tmp_path)
 

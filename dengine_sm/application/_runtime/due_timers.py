@@ -18,6 +18,10 @@ if TYPE_CHECKING:
 
 _NEEDS_OTHER_CODE = NotInForceError, IndexNotReady, NewerDataError
 _RETRY_MS, _LONGEST_RETRY_MS = 1000, 60_000
+_QUARANTINED = (
+    "timer %d is quarantined, because older code has scheduled %s: %s. It runs again when a node "
+    "starts with that command edited; or use 'dengine-sm timers retry' or 'cancel'"
+)
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -94,8 +98,14 @@ class DueTimers:
         try:
             succeeded, answer = operation.attempt(check, run)
         except _NEEDS_OTHER_CODE as exc:
-            evaluation.needs_deploy |= not isinstance(exc, NewerDataError)
-            self._postpone(number, timer, name, exc)
+            binding = evaluation.scope.binding
+            if isinstance(exc, NewerDataError) and not (binding.unknown or binding.lacks_fields):
+                timers[number] = timer  # only its arguments are older, so no deploy would help
+                self.park(number)
+                logger.error(_QUARANTINED, number, name, exc)
+            else:
+                evaluation.needs_deploy |= not isinstance(exc, NewerDataError)
+                self._postpone(number, timer, name, exc)
             return
         if not succeeded and number not in timers:
             logger.warning("the scheduled command %s failed: %s", name, operation.error_in(answer))
