@@ -153,6 +153,9 @@ async def test_a_timer_with_a_record_of_older_code_keeps_the_stored_value(tmp_pa
         ("dataclass", "u = replace(self.users[1]); self.users.clear(); self.users[1] = u"),
         ("dataclass", "u = replace(self.named['a']); self.named.clear(); self.named['a'] = u"),
         ("dataclass", "self.queue.append(replace(self.owner)); self.owner = None"),
+        ("frozen", "u = self.users; u[1], u[2] = replace(u[2]), replace(u[1])"),
+        ("model", "u = self.users; u[1], u[2] = u[2].model_copy(), u[1].model_copy()"),
+        ("tuple", "self.owner = self.users[2]._replace()"),
         ("dataclass", "after_commit(greet, [self.users[1]])"),
         ("dataclass", "after_commit(greet, [replace(self.users.pop(1), visited=[])])"),
         ("frozen", "self.call_later(timedelta(1), Site.take, '', self.users[1])"),
@@ -185,6 +188,16 @@ async def test_a_timer_that_would_lose_a_field_waits_only_in_older_code(tmp_path
         assert await node.query(machine.show, shown) == repr(([1, 2], 1, int(is_new)))
     assert ("timer 1 is quarantined, because older code" in caplog.text) == is_new
     assert ("waits for a deploy" in caplog.text) != is_new
+
+
+async def test_older_code_swaps_records_and_overwrites_them_with_their_own_copies(tmp_path):
+    old, new = await releases(tmp_path)
+    swap = "u = self.users; u[1], u[2] = u[2], u[1]"
+
+    await run(old, tmp_path, f"{swap}; u[1], u[2] = replace(u[1]), replace(u[2], age=1)")
+
+    shown = "[(one.name, one.credit) for one in self.users.values()]"
+    assert await run(new, tmp_path, show=shown) == "[('u2', 200), ('u1', 100)]"
 
 
 async def test_position_in_a_list_is_no_identity(tmp_path):

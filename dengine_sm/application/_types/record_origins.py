@@ -74,6 +74,9 @@ class Origins:
         self._missing = {one[:2] for one in self._defaults}
         self.new: dict[str, set[bytes]] = {}
         """The classes of the stored records without an origin; for each, the inserted data."""
+        self.unindexed: list[tuple[RecordShape, dict[str, Any]]] = []
+        self.by_known: dict[tuple[str, str], set[frozenset[Any]]] = {}
+        """The newer values of the records read, by class and known fields; filled on demand."""
         self.error: NewerDataError | None = None
         """Fails the command when it ends, unless it has to run again."""
 
@@ -83,6 +86,7 @@ class Origins:
         if number is None:
             number = self._numbers.setdefault(encode(data), len(self.data))
             self.data += [data] * (number == len(self.data))
+            self.unindexed.append((shape, data))
         self._records[id(record)] = record, number, shape
 
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:

@@ -22,6 +22,7 @@ from dengine_sm.application._types.record_origins import (
     ORIGIN,
     ORIGINS,
     PASSED_ON,
+    Origins,
     lost,
     newer_values,
 )
@@ -84,7 +85,24 @@ def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None)
     if origins and shape.unknown and number < 0:
         origins.complete(number, old)
         origins.new.setdefault(shape.name, set()).update([encode(data)] * (old is None))
+        if unknown and number == -1 and old is not None:
+            _check_copy(origins, shape, data, old)
     return data
+
+
+def _check_copy(origins: Origins, shape: RecordShape, new: Any, old: Any) -> None:
+    """Fail if a new record looks like a copy of one record, but has the newer values of another."""
+    if (known := _known(shape, new)) == _known(shape, old):
+        return
+    while origins.unindexed:
+        one, data = origins.unindexed.pop()
+        place = one.name, repr(_known(one, data))
+        origins.by_known.setdefault(place, set()).add(frozenset(newer_values(one, data)))
+    for values in origins.by_known.get((shape.name, repr(known)), ()):
+        if differing := values.symmetric_difference(newer_values(shape, new)):
+            cls, key, _ = min(differing)
+            origins.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
+            return
 
 
 def kept_items(shape: Shape, new: list[Any], old: list[Any]) -> list[Any]:
