@@ -30,6 +30,12 @@ from dengine_sm.application._model.tasks import (
     stored_call,
 )
 from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
+from dengine_sm.application._types.record_origins import (
+    TASK_ORIGINS,
+    OlderArguments,
+    Origins,
+    arguments_in,
+)
 
 AT_ONCE = 16
 _ERROR_CHARACTERS = 500
@@ -155,10 +161,12 @@ class Attempts:
 
     def _call(self, running: _Running, stored: list[Any]) -> None:
         try:
-            task, arguments = stored_call(stored, self.signatures, self._machine)
+            call = arguments_in(lambda _: stored_call(stored, self.signatures, self._machine), [])
         except MissingTaskError:
             running.is_missing = True
             raise
+        task, arguments = call
+        TASK_ORIGINS.set(Origins(call.incomplete) if isinstance(call, OlderArguments) else None)
         running.timeout_s = task.timeout.total_seconds()
         running.is_last = running.pending.failures + 1 >= (task.attempts or float("inf"))
         CURRENT.set(running.pending)

@@ -132,6 +132,8 @@ class Origins:
 
 
 ORIGINS: ContextVar[Origins | None] = ContextVar("origins", default=None)
+TASK_ORIGINS: ContextVar[Origins | None] = ContextVar("task_origins", default=None)
+"""Set while a task runs whose arguments have records with missing fields."""
 
 
 def lost(cls: str, key: str, reason: str) -> NewerDataError:

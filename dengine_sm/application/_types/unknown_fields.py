@@ -9,7 +9,7 @@ not kept a value. A field that the class has, and only the caller does not, is s
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -22,6 +22,7 @@ from dengine_sm.application._types.record_origins import (
     ORIGIN,
     ORIGINS,
     PASSED_ON,
+    TASK_ORIGINS,
     Origins,
     lost,
     newer_values,
@@ -139,6 +140,15 @@ def _known(shape: Shape, data: Any) -> Any:
 def passed_on(type_: Type, value: Any, data: Any) -> Any:
     """Return what to store for an argument of a timer or task, given its usual data."""
     return data if ORIGINS.get() is None else _checking_codec(type_).encode(value)
+
+
+def sent_by_task(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
+    """Encode the arguments of a task's call; what the task's own arguments omit stays omitted."""
+    token = ORIGINS.set(TASK_ORIGINS.get())
+    try:
+        return [_checking_codec(one).encode(value) for one, value in zip(types, args, strict=True)]
+    finally:
+        ORIGINS.reset(token)
 
 
 @lru_cache(1024)
