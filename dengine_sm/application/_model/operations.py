@@ -38,7 +38,9 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._model import decimals
 from dengine_sm.application._types import records
+from dengine_sm.application._types.record_origins import TASK_ORIGINS
 from dengine_sm.application._types.scalars import Codec
+from dengine_sm.application._types.unknown_fields import sent_by_task
 from dengine_sm.application._types.values import Structure, Type, call_codec, type_of
 from dengine_sm.application._types.wire_compat import without_defaults
 from dengine_sm.application.failures import (
@@ -204,7 +206,10 @@ class Operation(Generic[M_contra, P, R_co]):
 
     def fields(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
         """Return a call as CBOR's data, defaults included; raise TypeError for wrong arguments."""
-        return [self.version, self.name, self.encode(self.bind(args, kwargs)), self.data_name]
+        values = self.encode(bound := self.bind(args, kwargs))
+        if self._has_records and TASK_ORIGINS.get():
+            values = sent_by_task(self.types, bound)
+        return [self.version, self.name, values, self.data_name]
 
     def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int | str) -> bytes:
         """Return `fields` encoded, with the present `decimal` context."""

@@ -36,6 +36,8 @@ from dengine_sm.application._runtime.queries import UNSAFE_TO_RAISE, raise_if_fo
 from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.application._runtime.sessions import SESSION_MS
 from dengine_sm.application._runtime.state import ApplicationState, complete_rows
+from dengine_sm.application._types.record_origins import TASK_ORIGINS
+from dengine_sm.application._types.unknown_fields import sent_by_task
 from dengine_sm.application.failures import SchemaError
 from dengine_sm.contract import ApplyResult, Entry, EvaluationContext, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock, Results
@@ -207,6 +209,8 @@ class Application(MachineOnEngine):
         values = call.encode(bound)
         call.validate([*args, *kwargs.values()] if kwargs else args)
         exact = bound if call.has_exact_arguments else None
+        if call._has_records and TASK_ORIGINS.get():
+            values, exact = sent_by_task(call.types, bound), None
         return Call(
             call.version,
             call.name,
