@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.applications import builder, node_of
+from support.polling import until_async
 from support.site import run, site
 
 from dengine_sm import CommandFailed, ManualClock
@@ -22,6 +23,10 @@ from dengine_sm import after_commit, task
 
 @task
 def greet(users: list[User]) -> None: ...
+
+@task
+async def send_back(user: User) -> None:
+    await send(Site.take, "self.users[1] = user", deepcopy(user))
 """
 BODY = "dataclasses.dataclass\nclass User:"
 KINDS = {
@@ -198,6 +203,29 @@ async def test_older_code_swaps_records_and_overwrites_them_with_their_own_copie
 
     shown = "[(one.name, one.credit) for one in self.users.values()]"
     assert await run(new, tmp_path, show=shown) == "[('u2', 200), ('u1', 100)]"
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("is_local", [True, False])
+async def test_a_task_sends_an_older_callers_record_back(tmp_path, kind, is_local):
+    old, new = await releases(tmp_path, kind)
+
+    async with node_of(new, tmp_path) as node:
+
+        async def propose(call, *args):
+            result_of(call, await node.propose(call.to_bytes(args, {})))
+
+        async def shown(code):
+            return eval(await node.query(new.show, code))
+
+        new.take.function.__globals__["send"] = node.execute if is_local else propose
+        await send(node, old, "after_commit(send_back, user)")
+        await until_async(lambda: shown("self.users[1].name == 'Ann'"))
+        assert await shown("self.users[1].credit, self.users[1].visited[0].zip") == (100, 1)
+
+        await send(node, new, "after_commit(send_back, user)", "User(name='Bob')")
+        await until_async(lambda: shown("self.users[1].name == 'Bob'"))
+        assert await shown("self.users[1].credit") == 0
 
 
 async def test_position_in_a_list_is_no_identity(tmp_path):
