@@ -112,11 +112,12 @@ class Origins:
         elif found and found[2].unknown == shape.unknown:
             data[ORIGIN] = found[1]
             if self._defaults and found[1] >= 0:
-                self._check_reset(type(record), shape, data, shape.fills | self.data[found[1]])
+                self._check_reset(type(record), shape, data, self.data[found[1]])
         return data
 
     def _check_reset(self, cls: type, shape: RecordShape, new: Any, old: Any) -> None:
         """Fail if a field gets its default, which may be copied from an incomplete argument."""
+        old = {**shape.fills, **old}
         for key in shape.unknown:
             if (cls, key) in self._missing and key in new and new[key] != old.get(key):
                 is_fill = new[key] == shape.fills.get(key, new)
