@@ -29,6 +29,8 @@ _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_PTRACER = 1, 36, 0x59616D61
 _F_GETPATH, _F_FULLFSYNC, _MAXPATHLEN, _OPEN_MAX = 50, 51, 1024, 10_240  # of macOS
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 _BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+DESCRIPTORS = "/proc/self/fd"
+"""On Linux, the folder with a link to each open file of this process."""
 
 
 def sync(fd: int) -> None:
@@ -99,7 +101,7 @@ def raise_descriptor_limit() -> None:
 def open_paths() -> dict[int, str]:
     """Return the real paths that this process has open, by descriptor."""
     paths = {}
-    for fd in map(int, os.listdir("/proc/self/fd" if IS_LINUX else "/dev/fd")):
+    for fd in map(int, os.listdir(DESCRIPTORS if IS_LINUX else "/dev/fd")):
         with suppress(OSError):  # closed by now, or not a file
             paths[fd] = _path_of(fd)
     return paths
@@ -108,7 +110,7 @@ def open_paths() -> dict[int, str]:
 def _path_of(fd: int) -> str:
     if _IS_MACOS:
         return os.fsdecode(fcntl.fcntl(fd, _F_GETPATH, bytes(_MAXPATHLEN)).partition(b"\0")[0])
-    return os.readlink(f"/proc/self/fd/{fd}")
+    return os.readlink(f"{DESCRIPTORS}/{fd}")
 
 
 def signal_at_parent_death(number: int) -> Callable[[], object]:

@@ -204,10 +204,11 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
                 # The server checks roles first, and a custom machine's readers have no `call:`.
                 if exc.code not in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
                     raise
+                if arguments and exc.code == "UNIMPLEMENTED":
+                    raise UnsupportedError(f"{exc}; a custom query is one word, in quotes") from exc
                 refusal = exc if exc.code == "PERMISSION_DENIED" else None
         if arguments:
-            text = "the state machine is no Machine: give a custom query as one word, in quotes"
-            raise refusal or UnsupportedError(text)
+            raise refusal or click.UsageError("expected a custom query as one word, in quotes")
         try:
             return await client.query_bytes(data, consistency=consistency)
         except ClientError as exc:

@@ -376,7 +376,7 @@ class NodeCore:
     def operations(self, can: Capabilities) -> SupportsOperations:
         """Return the typed commands and queries of a machine; raise unless it is a `Machine`."""
         if can.operations is None:
-            raise UnsupportedError(f"{self.source.name!r} is no Machine: use propose and read")
+            raise UnsupportedError(f"{self.source.name!r} is no Machine")
         return can.operations
 
     def entrance(self) -> Proposer | Committer:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from dengine_sm._base.forks import uninherited
+from dengine_sm._base.platform import DESCRIPTORS
 
 _LONGEST_PATH_BYTES = 103
 """The limit of macOS; that of Linux is 107."""
@@ -53,10 +54,10 @@ def _shortened(path: str) -> Iterator[str]:
         yield path
         return
     directory, name = os.path.split(path)
-    if hasattr(os, "O_PATH") and os.path.isdir("/proc/self/fd"):  # needs no temporary directory
+    if hasattr(os, "O_PATH") and os.path.isdir(DESCRIPTORS):  # needs no temporary directory
         fd = os.open(directory, os.O_PATH)
         try:
-            yield f"/proc/self/fd/{fd}/{name}"
+            yield f"{DESCRIPTORS}/{fd}/{name}"
         finally:
             os.close(fd)
         return

@@ -179,6 +179,7 @@ ROUTES = {
     "WatchQuery": (CALLS, {}),
     "ListJobs ChangeJobs": (CALLS, {"kind": "tasks", "action": "retry"}),
     "Query": (NONE, {}),
+    "ApplyInSession": (ALL - BUILT_IN, {}),
     "AuthEnable AuthDisable AuthStatus UserAdd UserGet UserList UserDelete UserChangePassword "
     "UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission "
     "RoleRevokePermission": (BUILT_IN, {"name": "a", "perm": K, "options": {"no_password": True}}),

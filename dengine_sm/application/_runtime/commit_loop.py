@@ -295,8 +295,8 @@ def _without_commands() -> Iterator[None]:
 
 def _report_parked(number: int, name: str) -> None:
     logger.error(
-        "timer %d is parked, because %s did not return. It runs again when a node starts with "
-        "that command edited; or use 'dengine-sm timers retry' or 'cancel'",
+        "timer %d is parked, because %s did not return or could not run. It runs again when a "
+        "node starts with that command edited; or use 'dengine-sm timers retry' or 'cancel'",
         number,
         name,
     )
