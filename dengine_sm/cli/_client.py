@@ -202,9 +202,9 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
                 return await client.call(name, *arguments, only_query=True)
             except ClientError as exc:
                 # The server checks roles first, and a custom machine's readers have no `call:`.
-                if exc.code not in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
+                if exc.code not in ("NOT_FOUND", "PERMISSION_DENIED"):
                     raise
-                if arguments and exc.code == "UNIMPLEMENTED":
+                if arguments and exc.code == "NOT_FOUND":
                     raise UnsupportedError(f"{exc}; a custom query is one word, in quotes") from exc
                 refusal = exc if exc.code == "PERMISSION_DENIED" else None
         if arguments:

@@ -49,6 +49,8 @@ _CUT_OFF = "this node is cut off from the log"
 """`Client` compares it. It has no cause, because the caller may not be authenticated yet."""
 _NEED_LEADER = {"Watch", "WatchMembership", "WatchQuery", "GetClusterMetadata", "DiscoverLeader"}
 """Of our own services: a node that is cut off refuses them, so that clients go to another one."""
+_OF_APPLICATIONS = ("/CallMachine", "/WatchQuery", "/ListJobs", "/ChangeJobs")
+"""Released servers answered these on any machine; UNIMPLEMENTED would say that they are gone."""
 
 logger = logging.getLogger("dengine_sm.server")
 
@@ -382,7 +384,7 @@ def refusal_for(path: str, error: Exception) -> RpcError:
         case NotRunningError() | CommitLogError():
             status = Status.FAILED_PRECONDITION
         case UnsupportedError():
-            status = Status.UNIMPLEMENTED
+            status = Status.NOT_FOUND if path.endswith(_OF_APPLICATIONS) else Status.UNIMPLEMENTED
         case CutOffError():
             return RpcError(Status.UNAVAILABLE, _CUT_OFF)
         case ProposalOutcomeUnknown():

@@ -218,7 +218,9 @@ async def test_grpc_routes(served):
                 continue
             if name not in ROUTES[method.name][0]:
                 status, text = await first_answer(channel, method)
-                if status is not Status.UNIMPLEMENTED or not is_named(name, text):
+                is_call = ROUTES[method.name][0] is CALLS
+                expected = Status.NOT_FOUND if is_call else Status.UNIMPLEMENTED
+                if status is not expected or not is_named(name, text):
                     wrong[method.full_name] = status, text
             elif name not in KEYS:  # other tests cover these, some of which wait for a change
                 status, text = await first_answer(channel, method)
@@ -313,7 +315,9 @@ async def test_methods_of_the_client(served):
                 assert name in supported, method
             except ClientError as exc:
                 assert name not in supported and is_named(name, str(exc)), (method, exc)
-                assert (exc.code, exc.outcome_known) == ("UNIMPLEMENTED", True), method
+                is_call = method in ("call", "query", "watch_query")
+                expected = "NOT_FOUND" if is_call else "UNIMPLEMENTED"
+                assert (exc.code, exc.outcome_known) == (expected, True), method
 
 
 async def test_a_key_value_store_refuses_a_command_of_a_machine(tmp_path):
