@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
 from collections.abc import Mapping
 from importlib.machinery import PathFinder
@@ -40,4 +41,17 @@ def test_a_lazy_import_is_no_look_at_files(tmp_path: Path, monkeypatch) -> None:
     with detector:
         __import__("imported_late")
 
+    assert detector.found == {}
+
+
+def test_a_callback_of_the_garbage_collector_is_not_the_machines_code(tmp_path: Path) -> None:
+    detector, times = NondeterminismDetector(tmp_path), []
+    gc.callbacks.append(callback := lambda *_: times.append(time.perf_counter()))
+    try:
+        with detector:
+            gc.collect(0)
+    finally:
+        gc.callbacks.remove(callback)
+
+    assert times
     assert detector.found == {}

@@ -10,6 +10,7 @@ from __future__ import annotations
 import datetime
 import dis
 import functools
+import gc
 import locale
 import math
 import os
@@ -132,6 +133,8 @@ class NondeterminismDetector:
         """Write down the line that is to blame: the innermost that is not of Python itself."""
         while frame is not None:
             file = frame.f_code.co_filename
+            if any(frame.f_code is getattr(one, "__code__", None) for one in gc.callbacks):
+                return  # Hypothesis times each collection, and one can begin anywhere
             if not is_stdlib(file):
                 if not file.startswith(_KIT) and not _is_below(_ENGINE, frame):
                     self.found.setdefault(
