@@ -8,8 +8,11 @@ from support.polling import until_async
 from support.site import run, site
 
 from dengine_sm import CommandFailed, ManualClock
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application import SchemaError
 from dengine_sm.application._model.operations import result_of
+from dengine_sm.client import Client
+from dengine_sm.server import NodeServer
 
 TAKE = """
     @command
@@ -315,3 +318,43 @@ async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, n
     assert await run(old, tmp_path, "self.seats[Plan.FREE] += 10", shown) == "[[1, 2], [1, 2]]"
     assert await run(new, tmp_path, "pass", shown) == "[[2, 1], [2, 1]]"
     assert await run(new, tmp_path, show="[*self.seats.values()]") == "[3, 2, 11]"
+
+
+async def test_a_value_that_may_come_from_an_older_callers_default_is_announced(tmp_path, caplog):
+    warn_once.cache_clear()
+    old, new = await releases(tmp_path)
+
+    async with node_of(new, tmp_path) as node:
+        await send(node, old, "self.users[1] = user; self.users[1].name = 'Eve'")
+        assert "older caller" not in caplog.text
+        await send(node, old, "self.users[1].credit = user.credit + 10")
+
+    assert "take has changed User.credit for an older caller" in caplog.text
+
+
+async def test_a_deploy_warns_of_a_key_that_older_callers_omit(tmp_path, caplog):
+    def with_keys(more):
+        keys = f"class Tags(TypedDict, total=False):\n    a: int\n    {more}\n\nclass Seat"
+        return site(("class Seat", keys), Site="tags: dict[int, Tags]")
+
+    await run(with_keys(""), tmp_path, "pass")
+    assert "omits" not in caplog.text
+
+    await run(with_keys("b: int"), tmp_path, "pass")
+
+    assert "tags.b: an older caller omits this optional key" in caplog.text
+
+
+async def test_an_older_client_keeps_a_newer_field(tmp_path):
+    old, new = await releases(tmp_path)
+    user = old.take.function.__globals__["User"](
+        "Ann", visited=[old.take.function.__globals__["Address"]("x")]
+    )
+
+    async with node_of(new, tmp_path) as node, NodeServer(node) as server:
+        async with Client(server.address) as client:
+            await client.execute(old.take, "self.users[2] = user", user)
+
+        assert (
+            await node.query(new.show, "self.users[2].name, self.users[2].credit") == "('Ann', 200)"
+        )

@@ -8,6 +8,7 @@ from functools import cached_property, lru_cache
 from random import Random
 from typing import Any
 
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect, copied
 from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
@@ -23,6 +24,10 @@ from dengine_sm.storage._overlay import Overlay
 RUNNING: ContextVar[Scope] = ContextVar("scope")
 """Of the command or query that is running."""
 _IS_CREATING = ContextVar("is_creating", default=False)
+_DOUBT = (
+    "%s has changed %s for an older caller, whose argument has only the default in that field; "
+    "if the new value depends on it, read the stored value instead"
+)
 
 
 class Scope:
@@ -132,6 +137,9 @@ class Scope:
                     self.binding.require_kept(before, rows, origins.new)
                     if origins.error:
                         raise origins.error
+                    for field in origins.doubts:
+                        name = getattr(function, "__qualname__", "a command")
+                        warn_once("dengine_sm.application", _DOUBT, name, field)
             if read_only and (
                 rows.has_changed()
                 or (savepoint > 1 and identity_map and identity_map.has_changed())

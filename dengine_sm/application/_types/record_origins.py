@@ -77,6 +77,8 @@ class Origins:
         self.unindexed: list[tuple[RecordShape, dict[str, Any]]] = []
         self.by_known: dict[tuple[str, str], set[frozenset[Any]]] = {}
         """The newer values of the records read, by class and known fields; filled on demand."""
+        self.doubts: set[str] = set()
+        """The changed fields whose new values may be computed from an argument's default."""
         self.error: NewerDataError | None = None
         """Fails the command when it ends, unless it has to run again."""
 
@@ -123,6 +125,8 @@ class Origins:
                 is_fill = new[key] == shape.fills.get(key, new)
                 if is_fill or (cls, key, encode(new[key])) in self._defaults:
                     self.error = lost(shape.name, key, "resets it to the default")
+                else:
+                    self.doubts.add(f"{shape.name}.{key}")
 
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
         """Give an argument the missing fields of the record that it first overwrites."""

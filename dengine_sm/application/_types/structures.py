@@ -30,6 +30,7 @@ from dengine_sm.application._types.secret import has_secret
 from dengine_sm.application._types.shapes import RecordShape, Shape
 
 _SHARED_DEFAULT = "existing rows, and rows that older code inserts, share one value of its factory"
+_OMITTED_KEY = "an older caller omits this optional key, so storing its argument removes the key"
 _DERIVES = "+"
 """Key in the data of a record whose post-init method sets attributes that are no fields."""
 UNSET = "-"
@@ -144,6 +145,8 @@ class Structure(Type):
                         merge.warnings.append(f"{at}: {_SHARED_DEFAULT}")
                 except Exception as exc:  # a factory may raise anything
                     merge.problems.append(f"{at}: is new, and stored values lack it: {exc}")
+            elif merge.is_pending and isinstance(self, TypedKeys):
+                merge.warnings.append(f"{at}: {_OMITTED_KEY}")
         loosened = sorted(stored.fields.keys() & {*own.optional} - {*stored.optional})
         merge.changes += [Change("widen", place, f"makes {key} optional") for key in loosened]
         # A new field can lead back to `own`, and the values in it need the same fills and marks.
