@@ -19,7 +19,7 @@ from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._types.record_origins import ORIGINS, NewerDataError, Origins
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
-from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._overlay import Overlay, Pinned
 
 RUNNING: ContextVar[Scope] = ContextVar("scope")
 """Of the command or query that is running."""
@@ -132,14 +132,7 @@ class Scope:
                 if identity_map is not None:
                     identity_map.flush()
                 if untraced is not None:
-                    if origins.must_rerun:
-                        raise NewerDataError("an argument was incomplete")
-                    self.binding.require_kept(before, rows, origins.new)
-                    if origins.error:
-                        raise origins.error
-                    for field in origins.doubts:
-                        name = getattr(function, "__qualname__", "a command")
-                        warn_once("dengine_sm.application", _DOUBT, name, field)
+                    self._require_nothing_lost(function, origins, before)
             if read_only and (
                 rows.has_changed()
                 or (savepoint > 1 and identity_map and identity_map.has_changed())
@@ -162,6 +155,17 @@ class Scope:
         if identity_map is not None and savepoint > 1:
             identity_map.release()
         return result
+
+    def _require_nothing_lost(self, function: object, origins: Origins, before: Pinned) -> None:
+        """Fail a command that has lost the value of a newer field, or that has to run again."""
+        if origins.must_rerun:
+            raise NewerDataError("an argument was incomplete")
+        self.binding.require_kept(before, self.rows, origins.new)
+        if origins.error:
+            raise origins.error
+        for field in origins.doubts:
+            name = getattr(function, "__qualname__", "a command")
+            warn_once("dengine_sm.application", _DOUBT, name, field)
 
 
 class OwnRows(dict[bytes, bytes]):
