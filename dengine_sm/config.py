@@ -93,6 +93,10 @@ class LogSection:
     """Name of an installed commit log; `dengine-sm backends` lists them."""
     options: dict[str, Any] = attrs.field(factory=dict, repr=_names_only)
     """The log's own options."""
+    url: str = attrs.field(default="", repr=False)
+    """Of a shared log, in place of `engine`; without `[node] data_dir`, the node uses a cache."""
+    create: bool = True
+    """False refuses to start if the shared log does not exist, so that a wrong URL is noticed."""
 
 
 @retired(

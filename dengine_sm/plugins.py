@@ -116,6 +116,17 @@ class LogBackend:
 
     The servers may listen on 127.0.0.1, in `[port + 10, port + 40)`.
     """
+    schemes: tuple[str, ...] = attrs.field(
+        default=(), kw_only=True, validator=attrs.validators.instance_of(tuple)
+    )
+    """Of the URLs that select this log, in lower case; `name` also stands for `name+anything`."""
+    url_options: Callable[[str], Mapping[str, Any]] = attrs.field(
+        default=lambda url: {"url": url}, kw_only=True
+    )
+    """Returns `[log.options]` for a URL, or raises `ValueError`; it touches no network.
+
+    By default, the URL becomes the option `url`.
+    """
 
 
 @attrs.frozen

@@ -61,14 +61,16 @@ def connect(
     at: int | str | datetime | None = None,
     history: HistorySection | None = None,
     host: bool | None = None,
+    create: bool = True,
 ) -> Connection[M]:
     """Return a blocking connection to a `Machine`; it opens at its first use.
 
     Args:
         machine: the class.
-        where: a data directory, which several processes may share; a `NodeConfig` or a `.toml`
-            file, which names such a directory; or the addresses of servers. A string is an
-            address if it has a colon, and a path if it has a slash.
+        where: a data directory, which several processes may share; the URL of a shared log, such
+            as `postgresql://...`, which several hosts may share; a `NodeConfig` or a `.toml` file,
+            which names either; or the addresses of servers. Any other string is an address if it
+            has a colon, and a path if it has a slash.
         timeout_s: for each call, including the wait for a restart or takeover.
         token: for servers, as for `Client`.
         user: for servers, as for `Client`.
@@ -83,12 +85,15 @@ def connect(
             directory remembers it for all its processes.
         host: False sends commands to the running service, and never hosts the node or deploys.
             True marks the service itself: it counts as having sent a command from the start.
+        create: False refuses to begin with no data, in an empty directory or a new log.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
     """
     login = {"token": token, "user": user, "ssl_context": ssl_context}
-    opener = _opener(machine, where, timeout_s, login, readonly, local_queries, at, history, host)
+    opener = _opener(
+        machine, where, timeout_s, login, readonly, local_queries, at, history, host, create
+    )
     return Connection(machine, opener, timeout_s)
 
 
@@ -105,10 +110,13 @@ def connect_async(
     at: int | str | datetime | None = None,
     history: HistorySection | None = None,
     host: bool | None = None,
+    create: bool = True,
 ) -> AsyncConnection[M]:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
     login = {"token": token, "user": user, "ssl_context": ssl_context}
-    opener = _opener(machine, where, timeout_s, login, readonly, local_queries, at, history, host)
+    opener = _opener(
+        machine, where, timeout_s, login, readonly, local_queries, at, history, host, create
+    )
     return AsyncConnection(machine, opener, timeout_s)
 
 
@@ -122,6 +130,7 @@ def _opener(
     at: At | None,
     history: HistorySection | None,
     host: bool | None,
+    create: bool,
 ) -> Opener:
     """Check the arguments of `connect`."""
     if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
@@ -140,6 +149,10 @@ def _opener(
         raise ConfigError("host: True is only for a directory, without readonly")
     if host is False and history:
         raise ConfigError("history: a connection with host=False changes no retention")
+    if not isinstance(create, bool):
+        raise ConfigError(f"create: expected True or False, observed {create!r:.80}")
+    if isinstance(place, Directory):
+        place = place.with_roles(host, create)
     targets = (f"unix:{place.socket}",) if isinstance(place, Directory) else place
 
     def new_client() -> Client:
@@ -156,7 +169,7 @@ def _opener(
         raise ConfigError(
             f"{', '.join(given)}: only for addresses; file permissions protect {str(place.path)!r}"
         )
-    return Opener(machine, attrs.evolve(place, host=host), new_client, local_queries, readonly)
+    return Opener(machine, place, new_client, local_queries, readonly)
 
 
 def _with_past(

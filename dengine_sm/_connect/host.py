@@ -42,14 +42,17 @@ from dengine_sm._connect.election import (
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.target import Directory
+from dengine_sm._urls import is_cache
 from dengine_sm.application import Machine
 from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
 from dengine_sm.errors import ConfigError, DataLossError, StorageLockedError
 from dengine_sm.files import storage_errors
+from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._internal import core_of, machine_of
+from dengine_sm.node._log_identity import replaced_log
 from dengine_sm.node._retention import covering
 from dengine_sm.rpc import _unix
 from dengine_sm.rpc._listener import Listener
@@ -107,6 +110,8 @@ class Hosting:
         """Until this time, a former host of 0.2.0 may be alive without being connected."""
         self._had_data = False
         """Whether the directory has had data. If it is empty later, no new node may begin there."""
+        self._known_log = ""
+        """The identity of the log at the URL, which this process remembers in place of a disk."""
         self._peers: set[asyncio.StreamWriter] = set()
         self._leave = asyncio.Event()
         self._closing = asyncio.Event()
@@ -206,6 +211,14 @@ class Hosting:
             or self.membership.has_other_schema()
         )
 
+    def _note_data(self) -> None:
+        if not is_cache(self.directory.config):
+            self._had_data = True
+        elif found := LocalMetadata(self.directory.path / "log").identity:
+            if self._known_log not in ("", found):
+                raise replaced_log()
+            self._known_log = found
+
     def _notify(self) -> None:
         # A new event, not `clear`: a call that took the old one must still find it set.
         self.has_looked.set()
@@ -250,7 +263,7 @@ class Hosting:
                 f"{self.directory.path}: holds {host.data_name}, not {self.own.code.data_name}"
             )
         self.membership.enter()
-        self._had_data = True
+        self._note_data()
         self._unlisted_until_s = 0.0 if CLASS in host.modules else math.inf
         action = self.report(HostMet(host))
         if action is Action.FOLLOW:
@@ -318,6 +331,8 @@ class Hosting:
         node, servers = self._build(), list[NodeServer]()
         core_of(node).share(self)
         core_of(node).history = self._retention
+        core_of(node).known_log = self._known_log
+        core_of(node).is_visitor = self.directory.is_visitor
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free
@@ -331,7 +346,7 @@ class Hosting:
             await node.start()
         finally:
             self.report(Happened.NODE_START_ENDED)
-        self._had_data = True
+        self._note_data()
         self._unlisted_until_s = min(self._unlisted_until_s, time.monotonic() + _RETURN_S)
         if self._leave.is_set():  # it gives way, and must answer no call
             return node

@@ -1,4 +1,4 @@
-"""Tells addresses, data directories and configurations apart."""
+"""Tells addresses, URLs, data directories and configurations apart."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ import attrs
 from dengine_sm._base import inputs
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.structuring import masked
+from dengine_sm._urls import is_cache, is_url, with_url
 from dengine_sm.config import (
     HistorySection,
     NodeConfig,
@@ -53,6 +55,22 @@ class Directory:
     """The retention that the caller has asked for, if any."""
     host: bool | None = None
     """As for `connect`."""
+    is_visitor: bool = False
+    """Whether its node deploys nothing and runs no timers or tasks: `host=False` on a URL."""
+
+    def with_roles(self, host: bool | None, create: bool) -> Directory:
+        """Apply these arguments of `connect`."""
+        config, node = self.config, self.config.node
+        if not create and self.has_own_log:
+            node = attrs.evolve(node, require_data=True)
+        elif not create:
+            config = attrs.evolve(config, log=attrs.evolve(config.log, create=False))
+        if host is not False or not is_cache(config):
+            return attrs.evolve(self, config=attrs.evolve(config, node=node), host=host)
+        # The service may run on other computers only, and has no port, so this needs a node too.
+        node = attrs.evolve(node, data_dir=self.path.with_name(f"{self.path.name}-visitor"))
+        config = attrs.evolve(config, node=node, log=attrs.evolve(config.log, create=False))
+        return attrs.evolve(self, config=config, is_visitor=True)
 
     @property
     def path(self) -> Path:
@@ -110,6 +128,8 @@ def resolve(where: Where, *, may_be_file: bool = False) -> Directory | tuple[str
     if isinstance(where, NodeConfig):
         return _configured(where)
     if isinstance(where, str):
+        if is_url(where):
+            return _configured(with_url(_unconfigured(NodeSection()), where))
         if ":" in where and not where.startswith(("/", "./", "../")):
             return (where,)
         where = Path(where) if may_be_file and os.path.isfile(where) else _path(where)
@@ -117,14 +137,19 @@ def resolve(where: Where, *, may_be_file: bool = False) -> Directory | tuple[str
         path = Path(where)
         if path.suffix.lower() == ".toml":
             return _configured(load_config(path))
-        node = NodeSection(data_dir=path.absolute())
-        snapshot = SnapshotSection(min_log_bytes=_REPLAYED_BYTES)
-        return Directory(
-            NodeConfig(node, snapshot=snapshot, server=ServerSection(enabled=False)), False
-        )
+        if re.match(r"[a-z+]+:/[^/]*@", str(path)):  # do not create a directory with a password
+            raise ConfigError("expected a URL as a str, observed one that was made a Path")
+        return Directory(_unconfigured(NodeSection(data_dir=path.absolute())), False)
     if isinstance(where, Sequence) and where and all(isinstance(one, str) for one in where):
         return tuple(where)
-    raise TypeError(f"expected a path, addresses or a NodeConfig, observed {where!r:.80}")
+    raise TypeError(
+        f"expected a path, a URL, addresses or a NodeConfig, observed {masked(repr(where)):.80}"
+    )
+
+
+def _unconfigured(node: NodeSection) -> NodeConfig:
+    snapshot = SnapshotSection(min_log_bytes=_REPLAYED_BYTES)
+    return NodeConfig(node, snapshot=snapshot, server=ServerSection(enabled=False))
 
 
 def _path(text: str) -> Path:
@@ -147,6 +172,7 @@ def _configured(config: NodeConfig) -> Directory:
             "server.quota_bytes: connect cannot limit the calls of the hosting process; remove "
             "the setting, or use 'dengine-sm run' and connect to its address"
         )
+    config = with_url(config)
     node = attrs.evolve(config.node, data_dir=Path(config.node.data_dir).absolute())
     history = None if config.history == HistorySection() else config.history
     return Directory(attrs.evolve(config, node=node), True, history=history)

@@ -62,6 +62,15 @@ class SupportsLogStore(Protocol):
     store: LogStore
 
 
+class SupportsIdentity(Protocol):
+    """A shared log that can look at its servers without joining or creating anything."""
+
+    store: LogStore
+
+    async def find_identity(self) -> str:
+        """Return the identity of the log, or nothing if it does not exist; not while it is open."""
+
+
 class SupportsRollCall(Protocol):
     """A shared log that can find out whether a node of an earlier release follows it."""
 

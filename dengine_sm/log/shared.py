@@ -50,6 +50,7 @@ from dengine_sm.log.store import (
     Identity,
     LogStore,
     Member,
+    MissingLogError,
     Place,
     Record,
     StoreFullError,
@@ -60,6 +61,8 @@ __all__ = ["SharedLog"]
 
 _OVERHEAD_BYTES = 16 << 10
 """More than what a record has beside its commands."""
+_NO_IDENTITY = "unknown"
+"""No log has this identity, and a store that is given any creates no log (STORE-8)."""
 _BEAT_S = 1.0
 _ANSWER_S = 2.0
 """For announcing and describing, which are not repeated."""
@@ -152,6 +155,20 @@ class SharedLog:
         last = (await in_thread(check_log, self._directory))[0][-1].last_id
         if last.index and last not in [one.origin for one in await self._manifest.published()]:
             raise self._foreign(f"the embedded log in {self._directory}")
+
+    async def find_identity(self) -> str:
+        """Return the identity of the log, or nothing if it does not exist; not while it is open."""
+
+        async def look() -> str:
+            try:
+                return (await self.store.open(_NO_IDENTITY)).text
+            except MissingLogError:
+                return ""
+            finally:
+                await self.store.close()
+
+        retry = RetryPolicy(self._timeout_s)
+        return await retry.call(f"open {self.store.name}", look, may_be_long=True)
 
     async def _open_store(self) -> Identity:
         try:

@@ -30,6 +30,7 @@ __all__ = [
     "Identity",
     "LogStore",
     "Member",
+    "MissingLogError",
     "Place",
     "Record",
     "StoreFullError",
@@ -53,6 +54,10 @@ class StoreUnavailableError(CommitLogError):
 
 class StoreFullError(CommitLogError):
     """The store has reached `max_bytes`, and stored nothing; the log trims it and tries again."""
+
+
+class MissingLogError(CommitLogError):
+    """`open` was given an identity, and there is no log."""
 
 
 class Identity(NamedTuple):
@@ -131,7 +136,8 @@ class LogStore(Protocol):
             identity: of the log that the node has data of. If empty, a missing log is made.
 
         Raises:
-            CommitLogError: the log is missing, has another format, or the servers are not safe.
+            MissingLogError: there is no log, although an identity was given.
+            CommitLogError: the log has another format, or the servers are not safe.
         """
         ...
 

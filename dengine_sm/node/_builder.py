@@ -13,6 +13,7 @@ import attrs
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.deprecation import old_parameters
 from dengine_sm._base.signatures import attribute
+from dengine_sm._urls import with_url
 from dengine_sm.application import Machine, Part
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import (
@@ -51,7 +52,7 @@ class NodeBuilder:
         self, config: NodeConfig | None = None, shutdown_event: asyncio.Event | None = None
     ) -> None:
         self._shutdown_event = shutdown_event
-        self._config = with_installed_names(config or NodeConfig())
+        self._config = with_installed_names(with_url(config or NodeConfig()))
         self._machine: Any = self._config.state_machine.backend
         self._log: str | CommitLog = self._config.log.engine
         self._clock: Clock = SystemClock()

@@ -20,6 +20,7 @@ from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._urls import is_cache, make_private
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import (
     ApplyResult,
@@ -38,8 +39,9 @@ from dengine_sm.errors import (
     ProposalOutcomeUnknown,
     UnsupportedError,
 )
+from dengine_sm.files import storage_errors
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._optional import SupportsLocalFiles, SupportsRollCall
+from dengine_sm.log._optional import SupportsIdentity, SupportsLocalFiles, SupportsRollCall
 from dengine_sm.log.contract import (
     CommitLog,
     SharedCommitLog,
@@ -54,6 +56,7 @@ from dengine_sm.node._capabilities import Capabilities, is_reproducible
 from dengine_sm.node._committer import Committer, NodeContext
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
+from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._preflight import check_log
 from dengine_sm.node._proposer import Proposer
@@ -86,6 +89,8 @@ class NodeCore:
         """A node on a copy of a directory neither deploys nor runs timers; set before the start."""
         self.history: Callable[[], HistorySection] = lambda: config.history
         """Returns what is retained; may be replaced before the start."""
+        self.known_log = ""
+        """The identity of the shared log that this process has used; may be set before a start."""
         self.config = config
         self.source = source
         self.log = log
@@ -145,7 +150,11 @@ class NodeCore:
 
     async def _open(self) -> None:
         config = self.config
+        if is_cache(config):  # it may have been deleted since the configuration was made
+            with storage_errors(self.directory.path.parent, "create"):
+                make_private(self.directory.path.parent)
         await self.manager.open_directory(config.node.require_data, self._clock_source.wall_ms())
+        await check_log_identity(config, self.log, self.directory, self.known_log)
         await self.log.open(self.clock, is_new=self.directory.is_new)
         check_log(type(self.log).__name__, self.log, is_open=True)
         await in_thread(self._store.open)
@@ -165,6 +174,9 @@ class NodeCore:
         self._applying = self._spawn(applier.run())
         await self._unless_failed(self._catch_up(applied))
         what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"
+        if config.log.url and applier.applied == LogId.ZERO:
+            named = offered(self.log, SupportsIdentity)
+            logger.warning("%s is a new, empty log", named.store.name if named else "the URL")
         if times := self.running().times:
             self.clock.observe(*times())  # a snapshot may come from another log
             applier.times = max(applier.times, times())  # a stored state replays no entry

@@ -1,0 +1,151 @@
+"""Turns the URL of a shared log into a configuration, with a cache as its data directory."""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+import secrets
+import socket
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import unquote
+
+import attrs
+
+from dengine_sm._base import inputs
+from dengine_sm._base.installation import install_command
+from dengine_sm._base.structuring import HIDDEN
+from dengine_sm.config import LogSection, NodeConfig, NodeSection
+from dengine_sm.errors import BackendNotFoundError, ConfigError
+from dengine_sm.plugins import LogBackend, find, installed, structure_options
+
+CACHE_NAME = re.compile(r"cache-[0-9a-f]{20}(-.+)?")
+"""The names of cache directories. A node may empty or delete only these."""
+
+_ADDRESS_SCHEMES = ("http", "https", "grpc", "tcp", "dns", "unix")
+_BUNDLED = {"postgres": "postgres", "postgresql": "postgres", "etcd": "etcd", "nats": "nats"}
+_SECRETS = r"://(?:[^:@/]*:)?(.+)@|(?i:password|passwd|secret|token)=([^&]+)"
+
+
+def is_url(text: object) -> bool:
+    """Tell whether a text names a shared log, rather than a path or the address of a server."""
+    scheme = inputs.scheme(text) if isinstance(text, str) else ""
+    return bool(re.fullmatch("[a-z][a-z0-9+._-]*", scheme)) and scheme not in _ADDRESS_SCHEMES
+
+
+def is_cache(config: NodeConfig) -> bool:
+    """Tell whether the data directory is a cache, which may vanish at any time."""
+    return bool(config.log.url and CACHE_NAME.fullmatch(Path(config.node.data_dir).name))
+
+
+def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
+    """Apply a URL, or else that of `[log] url`; a second call changes nothing.
+
+    The data directory becomes a cache, unless the configuration names one.
+
+    Raises:
+        ConfigError: the URL is malformed, or contradicts `[log]`.
+        PluginError: no installed log has its scheme.
+    """
+    log, node = config.log, config.node
+    if not (url := inputs.unquote(url or log.url)):
+        return config
+    if not is_url(url):
+        raise ConfigError("log.url: expected a URL such as postgresql://HOST/DATABASE")
+    backend = _backend_of(inputs.scheme(url).partition("+")[0])
+    options = _options_of(backend, url)
+    if log.engine.lower() not in (LogSection().engine, backend.name.lower()):
+        raise ConfigError(f"log.engine is {log.engine!r}, but the URL is for {backend.name!r}")
+    if both := [name for name, value in options.items() if log.options.get(name, value) != value]:
+        raise ConfigError(f"log.options: the URL has another value for {', '.join(both)}")
+    log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
+    if node.data_dir == NodeSection().data_dir:
+        node = attrs.evolve(node, data_dir=_cache_of(log))
+    return attrs.evolve(config, log=log, node=node)
+
+
+def _backend_of(scheme: str) -> LogBackend:
+    with suppress(BackendNotFoundError):  # this imports no other plugin
+        if scheme in (likely := find(LogBackend, _BUNDLED.get(scheme, scheme))).schemes:
+            return likely
+    logs: list[LogBackend] = [one.plug for one in installed(LogBackend) if one.plug]
+    found = [one for one in logs if scheme in one.schemes]
+    if len(found) > 1:
+        names = " and ".join(repr(one.name) for one in found)
+        raise ConfigError(f"the logs {names} both take {scheme}://; uninstall one")
+    if found:
+        return found[0]
+    known = [f"{name}://" for one in logs for name in one.schemes]
+    text = f"no installed log takes {scheme}:// (installed: {', '.join(known) or 'none'})"
+    if plugin := _BUNDLED.get(scheme):
+        text += f". Install dengine-sm-{plugin} with: {install_command(plugin=plugin)}"
+    raise BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in logs])
+
+
+def _options_of(backend: LogBackend, url: str) -> dict[str, object]:
+    try:
+        options = dict(backend.url_options(url))
+        structure_options(backend, options)
+        return options
+    except (ValueError, ConfigError) as exc:
+        text = f"the URL of the log {backend.name!r} is wrong: {exc}"
+    # A parser may quote a part of the URL. The error is raised here, so that it has no context.
+    for secret in filter(None, (one for found in re.findall(_SECRETS, url) for one in found)):
+        for form in {secret, unquote(secret)}:
+            text = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", HIDDEN, text)
+    raise ConfigError(text)
+
+
+def _cache_of(log: LogSection) -> Path:
+    """Return the directory that this user's processes share for a log on this computer.
+
+    All options count, because even a password may select the database. The keyed hash keeps the
+    name from revealing it. The log's identity would not do: a copy of a database has the same.
+    """
+    named = f"{socket.gethostname()} {log.engine} {sorted(log.options.items())}"
+    failures = []
+    for root in _cache_roots():
+        try:
+            digest = hmac.digest(_key_in(root), named.encode(errors="surrogatepass"), "sha256")
+            return root / f"cache-{digest.hex()[:20]}"
+        except OSError as exc:
+            failures.append(f"{root}: {exc.strerror or exc}")
+    raise ConfigError(
+        f"there is no place for the cache of a log ({'; '.join(failures)}); set "
+        "DENGINE_SM_CACHE_DIR to a directory that only this user can write to"
+    )
+
+
+def _cache_roots() -> list[Path]:
+    own = f"dengine-sm-{os.geteuid()}"
+    if chosen := os.environ.get("DENGINE_SM_CACHE_DIR"):
+        try:
+            return [Path(inputs.path(chosen), own).absolute()]
+        except ValueError as exc:
+            raise ConfigError(f"DENGINE_SM_CACHE_DIR: {exc}") from None
+    usual = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), own)
+    roots = [usual] if usual.is_absolute() else []
+    with suppress(OSError):  # a container may have no writable home, or no temporary directory
+        roots.append(Path(tempfile.gettempdir(), own))
+    return roots
+
+
+def make_private(root: Path) -> None:
+    """Create the directory that holds the caches; raise `OSError` if another user controls it."""
+    root.mkdir(0o700, parents=True, exist_ok=True)
+    if (found := root.lstat()).st_uid != os.geteuid() or root.is_symlink():
+        raise PermissionError("it belongs to another user, or is a link")
+    if found.st_mode & 0o077:
+        root.chmod(0o700)
+
+
+def _key_in(root: Path) -> bytes:
+    make_private(root)
+    if not (path := root / "key").exists():
+        # A rename would let the last of several starting workers replace the key of the first.
+        with tempfile.NamedTemporaryFile(dir=root, buffering=0) as new, suppress(FileExistsError):
+            new.write(secrets.token_bytes(32))
+            os.link(new.name, path)
+    return path.read_bytes()

@@ -1,0 +1,106 @@
+"""Checks which log is at a node's URL before the node opens it, and keeps caches tidy."""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import suppress
+
+from dengine_sm._base.signatures import offered
+from dengine_sm._base.threads import in_thread
+from dengine_sm._urls import CACHE_NAME, is_cache
+from dengine_sm.config import NodeConfig
+from dengine_sm.errors import CommitLogError, ConfigError, DataLossError, StorageError
+from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
+from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._optional import SupportsIdentity
+from dengine_sm.log.contract import CommitLog
+from dengine_sm.node._directory import DataDirectory
+
+_UNUSED_DAYS = 7
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+def replaced_log() -> DataLossError:
+    """Return the error for a process that has used another log at the same URL."""
+    return DataLossError(
+        "the log at this URL was deleted or replaced while this process had it open; put it back, "
+        "or start the process again to accept what is there now"
+    )
+
+
+async def check_log_identity(
+    config: NodeConfig, log: CommitLog, directory: DataDirectory, known: str
+) -> None:
+    """Refuse to create a log where that is forbidden, and set the cache of another log aside.
+
+    Args:
+        config: of the node.
+        log: not open.
+        directory: locked.
+        known: the identity of the log that this process has used before, if any.
+    """
+    if is_cache(config):
+        await in_thread(_delete_unused, directory)
+    elif config.log.create:
+        return
+    if (asked := offered(log, SupportsIdentity)) is None:
+        if config.log.create:
+            return
+        raise ConfigError(
+            f"log.create: the log {config.log.engine!r} cannot tell whether it exists; for a data "
+            "directory, set node.require_data"
+        )
+    cached = LocalMetadata(directory.log).identity
+    if config.log.create and not (known or cached):
+        return
+    try:
+        found = await asked.find_identity()
+    except CommitLogError:
+        if config.log.create and cached:  # the log checks this identity, and names the cause
+            return
+        raise
+    if known and found != known:
+        raise replaced_log()
+    if not (found or config.log.create):
+        raise CommitLogError(
+            f"{asked.store.name} does not exist, and creating a log is forbidden here; check the "
+            "URL, or let a service create it"
+        )
+    if cached not in ("", found) and is_cache(config):
+        await in_thread(_set_aside, directory, asked.store.name)
+
+
+def _set_aside(directory: DataDirectory, name: str) -> None:
+    """Keep the files of the earlier log: if that was lost by accident, they are its last copy."""
+    path = directory.path
+    kept = path.with_name(f"{path.name}-old-{time.time_ns()}")
+    with storage_errors(path, "set aside"):
+        kept.mkdir(0o700)
+        # The log's identity goes last, so that an interrupted move is repeated.
+        for one in sorted(path.iterdir(), key=lambda one: one == directory.log):
+            if one.name not in ("LOCK", ".connect"):
+                one.rename(kept / one.name)
+    logger.warning(
+        "%s was deleted or replaced since this computer last used it; the cache of the earlier "
+        "log is kept for %d days in %s",
+        *(name, _UNUSED_DAYS, kept),
+    )
+    directory.close()
+    directory.open(require_data=False)
+
+
+def _delete_unused(directory: DataDirectory) -> None:
+    """Delete caches that nobody uses any more, such as those of a URL with an earlier password."""
+    limit_s = time.time() - _UNUSED_DAYS * 86_400
+    for other in directory.path.parent.iterdir():
+        with suppress(OSError, StorageError):  # in use, or another process is deleting it
+            if other == directory.path or not CACHE_NAME.fullmatch(other.name):
+                continue
+            if max(one.stat().st_mtime for one in (other, *other.glob("log/PLACE"))) < limit_s:
+                (lock := DirectoryLock(other)).acquire()
+                try:
+                    remove_directory(other)
+                finally:
+                    lock.release()
