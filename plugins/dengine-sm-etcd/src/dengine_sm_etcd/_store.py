@@ -27,7 +27,14 @@ from typing import Any
 from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.store import Identity, Member, Place, Record, StoreUnavailableError
+from dengine_sm.log.store import (
+    Identity,
+    Member,
+    MissingLogError,
+    Place,
+    Record,
+    StoreUnavailableError,
+)
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._link import Link, NoSpaceError
@@ -135,7 +142,7 @@ class EtcdStore:
                     "they were left unchanged. Choose another log.options.prefix"
                 )
         if not found:
-            raise CommitLogError(
+            raise MissingLogError(
                 f"{self.name} does not exist, but this node has data of it: etcd has lost what "
                 "was acknowledged, or is another cluster"
             )

@@ -24,7 +24,7 @@ from dengine_sm.errors import CommitLogError
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log._retry import InDoubtError as InDoubtError
 from dengine_sm.log._retry import RetryPolicy
-from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.log.store import MissingLogError, StoreUnavailableError
 from dengine_sm_nats._formats import (
     CREATED_KEY,
     FORMAT_KEY,
@@ -274,7 +274,7 @@ class Servers:
                     return await self._make(config, format)
                 text = f"it does not exist, but this node has data of it: {_LOST}"
                 if self._options.replicas == 1 and not self.client.is_clustered:
-                    raise CommitLogError(f"cannot open the stream {name!r}: {text}") from None
+                    raise MissingLogError(f"cannot open the stream {name!r}: {text}") from None
                 raise NatsError(text) from None
             end = info.state.last_seq
             if end < read and created == identity_of(info):

@@ -13,7 +13,7 @@ from typing import Any
 
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.store import Identity, Member, Place, Record
+from dengine_sm.log.store import Identity, Member, MissingLogError, Place, Record
 from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._dsn import servers_of
 from dengine_sm_postgres._primary import Primary
@@ -74,7 +74,7 @@ class PostgresStore:
         )
         found: dict[str, str | None] = dict(await self._fetch(_RELATIONS))
         if identity and not found:
-            raise CommitLogError(
+            raise MissingLogError(
                 f"{self.name} does not exist, but this node has data of it: the database has "
                 "lost what was acknowledged, or is another"
             )
