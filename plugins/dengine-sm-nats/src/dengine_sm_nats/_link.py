@@ -10,9 +10,10 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from nats.aio.client import Client
+from nats.aio.client import Client, Srv
 from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
+from nats.protocol.parser import AWAITING_CONTROL_LINE
 
 PING_S = 1.0
 _QUEUED_S = 0.1
@@ -33,14 +34,19 @@ class Link(Client):
         """How often the connection was lost."""
         self._lost: asyncio.Future[None] | None = None
         self._active_until_s = 0.0
+        self._large_requests = 0
+        """How many of them wait for their answers."""
         self._rate = _RATES[1]
         self._waits_s: dict[str, float] = {}
         """For an answer, by the kind of request."""
         parse = self._ps.parse
 
         async def note_and_parse(data: bytes = b"") -> None:
-            self._active_until_s = max(self._active_until_s, time.monotonic())
             await parse(data)
+            # Whole messages excuse no late pong: heartbeats also arrive while nothing gets out.
+            is_in_transit = self._ps.buf or self._ps.state != AWAITING_CONTROL_LINE
+            if is_in_transit or self._large_requests:
+                self._active_until_s = max(self._active_until_s, time.monotonic())
 
         self._ps.parse = note_and_parse  # type: ignore[method-assign]  # there is no hook
 
@@ -54,9 +60,36 @@ class Link(Client):
             self._pings_outstanding = min(self._pings_outstanding, 1)
         await super()._send_ping(future)
 
+    async def _attempt_reconnect(self) -> None:
+        self.abort()
+        await super()._attempt_reconnect()
+
+    async def _connect_to_server(self, s: Srv) -> None:
+        self.abort()  # the previous attempt may have timed out in its handshake
+        await super()._connect_to_server(s)
+
+    async def _close(self, status: int, do_cbs: bool = True) -> None:
+        if status == Client.DISCONNECTED:  # an attempt at the first connection has failed
+            self.abort()
+        await super()._close(status, do_cbs)
+
+    def abort(self) -> None:
+        """Drop the connection at once.
+
+        The library waits until its unsent bytes are out, and until the server has ended TLS. On a
+        dead connection, that lasts as long as TCP retransmits.
+        """
+        if (writer := getattr(self._transport, "_io_writer", None)) is not None:
+            writer.transport.abort()
+
+    def require_connection(self) -> None:
+        """Refuse to queue a request: the library would send all of them after the outage."""
+        if not self.is_connected:
+            raise ConnectionError("no server is connected")
+
     async def note_loss(self) -> None:
         """End all waits: their answers went to the connection that is gone."""
-        self.losses += 1
+        self.losses, self._active_until_s = self.losses + 1, 0.0
         lost, self._lost = self._lost, None
         if lost is not None:
             lost.set_result(None)
@@ -86,6 +119,7 @@ class Link(Client):
         self, kind: str, subject: str, payload: bytes, most_s: float, headers: dict[str, Any] | None
     ) -> Msg | None:
         """Wait a few times as long as the last request of this kind took, plus transfers."""
+        self.require_connection()
         began_s, is_large = time.monotonic(), len(payload) > _LARGE_BYTES
         sending_s = len(payload) / self._rate
         if is_large:  # nothing shows how far it has come
@@ -94,6 +128,7 @@ class Link(Client):
             super().request(subject, payload, _LONGEST_S, headers=headers)
         )
         wait_s = min(self._waits_s.get(kind, _SHORTEST_WAIT_S), most_s)
+        self._large_requests += is_large
         try:
             if not await self.wait(asking, wait_s + sending_s):
                 self._waits_s[kind] = 1.5 * wait_s
@@ -102,6 +137,7 @@ class Link(Client):
                 return None
             answer = asking.result()
         finally:
+            self._large_requests -= is_large
             if not asking.cancel() and not asking.cancelled():
                 asking.exception()  # or asyncio logs it
         took_s = time.monotonic() - began_s

@@ -168,6 +168,7 @@ class Reader:
         wanted = self._name, self._address, client.losses
         if self._made_for == wanted:
             return
+        client.require_connection()
         await self.release()
         self._wanted = self._ahead = 0
         self._arrived = arrived = []
