@@ -8,6 +8,7 @@ from typing import Any
 from dengine_sm._base.deprecation import old_names
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.plugins import LocalServers, LogBackend, hookimpl
+from dengine_sm_nats._url import url_options
 from dengine_sm_nats.options import NatsLogOptions
 
 
@@ -33,7 +34,17 @@ def _create_command() -> Any:
 def dengine_sm_commit_logs() -> list[LogBackend]:
     """Return the log."""
     summary = "replicated by NATS JetStream on three or five servers"
-    return [LogBackend("nats", _create_log, NatsLogOptions, summary, _create_servers)]
+    return [
+        LogBackend(
+            "nats",
+            _create_log,
+            NatsLogOptions,
+            summary,
+            _create_servers,
+            schemes=("nats",),
+            url_options=url_options,
+        )
+    ]
 
 
 old_names(

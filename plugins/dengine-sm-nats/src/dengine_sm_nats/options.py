@@ -96,3 +96,10 @@ class NatsLogOptions:
     """The key of `tls_cert`."""
     timeout_s: float = attrs.field(default=30.0, validator=attrs.validators.gt(0))
     """Seconds of trying until servers count as silent; an election takes up to 10."""
+    token: str | None = attrs.field(default=None, repr=False)
+    """Authentication token, in place of user and password."""
+
+    @token.validator
+    def _check_token(self, _: Any, token: str | None) -> None:
+        if token is not None and (self.user is not None or self.password is not None):
+            raise ValueError("token: expected either a token, or a user and a password")

@@ -44,13 +44,14 @@ _OLDEST_VERSION = (2, 12, 3)
 """Older servers lost acknowledged messages when they were killed or partitioned."""
 _ATTEMPT_S = 2.0
 _PAUSE_S = 0.05
-_CLOSE_S = 10.0
+_CLOSE_S = 2.0
 _TOO_FEW_SERVERS = 10005
 """Some may just have been started."""
 _NAME_IN_USE = 10058
 """A node of another release may just have created the stream."""
 _TRANSIENT = (_TOO_FEW_SERVERS, _NAME_IN_USE)
 _MAX_BYTES_REQUIRED = 10113
+_NOT_CLUSTERED = 10074
 _LEAST_PAYLOAD_BYTES = 64 << 10
 _WRONG_LAST_SEQUENCE = 10071
 _FULL_OR_TOO_LARGE = (10002, 10047, 10054, 10077)
@@ -126,6 +127,7 @@ class Servers:
                 max_reconnect_attempts=-1,
                 user=options.user,
                 password=options.password,
+                token=options.token,
                 user_credentials=str(options.credentials) if options.credentials else None,
                 tls=_tls(options),
             )
@@ -167,6 +169,7 @@ class Servers:
                 raise CommitLogError(
                     f"the server at {lazy} acknowledges before it "
                     "syncs; expected 'sync_interval: always' in its block 'jetstream'"
+                    f"{self._development_advice()}"
                 )
             if answers.count(True) > self._options.replicas // 2:
                 return
@@ -174,16 +177,27 @@ class Servers:
                 raise CommitLogError(
                     f"log.options.monitoring: {answers.count(True)} of {len(addresses)} addresses "
                     "tell whether the servers sync before they acknowledge; expected a majority of "
-                    "the servers. 'require_sync = false' does without"
+                    "the servers. In a URL, add 'monitoring=http://HOST:8222,...'; "
+                    f"'require_sync=false' skips the check{self._development_advice()}"
                 )
             await asyncio.sleep(_PAUSE_S)
 
+    def _development_advice(self) -> str:
+        """Name all that a single server needs at once, to spare the user a second refusal."""
+        if self.client.is_clustered:
+            return ""
+        return (
+            ". For a single development server, which may lose data, end the URL with "
+            "'?replicas=1&require_sync=false', or set these in [log.options]"
+        )
+
     async def close(self) -> None:
-        """Disconnect; a client that hangs is left alone."""
+        """Disconnect, also from a server that does not answer."""
         self.retry.is_closed = True
         await self.client.note_loss()
         ending = asyncio.ensure_future(self.client.close())
         await asyncio.wait([ending], timeout=_CLOSE_S)
+        self.client.abort()
         if not (ending.cancel() or ending.cancelled()):  # it cancels itself while it reconnects
             with suppress(*FAILURES):  # it flushes to a connection that may be gone
                 await ending
@@ -295,6 +309,8 @@ class Servers:
             for field, values in allowed.items()
             if field not in free and observed.get(field) not in values
         ]
+        if (replicas := info.config.num_replicas) != config.num_replicas:
+            wrong.append(f"to use it as it is, set 'replicas={replicas}' in the URL or the options")
         if wrong:
             raise CommitLogError(f"the stream {name!r} cannot hold the log: {'; '.join(wrong)}")
         return info
@@ -303,6 +319,12 @@ class Servers:
         try:
             info = await self.js.add_stream(config)
         except APIError as exc:
+            if exc.err_code == _NOT_CLUSTERED:
+                raise CommitLogError(
+                    f"the stream {config.name!r} needs {config.num_replicas} servers, but this "
+                    "one is not in a cluster. For development, set 'replicas=1' in the URL or in "
+                    "[log.options]"
+                ) from exc
             if exc.err_code != _MAX_BYTES_REQUIRED:
                 raise
             info = await self.js.add_stream(config, max_bytes=self._options.max_bytes)
