@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import attrs
 from attrs.validators import gt, matches_re
@@ -34,6 +36,12 @@ def _create_log(directory: Path, options: PostgresLogOptions) -> CommitLog:
     return SharedLog(directory, PostgresStore(options), timeout_s=options.timeout_s)
 
 
+def _url_options(url: str) -> Mapping[str, Any]:
+    from dengine_sm_postgres._dsn import options_of
+
+    return options_of(url)
+
+
 def _create_servers(directory: Path, port: int) -> LocalServers:
     from dengine_sm_postgres._local import LocalPair
 
@@ -44,4 +52,14 @@ def _create_servers(directory: Path, port: int) -> LocalServers:
 def dengine_sm_commit_logs() -> list[LogBackend]:
     """Return the log."""
     summary = "in a PostgreSQL database, replicated by its synchronous standby"
-    return [LogBackend("postgres", _create_log, PostgresLogOptions, summary, _create_servers)]
+    return [
+        LogBackend(
+            "postgres",
+            _create_log,
+            PostgresLogOptions,
+            summary,
+            _create_servers,
+            schemes=("postgresql", "postgres"),
+            url_options=_url_options,
+        )
+    ]

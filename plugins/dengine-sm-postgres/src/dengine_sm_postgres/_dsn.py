@@ -63,6 +63,32 @@ _NOT_FOR_THE_DRIVER: dict[str, tuple[tuple[str, ...], str]] = {
 """For each parameter, the values that ask for what a node does anyway, and advice for others."""
 
 
+_BOOLEANS = dict.fromkeys(("true", "1", "on", "yes"), True) | dict.fromkeys(
+    ("false", "0", "off", "no"), False
+)
+
+
+def options_of(url: str) -> dict[str, Any]:
+    """Return the `[log.options]` of a URL: the plugin's own parameters, and the rest as `dsn`."""
+    pairs = _parsed(url)
+    options: dict[str, Any] = {}
+    if "schema" in pairs:
+        options["schema"] = pairs["schema"]
+    for name in ("pgbouncer",):
+        if name in pairs:
+            if pairs[name].lower() not in _BOOLEANS:
+                raise ConfigError(f"the URL's parameter {name} must be true or false")
+            options[name] = _BOOLEANS[pairs[name].lower()]
+    if "timeout_s" in pairs:
+        try:
+            options["timeout_s"] = float(pairs["timeout_s"])
+        except ValueError:
+            raise ConfigError("the URL's parameter timeout_s must be a number") from None
+    address, _, query = url.strip().partition("?")
+    rest = "&".join(one for one in query.split("&") if unquote(one.split("=")[0]) not in options)
+    return {"dsn": f"{address}?{rest}" if rest else address, **options}
+
+
 def servers_of(dsn: str) -> dict[str, str]:
     """Return a URI for each host, by a name that has no secret; errors quote nothing."""
     pairs = _completed(_parsed(dsn))
