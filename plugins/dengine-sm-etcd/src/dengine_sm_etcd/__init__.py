@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 import attrs
@@ -10,17 +11,26 @@ from attrs.validators import ge, gt, le
 
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.plugins import LocalServers, LogBackend, hookimpl
+from dengine_sm_etcd._url import url_options
 
 __all__ = ["EtcdLogOptions"]
 
 _ENDPOINT = re.compile(r"(https?://)?([\w.-]+|\[[0-9a-fA-F:.]+\]):(?P<port>[0-9]{1,5})/?")
 
 
+def _endpoints(given: Iterable[str] | str) -> tuple[str, ...]:
+    """Split text at commas, as `etcdctl --endpoints` does; schemes and hosts ignore letter case."""
+    listed = given.split(",") if isinstance(given, str) else given
+    return tuple(one.strip().lower() for one in listed if one.strip())
+
+
 @attrs.frozen(kw_only=True)
 class EtcdLogOptions:
     """`[log.options]` of the log `etcd`."""
 
-    endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
+    endpoints: tuple[str, ...] = attrs.field(
+        default=("127.0.0.1:2379",), converter=_endpoints, metadata={"parse": _endpoints}
+    )
     """Client addresses of the members: `HOST:PORT`, or with `http://` or `https://`."""
     prefix: str = "/dengine-sm/"
     """All keys of this log begin with it; at most 256 characters, and no `@`."""
@@ -86,4 +96,14 @@ def _create_servers(directory: Path, port: int) -> LocalServers:
 def dengine_sm_commit_logs() -> list[LogBackend]:
     """Return the log."""
     summary = "in an etcd cluster, replicated by Raft"
-    return [LogBackend("etcd", _create_log, EtcdLogOptions, summary, _create_servers)]
+    return [
+        LogBackend(
+            "etcd",
+            _create_log,
+            EtcdLogOptions,
+            summary,
+            _create_servers,
+            schemes=("etcd", "etcds"),
+            url_options=url_options,
+        )
+    ]
