@@ -8,6 +8,7 @@ import signal
 from pathlib import Path
 
 import hypothesis
+import pytest
 
 # Shells start background jobs with SIGINT ignored, and child processes inherit that. Tests that
 # send Ctrl-C to a program need the default.
@@ -28,3 +29,9 @@ def pytest_collection_finish() -> None:
     """Keep the modules and the tests out of garbage collections; each full one took 0.2 s."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _private_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep the caches of URLs out of the user's home directory."""
+    os.environ["DENGINE_SM_CACHE_DIR"] = str(tmp_path_factory.mktemp("caches"))

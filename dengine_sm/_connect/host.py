@@ -27,6 +27,7 @@ import attrs
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
+from dengine_sm._base.signatures import offered
 from dengine_sm._connect.command_socket import MOST_BYTES, CommandServer
 from dengine_sm._connect.election import (
     Action,
@@ -41,6 +42,7 @@ from dengine_sm._connect.election import (
 )
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
+from dengine_sm._connect.shared_retention import share_retention
 from dengine_sm._connect.target import Directory
 from dengine_sm._urls import is_cache
 from dengine_sm.application import Machine
@@ -48,6 +50,7 @@ from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
 from dengine_sm.errors import ConfigError, DataLossError, StorageLockedError
 from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
+from dengine_sm.log._optional import SupportsStoredRetention
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import DataDirectory, stored_by
@@ -347,6 +350,10 @@ class Hosting:
         finally:
             self.report(Happened.NODE_START_ENDED)
         self._note_data()
+        if is_cache(node.config) and (log := offered(core_of(node).log, SupportsStoredRetention)):
+            sharing = asyncio.create_task(share_retention(self.directory, log))
+            stack.push_async_callback(cancel_all, [sharing])
+            await asyncio.sleep(0)  # this process compares its own with that of the log
         self._unlisted_until_s = min(self._unlisted_until_s, time.monotonic() + _RETURN_S)
         if self._leave.is_set():  # it gives way, and must answer no call
             return node

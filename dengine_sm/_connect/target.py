@@ -106,6 +106,10 @@ class Directory:
             if history != self.stored_history():
                 logger.warning("the retention of the history stays as it was: %s", exc)
 
+    def has_stored_history(self) -> bool:
+        """Tell whether a retention was ever stored."""
+        return all((self.path / _PRIVATE / name).exists() for name in _RETENTION_FILES)
+
     def stored_history(self) -> HistorySection:
         """Return the retention that was deployed last."""
         return covering(*(_retention_in(self.path / _PRIVATE / name) for name in _RETENTION_FILES))

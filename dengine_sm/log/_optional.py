@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from dengine_sm._base.histogram import Durations
 from dengine_sm.contract import SnapshotMetadata
-from dengine_sm.log._records import Position
+from dengine_sm.log._records import Position, Retention
 from dengine_sm.log.store import LogStore
 
 
@@ -44,6 +44,17 @@ class SupportsRetention(Protocol):
 
     count_retained: Callable[[Sequence[int]], int]
     """Returns how many snapshots to keep, given their times, newest first; the node sets it."""
+
+
+class SupportsStoredRetention(Protocol):
+    """A shared log that remembers a retention for nodes that keep no files."""
+
+    @property
+    def retention(self) -> Retention:
+        """The newest one that this node has read."""
+
+    async def store_retention(self, retention: Retention) -> None:
+        """Append a retention; the newest counts."""
 
 
 class SupportsOldest(Protocol):

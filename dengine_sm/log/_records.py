@@ -5,6 +5,7 @@
     mark      all nodes take a snapshot here; nothing, or the position that its node had read
     state     CBOR [node, index, checksum]: a node has taken it
               CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
+              CBOR [node, "retention", [when it was set, age, bytes]]: for all nodes of a URL
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
@@ -17,6 +18,7 @@ import logging
 import zlib
 from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import attrs
 
@@ -31,6 +33,7 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, Snapsh
 from dengine_sm.log.store import Record
 
 _MAGIC, _ENVELOPES_MAGIC = _MAGICS = b"DSM2", b"DSM3"
+_RETENTION = "retention"
 _CHECKSUM_BYTES = 32
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
@@ -54,6 +57,14 @@ class Position:
     elapsed_ms: int = 0
     lead_ms: int = 0
     """How far the servers' wall clock is ahead of the latest elapsed time there may be."""
+
+
+class Retention(NamedTuple):
+    """The retention that a service has set; of several, the greatest is the newest."""
+
+    set_ns: int = 0
+    max_age_s: float = 0.0
+    max_bytes: int = 0
 
 
 def pack_commands(
@@ -107,6 +118,11 @@ def pack_roll_call(node: str, *, is_question: bool) -> bytes:
     return encode([node, _ENVELOPES_MAGIC.decode(), is_question])
 
 
+def pack_retention(node: str, retention: Retention) -> bytes:
+    """Return a `state` record that sets the retention; 0.3.0 ignores it."""
+    return encode([node, _RETENTION, [*retention]])
+
+
 @attrs.define
 class Mark:
     """A place where all nodes take a snapshot."""
@@ -156,6 +172,8 @@ class RecordDecoder:
         """The newest ones, by the index of the last entry before them."""
         self.roll_call: set[str] = set()
         """The nodes that have said that they read envelopes, since the latest question."""
+        self.retention = Retention()
+        """The newest one that was read."""
         self._first_index = first_index
         self._term = term
         self._node = node
@@ -247,6 +265,8 @@ class RecordDecoder:
             return
         if index == _ENVELOPES_MAGIC.decode():
             self.roll_call = {node} if checksum else {node, *self.roll_call}
+        elif index == _RETENTION:
+            self.retention = max(self.retention, Retention(*checksum))
         elif mark := self.marks.get(~index if type(index) is int and index < 0 else index):
             mark.told[node] = checksum
             mark.uploader = mark.uploader or node

@@ -38,8 +38,10 @@ from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._records import (
     Position,
     RecordDecoder,
+    Retention,
     pack_commands,
     pack_mark,
+    pack_retention,
     pack_roll_call,
     pack_state,
 )
@@ -492,6 +494,15 @@ class SharedLog:
         """Store a mark; it counts unless another node's is on its way."""
         await self._store_own("mark", pack_mark(self._position.sequence))
 
+    @property
+    def retention(self) -> Retention:
+        """The retention that is stored in the log."""
+        return self._decoder.retention if self._decoder else Retention()
+
+    async def store_retention(self, retention: Retention) -> None:
+        """Store a retention, for the nodes that have none of their own."""
+        await self._store_own("state", pack_retention(self.node_name, retention))
+
     def compare_snapshots(self, format: str) -> None:
         """Note that equal states give identical snapshots in a custom format."""
         self._reproducible_format = format
@@ -523,9 +534,10 @@ class SharedLog:
                 async with asyncio.timeout(1):
                     await self._until(lambda: len(mark.told) > 1)
         if len(others := mark.comparable(checksum)) == 1 or others.count(checksum) > 1:
-            await self._manifest.commit(
-                await self._manifest.upload(metadata, directory, mark.position)
-            )
+            uploaded = await self._manifest.upload(metadata, directory, mark.position)
+            if self.retention.set_ns:  # a node that begins at this snapshot reads no earlier record
+                await self.store_retention(self.retention)
+            await self._manifest.commit(uploaded)
 
     async def fetch_snapshot(self, newer_than: LogId, directory: Path) -> SnapshotMetadata | None:
         """Download the newest published snapshot."""

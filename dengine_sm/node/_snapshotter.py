@@ -22,10 +22,10 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import remove_directory, storage_errors
-from dengine_sm.log._optional import SupportsLocalFiles, SupportsRetention
+from dengine_sm.log._optional import SupportsLocalFiles, SupportsRetention, SupportsStoredRetention
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._lifecycle import MachineManager, format_of
-from dengine_sm.node._retention import LEAST, kept_count
+from dengine_sm.node._retention import LEAST, covering, kept_count
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _POLL_S = 0.5
@@ -65,6 +65,7 @@ class Snapshotter:
         """How many blocks of `least_history` are running."""
         if (retaining := offered(log, SupportsRetention)) is not None:
             retaining.count_retained = self._count_published
+        self._stored = offered(log, SupportsStoredRetention)
         self._manager = manager
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
@@ -149,7 +150,11 @@ class Snapshotter:
         return self._log.bytes_since(self.index) > due_bytes or self._is_due_by_age()
 
     def _limits(self) -> HistorySection:
-        return HistorySection() if self._purges else self._history()
+        if self._purges:
+            return HistorySection()
+        if self._stored is None:
+            return self._history()
+        return covering(self._history(), HistorySection(*self._stored.retention[1:]))
 
     def _is_due_by_age(self) -> bool:
         if self._log.last_log_id.index > self.index and (max_age_s := self._limits().max_age_s):

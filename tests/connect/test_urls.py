@@ -1,0 +1,248 @@
+"""`connect` with the URL of a third party's log: the cache, creation, secrets and retention."""
+
+import logging
+import os
+import shutil
+import time
+import traceback
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from support.polling import until
+
+from dengine_sm import (
+    CommitLogError,
+    ConfigError,
+    DataLossError,
+    Machine,
+    NodeConfig,
+    PluginError,
+    _urls,
+    command,
+    connect,
+    query,
+)
+from dengine_sm._connect.target import resolve
+from dengine_sm._urls import with_url
+from dengine_sm.config import HistorySection, LogSection, load_config
+from dengine_sm.node._internal import core_of
+
+PLUGIN = """
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import attrs
+
+from conformance.stores import Unsynced
+from dengine_sm import LogBackend, hookimpl
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import MissingLogError
+
+class Store(Unsynced):
+    async def open(self, identity):
+        if identity and not self.path.exists():
+            raise MissingLogError(f"{self.name} is missing")
+        return await super().open(identity)
+
+@attrs.frozen
+class Options:
+    path: Path = Path()
+    password: str = ""
+
+def options_of(url):
+    parts = urlsplit(url)
+    if parts.query or parts.port:
+        raise ValueError(f"cannot read {url}")
+    return {"path": parts.path, "password": parts.password or ""}
+
+@hookimpl
+def dengine_sm_commit_logs():
+    create = lambda directory, options: SharedLog(directory, Store(options.path))
+    return [LogBackend("in-a-file", create, Options, schemes=("lite",), url_options=options_of)]
+"""
+
+
+class Counter(Machine):
+    count: int = 0
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @query
+    def read(self) -> int:
+        return self.count
+
+
+@pytest.fixture
+def url(tmp_path, monkeypatch):
+    (info := tmp_path / "site" / "lite_log-1.dist-info").mkdir(parents=True)
+    (info / "METADATA").write_text("Name: lite-log\nVersion: 1\n")
+    (info / "entry_points.txt").write_text("[dengine_sm]\nin-a-file = lite_log\n")
+    (info.parent / "lite_log.py").write_text(PLUGIN)
+    monkeypatch.syspath_prepend(info.parent)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "a"))
+    return f"lite://me:hunter2@here{tmp_path}/log.db"
+
+
+@pytest.fixture
+def on(url, tmp_path, monkeypatch):
+    """Connects from a computer of the given name."""
+    with ExitStack() as stack:
+
+        def on(host, **options):
+            monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / host))
+            stack.callback((made := connect(Counter, url, **options)).close)
+            return made
+
+        yield on
+
+
+def delete_log(tmp_path):
+    for path in tmp_path.glob("log.db*"):
+        path.unlink()
+
+
+def core(connection):
+    return core_of(connection._opener.dispatcher().hosting.node)
+
+
+def test_hosts_and_workers_share_a_url_and_need_no_disk(on, tmp_path, caplog):
+    caplog.set_level(logging.DEBUG, "dengine_sm")
+    workers = [on("a"), on("a"), on("b"), on("b")]
+    assert [one.execute(Counter.add) for one in workers] == [1, 2, 3, 4]
+    assert len(list(tmp_path.glob("[ab]/*/cache-*"))) == 2
+    assert {one.stat().st_mode & 0o777 for one in tmp_path.glob("[ab]/*")} == {0o700}
+    for one in workers:
+        one.close()
+    assert not any("hunter2" in str(path) for path in tmp_path.rglob("*"))
+    shutil.rmtree(tmp_path / "a")
+    assert workers[0].execute(Counter.add) == 5
+    assert (tmp_path / "a" / f"dengine-sm-{os.geteuid()}").stat().st_mode & 0o777 == 0o700
+    assert caplog.text.count("is a new, empty log") == 1
+    assert "hunter2" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_cache_may_vanish_while_it_is_in_use(on, tmp_path):
+    workers = [on("a", history=HistorySection("30d")), on("a")]
+    for count in (1, 3, 5):
+        assert [one.execute(Counter.add) for one in workers] == [count, count + 1]
+        shutil.rmtree(tmp_path / "a", ignore_errors=True)
+        assert [one.query(Counter.read) for one in workers] == [count + 1] * 2
+        until(lambda: list(tmp_path.glob("a/*/cache-*/.connect/peers")))
+    with on("b") as other:
+        assert core(other).log.retention.max_age_s == 30 * 86_400
+
+
+def test_creating_a_log_can_be_forbidden(on, url, tmp_path):
+    for options in ({"create": False}, {"host": False}):
+        with pytest.raises(CommitLogError, match="does not exist, and creating a log is forbid"):
+            on("a", **options).open()
+    assert not (tmp_path / "log.db").exists()
+    on("b").execute(Counter.add)
+    assert on("c", create=False).query(Counter.read) == 1
+    assert on("d", host=False).execute(Counter.add) == 2
+    with (
+        pytest.raises(DataLossError, match="holds no data"),
+        connect(Counter, tmp_path / "empty", create=False),
+    ):
+        pass
+
+
+def test_a_new_process_accepts_a_new_log_and_keeps_the_old_cache(on, tmp_path, caplog):
+    with on("a") as first:
+        first.execute(Counter.add)
+    delete_log(tmp_path)
+    assert on("a").query(Counter.read) == 0
+    [kept] = tmp_path.glob("a/*/cache-*-old-*")
+    assert (kept / "STATE").exists() and str(kept) in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_running_process_begins_no_other_log_without_its_cache(on, tmp_path, is_replaced):
+    (running := on("a")).execute(Counter.add)
+    delete_log(tmp_path)
+    if is_replaced:
+        on("b").open()
+    shutil.rmtree(tmp_path / "a")
+    until(lambda: running._opener.dispatcher().hosting.own.failure)
+    with pytest.raises(DataLossError, match="deleted or replaced"):
+        running.execute(Counter.add)
+    assert (tmp_path / "log.db").exists() == is_replaced
+
+
+@pytest.mark.slow
+def test_the_log_remembers_the_retention_for_hosts_without_one(on):
+    with on("a", history=HistorySection("30d")) as service:
+        service.execute(Counter.add)
+        until(lambda: core(service).log.retention.set_ns)
+    for host in "bcde":  # each begins at the snapshot of the one before
+        with on(host) as script:
+            script.execute(Counter.add)
+            script._opener.dispatcher().run(core(script).snapshotter.take(), None)
+    assert on("f", readonly=True, at=3).query(Counter.read) <= 2
+    with on("g", history=HistorySection("1h"), host=True) as shorter:
+        until(lambda: core(shorter).log.retention.max_age_s == 3600)
+
+
+def test_unused_caches_are_deleted_and_nothing_else(on, url):
+    root, long_ago = resolve(url).path.parent, time.time() - 8 * 86_400
+    names = "cache-" + "0" * 20, "cache-" + "1" * 20, "mine"
+    for name in names:
+        (root / name).mkdir()
+    for name in names[::2]:
+        os.utime(root / name, (long_ago, long_ago))
+    on("a").open()
+    assert [(root / name).exists() for name in names] == [False, True, True]
+
+
+def test_every_option_selects_another_cache(url, tmp_path):
+    urls = url, url.replace("hunter2", "other"), url + "2"
+    assert len({resolve(one).path for one in urls}) == 3
+    for same in (f'"{url}"', url + "\r\n", "\ufeff" + url, url.replace("lite", "LITE+x", 1)):
+        assert resolve(same).path == resolve(url).path
+    config = load_config(environ={"DENGINE_SM__LOG__URL": url})
+    assert resolve(config).path == resolve(url).path
+    assert with_url(with_url(config)) == with_url(config)
+    assert "hunter2" not in repr(with_url(config))
+
+
+def test_a_cache_root_that_is_a_link_is_refused(url, tmp_path):
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a" / f"dengine-sm-{os.geteuid()}").symlink_to(tmp_path)
+    with pytest.raises(ConfigError, match=r"is a link.*DENGINE_SM_CACHE_DIR"):
+        resolve(url)
+
+
+@pytest.mark.parametrize(
+    ("where", "cause"),
+    [
+        ("lite://me:hunter2@here/x?what=1", "cannot read lite://me:<hidden>@here"),
+        ("lite://me:hunter2/x@here/x", "is wrong"),
+        ("lite://here/x?password=hunter2", "cannot read"),
+        ("mysql://me:hunter2@here/x", r"no installed log takes mysql:// \(installed: .*lite://"),
+        (Path("lite://me:hunter2@here/x"), "expected a URL as a str"),
+        (b"lite://me:hunter2@here/x", "expected a path, a URL"),
+        (["lite://me:hunter2@here/x"], "expected HOST:PORT"),
+        (NodeConfig(log=LogSection(url="me:hunter2@here")), "log.url: expected a URL"),
+        (NodeConfig(log=LogSection("nats", url="lite://me:hunter2@here/x")), "log.engine is"),
+        (NodeConfig(log=LogSection(options={"path": "y"}, url="lite://here/x")), "another value"),
+    ],
+)
+def test_a_wrong_url_is_refused_without_its_password(url, where, cause):
+    with pytest.raises((ConfigError, PluginError, TypeError), match=cause) as refusal:
+        connect(Counter, where)
+    assert "hunter2" not in "".join(traceback.format_exception(refusal.value))
+
+
+def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
+    points = _urls.installed.__globals__["installed_entry_points"]("dengine_sm")
+    monkeypatch.setattr(
+        "dengine_sm.plugins.installed_entry_points", lambda _: points.select(name="file")
+    )
+    with pytest.raises(PluginError, match=r"pip install .*plugins/dengine-sm-postgres"):
+        connect(Counter, "postgresql+psycopg://here/shop")
