@@ -93,7 +93,7 @@ def _options_of(backend: LogBackend, url: str) -> dict[str, object]:
         text = f"the URL of the log {backend.name!r} is wrong: {exc}"
     # A parser may quote a part of the URL. The error is raised here, so that it has no context.
     for secret in filter(None, (one for found in re.findall(_SECRETS, url) for one in found)):
-        for form in {secret, unquote(secret)}:
+        for form in filter(None, (secret, unquote(secret), *re.split("[/?#:,@&=]", secret))):
             text = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", HIDDEN, text)
     raise ConfigError(text)
 

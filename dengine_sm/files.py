@@ -197,6 +197,15 @@ class DirectoryLock:
     def __init__(self, directory: Path) -> None:
         self._path = directory / "LOCK"
         self._held = ExitStack()
+        self._locked: os.stat_result | None = None
+
+    def is_replaced(self) -> bool:
+        """Tell whether the locked directory is gone, so that another node may use its path."""
+        with suppress(OSError):
+            return self._locked is not None and not os.path.samestat(
+                self._locked, self._path.parent.stat()
+            )
+        return True
 
     def acquire(self, *, is_reader: bool = False) -> None:
         """Take the lock; readers share it, and write nothing.
@@ -215,7 +224,7 @@ class DirectoryLock:
                 self._lock(stack, self._path.parent, os.O_RDONLY, is_reader)
             flags = os.O_RDONLY if is_reader else os.O_RDWR | os.O_CREAT
             fd = self._lock(stack, self._path, flags, is_reader)
-            self._held = stack.pop_all()
+            self._held, self._locked = stack.pop_all(), self._path.parent.stat()
         if not is_reader:
             with suppress(OSError):  # it only tells others who has the lock
                 os.ftruncate(fd, 0)

@@ -42,7 +42,7 @@ from dengine_sm._connect.election import (
 )
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
-from dengine_sm._connect.shared_retention import share_retention
+from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.target import Directory
 from dengine_sm._urls import is_cache
 from dengine_sm.application import Machine
@@ -351,9 +351,7 @@ class Hosting:
             self.report(Happened.NODE_START_ENDED)
         self._note_data()
         if is_cache(node.config) and (log := offered(core_of(node).log, SupportsStoredRetention)):
-            sharing = asyncio.create_task(share_retention(self.directory, log))
-            stack.push_async_callback(cancel_all, [sharing])
-            await asyncio.sleep(0)  # this process compares its own with that of the log
+            await stack.enter_async_context(SharedRetention(self.directory, log))
         self._unlisted_until_s = min(self._unlisted_until_s, time.monotonic() + _RETURN_S)
         if self._leave.is_set():  # it gives way, and must answer no call
             return node

@@ -8,31 +8,52 @@ from contextlib import suppress
 
 import attrs
 
+from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._connect.target import Directory
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsStoredRetention
 from dengine_sm.log._records import Retention
 
-_POLL_S = 0.2
+_POLL_S = _LAST_TRY_S = 1.0
 
 
-async def share_retention(directory: Directory, log: SupportsStoredRetention) -> None:
-    """Pass on each change, whether a process of this computer or another node has made it."""
-    seen, known = Retention(), directory.stored_history()
-    while True:
+class SharedRetention:
+    """Passes on each change within an `async with` block, whichever side has made it."""
+
+    def __init__(self, directory: Directory, log: SupportsStoredRetention) -> None:
+        self._directory, self._log = directory, log
+        self._seen = Retention()
+        # If the log has none, an earlier host has stopped before it could pass the cache's on.
+        self._known = directory.stored_history() if log.retention.set_ns else HistorySection()
+
+    async def __aenter__(self) -> None:
+        if not self._log.retention.set_ns and (own := self._directory.history):
+            self._directory.store_history(own)  # also if the cache was deleted with its copy
+        await self._pass_on()
+        self._polling = asyncio.create_task(self._poll())
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await cancel_all([self._polling])
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LAST_TRY_S):
+                await self._pass_on()
+
+    async def _poll(self) -> None:
+        while True:
+            await asyncio.sleep(_POLL_S)
+            await self._pass_on()
+
+    async def _pass_on(self) -> None:
+        directory, stored = self._directory, self._directory.stored_history()
         # A cache that was deleted has no retention, but nobody has asked for that.
-        if (stored := directory.stored_history()) != known and directory.has_stored_history():
+        if stored != self._known and directory.has_stored_history():
             # The later change wins also if this computer's clock is behind.
-            new = Retention(max(time.time_ns(), seen.set_ns + 1), *attrs.astuple(stored))
+            new = Retention(max(time.time_ns(), self._seen.set_ns + 1), *attrs.astuple(stored))
             with suppress(DEngineError):  # the next round repeats it
-                await log.store_retention(new)
-                seen, known = new, stored
-        elif log.retention > seen:
-            seen = log.retention
-            directory.store_history(HistorySection(*seen[1:]))
-            known = directory.stored_history()
-        elif not seen.set_ns and stored == known != HistorySection():
-            known = HistorySection()  # an earlier host has stopped before it could pass this on
-            continue
-        await asyncio.sleep(_POLL_S)
+                await self._log.store_retention(new)
+                self._seen, self._known = new, stored
+        elif self._log.retention > self._seen:
+            self._seen = self._log.retention
+            directory.store_history(HistorySection(*self._seen[1:]))
+            self._known = directory.stored_history()

@@ -96,7 +96,7 @@ class NodeCore:
         self.log = log
         self.shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._polling = offered(self.shared, SupportsHurry)
-        self.directory = DataDirectory(config.node.data_dir)
+        self.directory = DataDirectory(config.node.data_dir, is_cache=is_cache(config))
         self._store = SnapshotStore(self.directory.snapshots)
         self._clock_source = clock
         self.cluster_id = 1

@@ -61,8 +61,11 @@ class _Record:
 class DataDirectory:
     """The directory of one node."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, is_cache: bool = False) -> None:
         self.path = path
+        # A cache may be deleted while a node runs, and another node may begin at its path. With
+        # other numbers, the first one cannot write into the state of the second.
+        self._before_first = secrets.randbelow(10**9) if is_cache else 0
         self.log = path / "log"
         self.snapshots = path / "snapshots"
         self.is_new = False
@@ -234,7 +237,7 @@ class DataDirectory:
         """Return an empty directory for another state; unfinished ones are discarded."""
         self.discard_others(discard)
         taken = filter(None, [self.state, *self.states()])
-        path = self.path / f"state-{max(map(_number_of, taken), default=0) + 1}"
+        path = self.path / f"state-{max(map(_number_of, taken), default=self._before_first) + 1}"
         while os.path.lexists(path):
             path = path.with_name(f"state-{_number_of(path) + 1}")
         # Listed before it exists: a crash leaves a name without a directory, which is harmless.
@@ -246,6 +249,7 @@ class DataDirectory:
 
     def discard_others(self, discard: Callable[[Path], None]) -> None:
         """Pass every state but the one in use to `MachineSource.discard`."""
+        self._require_in_place()
         with storage_errors(self.path, "delete an old state"):
             for path in self.states():
                 if path != self.state:
@@ -285,7 +289,12 @@ class DataDirectory:
                 attrs.evolve(self._record, was_closed=1, sessions=sessions, **attrs.asdict(applied))
             )
 
+    def _require_in_place(self) -> None:
+        if self._before_first and self._lock.is_replaced():
+            raise StorageError(f"{self.path}: was deleted while the node ran", path=self.path)
+
     def _write(self, record: _Record) -> None:
+        self._require_in_place()
         fields = attrs.astuple(record)
         write_file(self.path / "STATE", encode([2, *fields] if record.sessions else fields[:-1]))
         self._record = record

@@ -15,9 +15,11 @@ from dengine_sm import (
     CommitLogError,
     ConfigError,
     DataLossError,
+    LogId,
     Machine,
     NodeConfig,
     PluginError,
+    StorageError,
     _urls,
     command,
     connect,
@@ -92,8 +94,8 @@ def on(url, tmp_path, monkeypatch):
     """Connects from a computer of the given name."""
     with ExitStack() as stack:
 
-        def on(host, **options):
-            monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / host))
+        def on(computer, **options):
+            monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / computer))
             stack.callback((made := connect(Counter, url, **options)).close)
             return made
 
@@ -135,6 +137,18 @@ def test_a_cache_may_vanish_while_it_is_in_use(on, tmp_path):
         until(lambda: list(tmp_path.glob("a/*/cache-*/.connect/peers")))
     with on("b") as other:
         assert core(other).log.retention.max_age_s == 30 * 86_400
+
+
+@pytest.mark.slow
+def test_a_host_whose_cache_was_deleted_leaves_that_of_the_next_alone(on, url):
+    (first := on("a")).execute(Counter.add)
+    directory = core(first).directory
+    shutil.rmtree(directory.path)
+    assert on("a").execute(Counter.add) == 2
+    with pytest.raises(StorageError, match="was deleted while the node ran"):
+        directory.note_reached(LogId(1, 1))
+    assert not directory.state.exists()
+    assert first.execute(Counter.add) == 3
 
 
 def test_creating_a_log_can_be_forbidden(on, url, tmp_path):
