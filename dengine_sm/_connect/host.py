@@ -350,8 +350,6 @@ class Hosting:
         finally:
             self.report(Happened.NODE_START_ENDED)
         self._note_data()
-        if is_cache(node.config) and (log := offered(core_of(node).log, SupportsStoredRetention)):
-            await stack.enter_async_context(SharedRetention(self.directory, log))
         self._unlisted_until_s = min(self._unlisted_until_s, time.monotonic() + _RETURN_S)
         if self._leave.is_set():  # it gives way, and must answer no call
             return node
@@ -362,6 +360,9 @@ class Hosting:
             sockets[0].parent.chmod(0o700)
             self.membership.enter()
             self.membership.count()  # removes the files of dead processes
+            log = offered(core_of(node).log, SupportsStoredRetention)
+            if log is not None and is_cache(node.config):
+                await stack.enter_async_context(SharedRetention(self.directory, log))
             for socket in sockets:
                 socket.unlink(missing_ok=True)
                 stack.callback(_remove_while_running, node, socket.unlink)
