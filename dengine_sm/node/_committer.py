@@ -48,6 +48,8 @@ class NodeContext:
     repair: Callable[[CorruptionError, Any], Any]
     processes: Any = None
     """The processes that share the node through `connect`."""
+    is_visitor: bool = False
+    """See `NodeCore.is_visitor`."""
 
 
 class Committer:

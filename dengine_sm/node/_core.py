@@ -87,6 +87,12 @@ class NodeCore:
         self._processes: object = None
         self.is_copy = False
         """A node on a copy of a directory neither deploys nor runs timers; set before the start."""
+        self.is_visitor = False
+        """A tool's node on a shared log commits only what it is asked to; set before the start.
+
+        It offers and deploys no schema or settings, runs no timer, task or maintenance, and
+        deletes history only for a purge.
+        """
         self.history: Callable[[], HistorySection] = lambda: config.history
         """Returns what is retained; may be replaced before the start."""
         self.known_log = ""
@@ -128,6 +134,7 @@ class NodeCore:
             min_log_bytes=self.config.snapshot.min_log_bytes,
             history=self.history,
             on_damage=self.applier.on_damage,
+            is_visitor=self.is_visitor,
         )
         self._tasks: set[asyncio.Task[Any]] = set()
         self._applying: asyncio.Task[None] | None = None
@@ -184,16 +191,21 @@ class NodeCore:
             self._spawn(self.proposer.run(queue, self.running().upgrade_commands))
         self.proposer.resume()
         self.proposer.accept()
-        await self._unless_failed(self._commit_settings())
+        if not self.is_visitor:
+            await self._unless_failed(self._commit_settings())
         await self._unless_failed(self._start_evaluator())
+        if not self.is_visitor:
+            self._start_background_work()
+        if self._shutdown_event is not None:
+            self._spawn(self._stop_at(self._shutdown_event))
+        logger.info("node %s has started: its state is %s", config.node.name, what)
+
+    def _start_background_work(self) -> None:
         if self.running().settings_command and self.running().repeats_settings:
             self._spawn(self._repeat_settings())
         self._spawn(self.snapshotter.run())
         if not (self.is_copy and self.manager.evaluates):
-            self._spawn(_timer.run_timer(applier, self.front.propose_many, self.clock))
-        if self._shutdown_event is not None:
-            self._spawn(self._stop_at(self._shutdown_event))
-        logger.info("node %s has started: its state is %s", config.node.name, what)
+            self._spawn(_timer.run_timer(self.applier, self.front.propose_many, self.clock))
 
     async def _stop_at(self, event: asyncio.Event) -> None:
         await event.wait()
@@ -230,11 +242,14 @@ class NodeCore:
             wait_applied=self._wait_for_others,
             repair=self.applier.repair,
             processes=self._processes,
+            is_visitor=self.is_visitor,
         )
         self.front = self.committer = Committer(open_evaluator(context))
         index = await self.committer.evaluator.start()
         self.applier.at_mark = self.snapshotter.at_mark
         self._spawn(self.committer.run())
+        if self.is_visitor:
+            return
         covering = self._spawn(self.snapshotter.cover(index))
         if self.shared is None:  # the snapshot of a cluster waits for the other nodes
             await covering
@@ -323,7 +338,8 @@ class NodeCore:
             if self.committer is not None:
                 self.committer.refuse(self.refusal())
                 await self.committer.drain()
-            if self.applier.next_deadline() < math.inf and not self.manager.is_rebuilding:
+            has_deadline = self.applier.next_deadline() < math.inf
+            if has_deadline and not (self.manager.is_rebuilding or self.is_visitor):
                 with suppress(DEngineError):
                     await self.proposer.propose(b"")
             self.proposer.refuse(self.refusal())

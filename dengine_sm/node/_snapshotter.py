@@ -47,6 +47,7 @@ class Snapshotter:
             size of that snapshot, so that the cost stays in proportion to what is written.
         history: returns what is retained.
         on_damage: told of damage that was found in the state.
+        is_visitor: whether the node keeps all history of a shared log, except in a purge.
     """
 
     def __init__(
@@ -58,7 +59,9 @@ class Snapshotter:
         min_log_bytes: int,
         history: Callable[[], HistorySection],
         on_damage: Callable[[CorruptionError], None],
+        is_visitor: bool = False,
     ) -> None:
+        self._is_visitor = is_visitor
         self.newest: PublishedSnapshot | None = None
         self._history = history
         self._purges = 0
@@ -290,6 +293,8 @@ class Snapshotter:
 
     def _count_published(self, times_ms: Sequence[int]) -> int:
         """Return how many snapshots of a shared log are retained; sizes are estimates."""
+        if self._is_visitor and not self._purges:
+            return len(times_ms) + 1
         size_bytes = self.size_bytes + max(self.size_bytes, self._min_log_bytes)
         ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
         return kept_count(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -51,6 +52,12 @@ class _SupportsPresent(Protocol):
         """Return what `stamp` does, but with the time that the wall clock shows."""
 
 
+class _SupportsVisit(Protocol):
+    """An `EvaluationContext` whose node may be a tool's, which only commits its requests."""
+
+    is_visitor: bool
+
+
 class Evaluator:
     """Evaluates the requests of one node, and appends what they changed.
 
@@ -62,6 +69,8 @@ class Evaluator:
         self._context, self._node = context, context.node
         clock = offered(context, _SupportsPresent)
         self._present = context.stamp if clock is None else clock.present
+        visit = offered(context, _SupportsVisit)
+        self._is_visitor = visit is not None and visit.is_visitor
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
         self._note = TimerNote(
@@ -79,6 +88,8 @@ class Evaluator:
         Raises:
             SchemaError, ConversionFailed: the class does not fit the state.
         """
+        if self._is_visitor:
+            return 0
         while not (state := self._state()).progress.switched_at:
             await self._append(effects.switch_entry(state.version))
         await self._deployer.start(self._begin)
@@ -109,6 +120,8 @@ class Evaluator:
 
     def idle_s(self) -> float:
         """Return the time after which there is maintenance to commit."""
+        if self._is_visitor:
+            return math.inf
         if self._state().has_maintenance(converts=not self._evaluation.conversion_error):
             return _MAINTENANCE_S
         return self._deployer.idle_s()
@@ -120,8 +133,11 @@ class Evaluator:
 
     async def commit(self, requests: Sequence[Call | bytes]) -> Sequence[Any]:
         """Evaluate the first requests and commit their effect; return an outcome for each."""
+        if self._is_visitor and not self._state().progress.base:
+            raise NotRunningError("no node has deployed a schema on this log; nothing changed")
         try:
-            await self._deployer.before(requests)
+            if not self._is_visitor:
+                await self._deployer.before(requests)
             return await self._commit(requests)
         except SchemaError as exc:
             raise outdated(exc) from exc
@@ -154,7 +170,8 @@ class Evaluator:
                 damage = exc
                 await self._context.repair(exc, state.machine)
                 continue
-            if requests and self._evaluation.needs_deploy and await self._deployer.meet_need():
+            needs_deploy = self._evaluation.needs_deploy and not self._is_visitor
+            if requests and needs_deploy and await self._deployer.meet_need():
                 continue
             if requests and not answers:
                 wants_lease = True  # a timer is due, or was parked
@@ -202,6 +219,7 @@ class Evaluator:
         if state is not self._evaluated:
             self._evaluation, self._evaluated = state.new_evaluation(), state
         evaluation = self._evaluation
+        evaluation.is_visitor = self._is_visitor
         # Only one node at a time runs timers, so that one that hangs stops no other.
         evaluation.timers.may_run, evaluation.timers.note = has_lease, self._note.write
         if not self._node:

@@ -47,8 +47,8 @@ class Notes:
         marks = sorted({one for cls in newest.versions.values() for one in _marks_of(cls)})
         self._marks, self._checks_marks = encode(marks) if marks else None, True
 
-    def sign(self, rows: Overlay, requests: Sequence[Call | bytes]) -> list[bytes]:
-        """Return the ids of the calls' signatures, and store missing ones and the secret marks."""
+    def mark_secrets(self, rows: Overlay, requests: Sequence[Call | bytes]) -> None:
+        """Store the places that this program marks as secret."""
         # Code with marks checks in each commit, since other code may have replaced them. Code
         # without any removes them once, and then leaves those of newer processes alone.
         if self._checks_marks:
@@ -56,6 +56,9 @@ class Notes:
                 self._checks_marks = self._marks is not None
             elif requests or rows.changes:
                 rows.update({SECRETS: self._marks})
+
+    def sign(self, rows: Overlay, requests: Sequence[Call | bytes]) -> list[bytes]:
+        """Return the ids of the calls' signatures, and store the missing ones."""
         ids = []
         for called in {(one.version, one.name): 0 for one in requests if type(one) is Call}:
             if id := self._stored.get(called) or self._add(rows, *called):

@@ -73,6 +73,8 @@ class Evaluation:
         """Why converting has paused, until the node starts again or the schema changes."""
         self.needs_deploy = False
         """Whether a command or timer of this batch has needed an edit that is not in force."""
+        self.is_visitor = False
+        """Whether only the requests run, without timers and maintenance."""
         self.scope: Scope
         self._schema: bytes | None = None
         self._bind_older = lru_cache(16)(lambda b, keys: Binding(newest, self.rows, b.limits, keys))
@@ -135,7 +137,7 @@ class Evaluation:
             return len(rows.changes) > _BATCH_ROWS or clock() > end_s
 
         for request in requests:
-            may_be_due = rows.get(NEXT_DUE) != self.timers.without_due
+            may_be_due = rows.get(NEXT_DUE) != self.timers.without_due and not self.is_visitor
             if may_be_due and not self.timers.run_due(seed, len(answers), is_full=is_full):
                 break
             self.timers.resumed = None
@@ -154,7 +156,8 @@ class Evaluation:
             if is_full():
                 break
         self.needs_deploy |= rows.has_missed_index
-        maintenance.maintain(self)
+        if not self.is_visitor:
+            maintenance.maintain(self)
         return answers
 
     def run_call(self, call: Call, seed: tuple[int, ...]) -> Answer:

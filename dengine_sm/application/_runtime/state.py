@@ -229,6 +229,8 @@ class ApplicationState(ReadableState):
                 chore(evaluation)
             answers = evaluation.run_batch(requests, int.from_bytes(id, "big"))
             requests = requests[: len(answers)]
+            if not evaluation.is_visitor:
+                self._notes.mark_secrets(overlay, requests)
             signatures, changes = self._notes.sign(overlay, requests), overlay.changes
             if not progress.base:
                 present = overlay.scan(b"", None)

@@ -1,0 +1,88 @@
+"""A tool's node on a shared log commits only what it is asked to."""
+
+from __future__ import annotations
+
+import pytest
+from support.applications import MINUTE, Inventory, program, rows_of
+from support.shared_nodes import Cluster
+
+from dengine_sm import ManualClock, NotRunningError, Rejected
+from dengine_sm._admin import purge
+from dengine_sm.application._containers.layout import NODES, SCHEDULES, SCHEMA
+
+pytestmark = pytest.mark.slow
+
+BRANCH = program("""
+    from dengine_sm import every
+    from support.applications import Hold
+
+    class Inventory(Machine, version=1):
+        stock: dict[str, int]
+        holds: dict[str, Hold]
+        notes: int = 0
+
+        @command
+        def add(self, item: str) -> int:
+            self.stock[item] += 1
+            return self.stock[item]
+
+        @command
+        def release(self, order: str) -> None:
+            self.stock.clear()
+
+        @every(timedelta(seconds=1))
+        @command
+        def note(self) -> None:
+            self.notes += 1
+""").Inventory
+
+
+async def test_a_visitor_runs_commands_but_no_deploy_and_no_timer(tmp_path):
+    clock = ManualClock()
+    async with Cluster(tmp_path) as cluster:
+        service = await cluster.start(Inventory, clock=clock)
+        await service.execute(Inventory.add, "tea", 5)
+        await service.execute(Inventory.reserve, "order", "tea", 2, MINUTE)
+        await service.stop()
+        clock.advance(3600)
+
+        visitor = await cluster.start(BRANCH, is_visitor=True, clock=clock)
+        before = rows_of(visitor)
+        clock.advance(3600)
+        assert await visitor.execute(BRANCH.add, "tea") == 4
+        with pytest.raises(Rejected, match="the field notes"):
+            await visitor.execute(BRANCH.note)
+
+        after = rows_of(visitor)
+        assert all(before.get(key) == after.get(key) for key in (NODES, SCHEDULES, SCHEMA))
+        assert visitor._core.shared.node_name.encode() not in after[NODES]
+
+
+async def test_a_visitor_does_not_begin_a_log(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        visitor = await cluster.start(Inventory, is_visitor=True)
+        with pytest.raises(NotRunningError, match="no node has deployed"):
+            await visitor.execute(Inventory.add, "tea")
+        await visitor.stop()
+        assert visitor._core.log.last_log_id.index == 0
+
+
+async def test_a_visitor_deletes_history_only_for_a_purge(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start(Inventory)
+        await cluster.nodes[0].stop()
+        visitor = await cluster.start(Inventory, is_visitor=True)
+        log = visitor._core.log
+        log.store.members = lambda members=log.store.members: only(log.node_name, members)
+        for _ in range(4):
+            await visitor.execute(Inventory.add, "tea")
+            await visitor.take_snapshot()
+        assert len(await log._manifest.published()) == 4
+
+        await purge.purge(visitor)
+        assert len(await log._manifest.published()) <= 2
+
+
+async def only(name, members):
+    """Leave out the node that has stopped, which counts as a member for some seconds."""
+    return [one for one in await members() if one.name == name]

@@ -1,0 +1,41 @@
+"""Nodes that share a log in one SQLite file."""
+
+from __future__ import annotations
+
+import shutil
+from itertools import count
+
+from conformance.stores import Unsynced
+
+from dengine_sm.log.shared import SharedLog
+from support.applications import builder
+
+
+class Cluster:
+    """Starts each node with an empty directory and a new name, as a container would."""
+
+    def __init__(self, directory):
+        self.directory, self.nodes, self._numbers = directory, [], count()
+
+    async def start(self, machine, *, is_visitor=False, clock=None):
+        data_dir = self.directory / f"node-{next(self._numbers)}"
+        log = SharedLog(data_dir / "log", Unsynced(self.directory / "log.db"), timeout_s=10)
+        building = builder(machine, data_dir).commit_log(log)
+        node = (building.clock(clock) if clock else building).build()
+        node._core.is_visitor = is_visitor
+        await node.start()
+        self.nodes.append(node)
+        return node
+
+    async def kill(self, node):
+        """Stop a node without a last word to the log, and delete its disk."""
+        node._core._fail(RuntimeError("killed"))
+        await node.stop()
+        shutil.rmtree(node.config.node.data_dir)
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *_):
+        for node in self.nodes:
+            await node.stop()
