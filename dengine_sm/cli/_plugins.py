@@ -58,7 +58,7 @@ def check(name: str | None, log: str | None, options: tuple[str, ...], as_json: 
     Prints everything that is wrong with it; exit code 3 if anything is.
     A node does the same before it starts; `conformance` looks much closer.
     """
-    from dengine_sm.conformance._log_store.subject import installed_log
+    from dengine_sm.conformance._log_store.subject import check_url_options, installed_log
 
     if (name is None) == (log is None):
         raise click.UsageError("expected either NAME or --log NAME")
@@ -68,6 +68,7 @@ def check(name: str | None, log: str | None, options: tuple[str, ...], as_json: 
             backend_source(name, parse_options(options))
         else:
             installed_log(name, options)
+            check_url_options(name)
     except PluginError as exc:
         if as_json:
             print_json({kind: name, "findings": exc.findings or [str(exc)]})

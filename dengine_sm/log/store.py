@@ -17,6 +17,8 @@ exchanges snapshots and compares the states of nodes. The store only has to keep
     STORE-10: `read` sleeps while there is no record, without blocking the event loop, and returns
         a new one within half a second.
     STORE-11: no call shows or changes another log on the same servers, whatever its name.
+    STORE-12: a connection that falls silent is dropped, also while it is being made: calls work
+        again within 10 s of when new connections do.
 """
 
 from __future__ import annotations

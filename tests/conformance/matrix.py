@@ -116,7 +116,7 @@ def machine_failures(name: str, clauses: Iterable[str]) -> Iterator[tuple[str, s
 def store_failures(name: str) -> Iterator[tuple[str, str]]:
     """Yield each clause whose check fails, with its finding."""
     for clause in STORE_CLAUSES:
-        with tempfile.TemporaryDirectory() as root:
+        with tempfile.TemporaryDirectory() as root, suppress(pytest.skip.Exception):
             subject = StoreSubject(lambda log: stores.BROKEN[name][1](Path(root, log)))
             for finding in StoreTrial(subject, "quick", Path(root)).run(STORE_CHECKS[clause]):
                 yield clause, finding.what

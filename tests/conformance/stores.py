@@ -472,3 +472,72 @@ class KeepsBlobsOnOneNode(Unsynced):
 
     async def read_blob(self, reference):
         yield self.blobs[reference[0]]
+
+
+class Remote(Unsynced):
+    """Depends on a network: it exchanges a byte with an echo server after each transaction."""
+
+    timeout_s = greeting_timeout_s = 0.3
+
+    def __init__(self, path, port):
+        super().__init__(path)
+        self.port, self.connection, self.lock = port, None, asyncio.Lock()
+
+    async def exchange(self):
+        async with self.lock:
+            try:
+                timeout_s = self.timeout_s if self.connection else self.greeting_timeout_s
+                if self.connection is None:
+                    self.connection = await asyncio.open_connection("127.0.0.1", self.port)
+                reader, writer = self.connection
+                writer.write(b"x")
+                await asyncio.wait_for(reader.readexactly(1), timeout_s)
+            except (TimeoutError, EOFError):
+                self.on_timeout()
+                raise StoreUnavailableError("no answer") from None
+            finally:
+                if self.thread is None:  # it was closed meanwhile
+                    self.disconnect()
+
+    def disconnect(self):
+        if self.connection is not None:
+            self.connection[1].close()
+        self.connection = None
+
+    def on_timeout(self):
+        self.disconnect()
+
+    async def transaction(self, *arguments, **keywords):
+        result = await super().transaction(*arguments, **keywords)
+        await self.exchange()
+        return result
+
+    async def close(self):
+        await super().close()
+        self.disconnect()
+
+
+@breaks("STORE-12")
+class KeepsADeadConnection(Remote):
+    def on_timeout(self):
+        pass
+
+
+@breaks("STORE-12")
+class WaitsForTheGreeting(Remote):
+    greeting_timeout_s = None
+
+
+@breaks("STORE-12")
+class RepeatsUnderANewKey(Remote):
+    async def append(self, key, *arguments):
+        return await super().append(time.time_ns(), *arguments)
+
+
+@breaks("STORE-12")
+class DeniesALostAnswer(Remote):
+    async def append(self, *arguments):
+        try:
+            return await super().append(*arguments)
+        except StoreUnavailableError as exc:
+            raise CommitLogError(str(exc)) from exc

@@ -5,11 +5,22 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import socketserver
 import sqlite3
-from contextlib import closing
+import threading
+from contextlib import closing, suppress
 
 import pytest
-from conformance.stores import BROKEN, PAGE, PLUGIN, Liberal, LosesStatements, Lossy, Unsynced
+from conformance.stores import (
+    BROKEN,
+    PAGE,
+    PLUGIN,
+    Liberal,
+    LosesStatements,
+    Lossy,
+    Remote,
+    Unsynced,
+)
 from conformance.test_doors import run
 
 from dengine_sm import ConfigError
@@ -50,6 +61,31 @@ def trial_of(store, directory, restart=None):
     return StoreTrial(subject, "quick", directory)
 
 
+@pytest.fixture(scope="module")
+def echo_port():
+    class Echo(socketserver.BaseRequestHandler):
+        def handle(self):
+            with suppress(OSError):
+                while data := self.request.recv(1):
+                    self.request.sendall(data)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Echo) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server.server_address[1]
+        server.shutdown()
+
+
+def routed_trial_of(store, directory, echo_port):
+    subject = StoreSubject(
+        lambda name: Unsynced(directory / name),
+        create_routed=lambda name, route: store(directory / name, route("127.0.0.1", echo_port)),
+    )
+    trial = StoreTrial(subject, "quick", directory)
+    trial.cut_s = 0.5
+    return trial
+
+
 def install(directory, code=PLUGIN):
     info = directory / "sqlite_log-1.0.dist-info"
     info.mkdir()
@@ -59,7 +95,7 @@ def install(directory, code=PLUGIN):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", BROKEN)
+@pytest.mark.parametrize("name", [name for name in BROKEN if BROKEN[name][0] != "STORE-12"])
 def test_a_broken_store_fails_its_clause(name, tmp_path):
     clause, store = BROKEN[name]
     trial = trial_of(store, tmp_path)
@@ -70,6 +106,39 @@ def test_a_broken_store_fails_its_clause(name, tmp_path):
         trial.busy_share = 0.01  # a busy host gives it only a part of a core
 
     assert trial.run(CHECKS[clause])
+
+
+@pytest.mark.slow
+def test_a_store_that_drops_silent_connections_passes(tmp_path, echo_port):
+    assert routed_trial_of(Remote, tmp_path, echo_port).run(CHECKS["STORE-12"]) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "found"),
+    [
+        ("KeepsADeadConnection", "a cut towards the node, and one after the death of its conn"),
+        ("WaitsForTheGreeting", "a silent drop during its start"),
+        ("RepeatsUnderANewKey", "commands stored twice"),
+        ("DeniesALostAnswer", "refused commands stored in a silent drop"),
+    ],
+)
+def test_a_store_that_mishandles_a_network_fault_fails(name, found, tmp_path, echo_port):
+    trial = routed_trial_of(BROKEN[name][1], tmp_path, echo_port)
+    if name in ("KeepsADeadConnection", "WaitsForTheGreeting"):
+        trial.recovery_s = 1
+
+    (finding,) = trial.run(CHECKS["STORE-12"])
+
+    assert found in finding.what
+
+
+@pytest.mark.slow
+def test_a_store_that_bypasses_the_proxy_fails(tmp_path, echo_port):
+    trial = routed_trial_of(lambda path, _: Unsynced(path), tmp_path, echo_port)
+    trial.cut_s = 1.5
+
+    assert [one.what for one in trial.run(CHECKS["STORE-12"])] == ["create_routed_store"]
 
 
 @pytest.mark.slow
@@ -136,7 +205,7 @@ def test_a_log_in_use_is_refused_and_left_as_it_is(tmp_path):
         with closing(sqlite3.connect(tmp_path / "used")) as db:
             return [*db.iterdump()]
 
-    subject = StoreSubject(lambda _: Unsynced(tmp_path / "used"))
+    subject = StoreSubject(lambda _: Unsynced(tmp_path / "used"), create_routed=pytest.fail)
     with pytest.raises(ConfigError, match="two scratch names select the SQLite log 'used'"):
         probe(subject)
     assert StoreTrial(subject, "quick", tmp_path).run(CHECKS["STORE-4"]) == []
@@ -162,6 +231,7 @@ def test_the_commands_of_the_how_to_pass(tmp_path):
     result = json.loads((tmp_path / "result.json").read_text())
     assert (result["log"], result["verdict"]) == ("sqlite-log", "passed")
     assert sorted(result["scratch_logs"]) == sorted(one.stem for one in tmp_path.glob("*.db"))
+    assert "not tested  STORE-12: network faults" in finished.stdout
     assert "the servers were not killed" in (tmp_path / "page.html").read_text()
 
 
@@ -209,3 +279,23 @@ def test_check_lists_the_findings_of_a_store(tmp_path):
     findings = ["store.trim: missing", "store.members: missing"]
     assert finished.returncode == 3
     assert json.loads(finished.stdout) == {"log": "sqlite-log", "findings": findings}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("body", "finding"),
+    [
+        ("", ""),
+        ("url_options = lambda url: {}", "the unknown parameter is ignored"),
+        ("url_options = int", "the error shows the password"),
+        ("url_options = lambda url: {}[url]", "raised KeyError; expected ValueError"),
+    ],
+)
+def test_check_tries_wrong_urls(tmp_path, body, finding):
+    with_urls = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.S | re.M)[1]
+    install(tmp_path, PLUGIN + with_urls + body)
+
+    finished = run("dengine-sm check --log sqlite-log", tmp_path)
+
+    assert finished.returncode == (3 if finding else 0)
+    assert finding in finished.stderr

@@ -9,6 +9,8 @@ blobs.py        STORE-7
 membership.py   STORE-8 and STORE-9
 waiting.py      STORE-10
 isolation.py    STORE-11
+network.py      STORE-12
+proxy.py        the TCP proxy that it cuts
 size.py         SIZE
 nodes.py        NODES
 """

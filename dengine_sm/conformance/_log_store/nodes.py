@@ -9,7 +9,16 @@ from dengine_sm.conformance._harness.findings import expect
 from dengine_sm.conformance._log_store.trial import StoreTrial, together
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
 from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import LogStore
 from dengine_sm.node import Node, NodeBuilder
+
+
+def new_node(trial: StoreTrial, name: str, store: LogStore) -> Node:
+    """Return a key-value node on a store, not started; its name selects its data directory."""
+    directory = trial.root / name
+    log = SharedLog(directory / "log", store, timeout_s=trial.timeout_s)
+    config = NodeConfig(node=NodeSection(name=name, data_dir=directory))
+    return NodeBuilder(config).commit_log(log).build()
 
 
 async def nodes(trial: StoreTrial) -> None:
@@ -17,12 +26,9 @@ async def nodes(trial: StoreTrial) -> None:
     (watcher,) = await trial.new_log(1)
 
     async def start(name: str) -> Node:
-        directory = trial.root / name
-        store = trial.subject.create(watcher.name)
-        log = SharedLog(directory / "log", store, timeout_s=trial.timeout_s)
-        config = NodeConfig(node=NodeSection(name=name, data_dir=directory))
+        node = new_node(trial, name, trial.subject.create(watcher.name))
         progress()
-        return await trial.cleanup.enter_async_context(NodeBuilder(config).commit_log(log).build())
+        return await trial.cleanup.enter_async_context(node)
 
     def progress() -> None:
         limit.reschedule(asyncio.get_running_loop().time() + 3 * trial.timeout_s)

@@ -15,13 +15,16 @@ from dengine_sm.log.contract import CommitLog
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import LogStore
 from dengine_sm.node._builder import checked_log
-from dengine_sm.plugins import LogBackend, find, installed_spelling
+from dengine_sm.plugins import LogBackend, find, installed_spelling, structure_options
 
 PLACEHOLDER = "{scratch}"
 _HIDDEN = "***"
 _PASSWORD = re.compile(r"://(?:[^:/@]*:)?([^/]+)@|password\s*=\s*(?:'([^']+)'|([^\s&;]+))", re.I)
 _LONG = 8
 """Shorter text is taken for a secret only if the plugin declares it one: it may be any word."""
+
+RoutedFactory = Callable[[str, Callable[[str, int], int]], LogStore]
+"""Takes a log's name, and a function from a server's host and port to a port on 127.0.0.1."""
 
 
 @attrs.frozen
@@ -33,6 +36,8 @@ class StoreSubject:
     restart: Callable[[], object] | None = None
     """Kills all servers, and starts them again."""
     secrets: tuple[str, ...] = attrs.field(default=(), repr=False)
+    create_routed: RoutedFactory | None = None
+    """Like `create`, for a store that reaches its servers through a proxy."""
 
     def redacted(self, text: str) -> str:
         """Return text without the secrets."""
@@ -57,6 +62,34 @@ def installed_log(name: str, options: Sequence[str], scratch: str = "scratch") -
     except ContractViolationError as exc:
         text, *findings = (_redacted(one, secrets) for one in (str(exc), *exc.findings))
         raise ContractViolationError(text, name=name, findings=findings) from None
+
+
+def check_url_options(name: str) -> None:
+    """Give wrong URLs to an installed log: it must ignore no part, and show no password.
+
+    Raises:
+        ContractViolationError: it ignores an unknown parameter, or raises a wrong error.
+    """
+    backend, secret = find(LogBackend, installed_spelling(LogBackend, name)), "s3cret"
+    findings = []
+    for scheme in backend.schemes:
+        accepted = []
+        for rest in ("@host/log", "@host/log?no_such_option=1", "@host:port", "/x@host", "@[host"):
+            url = f"{scheme}://user:{secret}{rest}"
+            try:
+                options = structure_options(backend, backend.url_options(url))
+            except (ValueError, ConfigError) as exc:
+                if secret in str(exc):
+                    findings.append(f"{url}: the error shows the password")
+            except Exception as exc:
+                findings.append(f"{url}: raised {type(exc).__name__}; expected ValueError")
+            else:
+                if "?" in rest and options in accepted:
+                    findings.append(f"{url}: the unknown parameter is ignored")
+                accepted.append(options)
+    if findings:
+        text = "\n  - ".join([f"the log {name!r} mishandles URLs:", *findings])
+        raise ContractViolationError(text, name=name, findings=findings)
 
 
 def installed_store(name: str, options: Sequence[str]) -> StoreSubject:

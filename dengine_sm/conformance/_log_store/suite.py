@@ -13,12 +13,13 @@ from dengine_sm.conformance._log_store import (
     blobs,
     isolation,
     membership,
+    network,
     nodes,
     records,
     size,
     waiting,
 )
-from dengine_sm.conformance._log_store.subject import StoreSubject, shown_options
+from dengine_sm.conformance._log_store.subject import RoutedFactory, StoreSubject, shown_options
 from dengine_sm.conformance._log_store.trial import StoreTrial
 from dengine_sm.log.store import LogStore
 
@@ -34,6 +35,7 @@ CHECKS: Mapping[str, Callable[[StoreTrial], Awaitable[None]]] = {
     "STORE-9": membership.members,
     "STORE-10": waiting.waiting,
     "STORE-11": isolation.neighbours,
+    "STORE-12": network.faults,
     "SIZE": size.size,
     "NODES": nodes.nodes,
 }
@@ -70,11 +72,23 @@ class LogStoreTests:
         return None
 
     @pytest.fixture
+    def create_routed_store(self) -> RoutedFactory | None:
+        """Return a function like that of `create_store`, with a second argument; optional.
+
+        That argument, `route(host, port)`, returns the port on 127.0.0.1 of a proxy to a server.
+        The store must connect only to such ports. STORE-12 is skipped without this fixture.
+        """
+        return None
+
+    @pytest.fixture
     def store_subject(
-        self, create_store: Callable[[str], LogStore], restart_servers: Callable[[], object] | None
+        self,
+        create_store: Callable[[str], LogStore],
+        restart_servers: Callable[[], object] | None,
+        create_routed_store: RoutedFactory | None,
     ) -> StoreSubject:
         """Return the store under test."""
-        return StoreSubject(create_store, restart_servers)
+        return StoreSubject(create_store, restart_servers, create_routed=create_routed_store)
 
     @pytest.mark.parametrize("clause", CHECKS, ids=lambda one: one.lower().replace("-", "_"))
     def test_clause(

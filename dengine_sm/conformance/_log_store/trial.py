@@ -62,12 +62,16 @@ class StoreTrial(BaseTrial):
     """The time limit for one call with its retries, one chunk of a blob, or one wait."""
     busy_share = 0.6
     """A read that uses more than this share of a core while it waits is spinning."""
+    recovery_s = 10.0
+    """The time in which a node must work again after a network fault."""
 
     def __init__(self, subject: StoreSubject, profile: str, root: Path, seed: Any = 0) -> None:
         super().__init__(profile, root, seed)
         self.subject, self.scale = subject, self.effort(1, 10, 100)
         self.refusal_s = 1.0 * self.scale
         """The time to wait for a call that must fail: a store may first wait for its servers."""
+        self.cut_s: float = self.effort(5, 20, 60)
+        """How long a network fault lasts."""
         self.names: list[str] = []
         """The names of the scratch logs that may have been made."""
         self.history: deque[str] = deque(maxlen=_HISTORY)

@@ -16,6 +16,14 @@ class TestNatsStore(LogStoreTests):
         return lambda name: NatsStore(NatsLogOptions(**server.options(stream=name)))
 
     @pytest.fixture
+    def create_routed_store(self, server):
+        def create(name, route):
+            servers = [f"nats://127.0.0.1:{route('127.0.0.1', server.port + 10)}"]
+            return NatsStore(NatsLogOptions(**server.options(stream=name, servers=servers)))
+
+        return create
+
+    @pytest.fixture
     def restart_servers(self, server):
         def restart():
             server.kill(0)

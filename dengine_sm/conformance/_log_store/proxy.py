@@ -1,0 +1,102 @@
+"""A TCP proxy on loopback that stops carrying bytes without telling either end."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import socket
+from contextlib import closing, suppress
+
+_HOST = "127.0.0.1"
+
+
+class Direction(enum.Flag):
+    """The directions of a connection."""
+
+    NONE = 0
+    TO_SERVER = enum.auto()
+    TO_NODE = enum.auto()
+    BOTH = TO_SERVER | TO_NODE
+
+
+class Proxy:
+    """Stands between one node and its servers.
+
+    A connection that was cut stays silent until `release`, also after `heal`. So does a real one
+    for a minute or more, because TCP doubles the pause between its retransmissions.
+    """
+
+    def __init__(self) -> None:
+        self._ports: dict[tuple[str, int], int] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+        self._gates: list[tuple[Direction, asyncio.Event]] = []
+        """One for each direction of each connection; bytes pass while it is set."""
+        self._cut_for_new = Direction.NONE
+
+    def route(self, host: str, port: int) -> int:
+        """Return the port on 127.0.0.1 that leads to a server; call it in the event loop."""
+        if (host, port) not in self._ports:
+            listener = socket.create_server((_HOST, 0))
+            listener.setblocking(False)
+            self._ports[host, port] = listener.getsockname()[1]
+            self._tasks.append(task := asyncio.create_task(self._accept(listener, host, port)))
+            task.add_done_callback(lambda _: listener.close())
+        return self._ports[host, port]
+
+    def cut(self, directions: Direction) -> None:
+        """Hold back the bytes of all connections, and of new ones until `heal`."""
+        self._cut_for_new = directions
+        for direction, gate in self._gates:
+            if direction in directions:
+                gate.clear()
+
+    def heal(self) -> None:
+        """Let new connections work."""
+        self._cut_for_new = Direction.NONE
+
+    def release(self) -> None:
+        """Heal, and deliver the bytes that were held back."""
+        self.heal()
+        for _, gate in self._gates:
+            gate.set()
+
+    async def close(self) -> None:
+        """Close the listeners and all connections."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _accept(self, listener: socket.socket, host: str, port: int) -> None:
+        while True:
+            node, _ = await asyncio.get_running_loop().sock_accept(listener)
+            self._tasks.append(asyncio.create_task(self._connect(node, host, port)))
+
+    def _gate(self, direction: Direction) -> asyncio.Event:
+        self._gates.append((direction, gate := asyncio.Event()))
+        if direction not in self._cut_for_new:
+            gate.set()
+        return gate
+
+    async def _connect(self, node: socket.socket, host: str, port: int) -> None:
+        outward, inward = self._gate(Direction.TO_SERVER), self._gate(Direction.TO_NODE)
+        node.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        from_node, to_node = await asyncio.open_connection(sock=node)
+        with closing(to_node), suppress(OSError):
+            await outward.wait()
+            from_server, to_server = await asyncio.open_connection(host, port)
+            with closing(to_server):
+                await asyncio.gather(
+                    _carry(from_node, outward, to_server), _carry(from_server, inward, to_node)
+                )
+
+
+async def _carry(
+    reader: asyncio.StreamReader, gate: asyncio.Event, writer: asyncio.StreamWriter
+) -> None:
+    with suppress(OSError):
+        while data := await reader.read(1 << 16):
+            await gate.wait()
+            writer.write(data)
+            await writer.drain()
+    await gate.wait()  # the end of a connection does not cross a cut either
+    writer.close()
