@@ -151,7 +151,7 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
     def files(folder):
         return {path.relative_to(folder) for path in folder.glob("dengine_sm/**/*.*")}
 
-    user.link(EXTRAS["conformance"] + EXTRAS["uvloop"] + ["asyncpg"])
+    user.link(EXTRAS["conformance"] + EXTRAS["uvloop"] + ["psycopg", "psycopg-binary"])
 
     output = user.in_clone(
         "pip install '.[server,conformance,uvloop,rocksdb,lmdb,sqlite,nats,all]' "

@@ -18,6 +18,15 @@ class TestPostgresStore(LogStoreTests):
         return lambda name: PostgresStore(PostgresLogOptions(**database.options(schema=name)))
 
     @pytest.fixture
+    def create_routed_store(self, database):
+        def create(name, route):
+            port = database.primary.port
+            dsn = database.primary.dsn().replace(f":{port}/", f":{route('127.0.0.1', port)}/")
+            return PostgresStore(PostgresLogOptions(dsn=dsn, schema=name))
+
+        return create
+
+    @pytest.fixture
     def restart_servers(self, database):
         def restart():
             database.primary.send(signal.SIGKILL)

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import subprocess
 
-import asyncpg
 import pytest
-from dengine_sm_postgres._dsn import arguments_of, servers_of
+from dengine_sm_postgres._connection import connect
+from dengine_sm_postgres._dsn import options_of, servers_of
 from dengine_sm_postgres._local import programs
 
 from dengine_sm import ConfigError
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "uri"),
     [
@@ -23,10 +22,7 @@ from dengine_sm import ConfigError
     ],
 )
 def test_pairs_follow_the_rules_of_libpq(typed, uri):
-    def parts(dsn):
-        return {name: {*one.partition("?")[2].split("&")} for name, one in servers_of(dsn).items()}
-
-    assert parts(uri) == parts(typed)
+    assert servers_of(uri) == servers_of(typed)
 
 
 @pytest.mark.parametrize(
@@ -35,8 +31,13 @@ def test_pairs_follow_the_rules_of_libpq(typed, uri):
         ("host=db;user=me;password=secret", "separated by spaces"),
         ("host=db user= password=secret", "separated by spaces"),
         ("host=db password='secret", "key=value pairs"),
-        ("postgresql://me:secret@db?pgbouncer=true", "set pgbouncer = true"),
-        ("postgresql+asyncpg://me:secret@db?ssl=require", "use sslmode"),
+        ("postgresql://me:secret@db?pgbouncer=true", r"set it in \[log.options\] or log.url"),
+        ("postgresql+asyncpg://me:secret@db?ssl=require&sslmode=disable", "contradicts"),
+        ("host=db sslmode=require;password=secret", "separated by spaces"),
+        ("postgresql://me:12?secret=x@db/shop", "percent-encode"),
+        ("postgresql://me:a@secret?b=c@db/shop", "percent-encode"),
+        ("postgresql://me:secret/shop", "percent-encode"),
+        ("postgresql://me:secret%00@db", "NUL"),
     ],
 )
 def test_a_refusal_has_advice_and_no_password(typed, advice):
@@ -86,30 +87,67 @@ async def test_an_address_means_what_it_means_to_psql(
     psql = [programs() / "psql", "-XAtwc", WHO, dsn]
     expected = (await asyncio.to_thread(subprocess.check_output, psql, text=True)).strip()
 
-    [uri] = servers_of(dsn).values()
-    connection = await asyncpg.connect(**arguments_of(uri))
+    assert [(expected,)] == await ask(dsn, WHO)
+
+
+async def ask(dsn, sql):
+    [parameters] = servers_of(dsn).values()
+    connection = await connect(parameters)
     try:
-        assert expected == await connection.fetchval(WHO)
+        return await connection.fetch(sql)
     finally:
-        await connection.close()
+        connection.close()
+
+
+async def test_forms_that_libpq_refuses_work_as_in_0_3_0(server):
+    server.sql("CREATE ROLE odd LOGIN PASSWORD 'a@b%z #'")
+    query = "database=template1&work_mem=7MB&application_name=a=b&sslmode=prefer&search_path=a, b"
+    dsn = f"PostgreSQL+asyncpg://odd:a@b%z #@localhost:{server.port}?{query}&sslcert="
+
+    assert await ask(dsn, WHO) == [("odd template1 7MB a=b",)]
+    assert await ask(dsn, "SHOW search_path") == [("a, b",)]
+
+
+@pytest.mark.parametrize(
+    ("query", "rest", "options"),
+    [
+        ("", "", {}),
+        ("?pgbouncer=true", "", {"pgbouncer": True}),
+        (
+            "?schema=shop&options=a%3Db&timeout_s=2",
+            "?options=a%3Db",
+            {"schema": "shop", "timeout_s": 2},
+        ),
+        ("?ssl=require&allow_fsync_off=1", "?ssl=require", {"allow_fsync_off": True}),
+    ],
+)
+def test_a_url_carries_the_options_of_the_plugin(query, rest, options):
+    address = "postgresql+psycopg://me:p%40ss@db.invalid/shop"
+
+    assert options_of(address + query) == {"dsn": address + rest, **options}
+
+
+@pytest.mark.parametrize("name", ["pgbouncer", "allow_fsync_off", "timeout_s"])
+@pytest.mark.parametrize("value", ["", "secret"])
+def test_a_bad_option_in_a_url_is_named(name, value):
+    with pytest.raises(ConfigError, match=name) as refusal:
+        options_of(f"postgres://me:secret@db.invalid?{name}={value}")
+
+    assert "secret" not in str(refusal.value)
 
 
 @pytest.mark.parametrize(
     ("dsn", "variables", "cause"),
     [
-        ("host=db channel_binding=require", {}, "dsn: channel_binding is not supported"),
-        ("host=db", {"PGCHANNELBINDING": "require"}, "PGCHANNELBINDING"),
-        ("host=db", {"PGGSSENCMODE": "require"}, "PGGSSENCMODE"),
-        ("host=db", {"PGREQUIREAUTH": "scram-sha-256"}, "PGREQUIREAUTH"),
+        ("host=db channel_binding=always", {}, "invalid channel_binding"),
+        ("host=db replication=database", {}, "replication is not supported"),
         ("host=db", {"PGTARGETSESSIONATTRS": "standby"}, "PGTARGETSESSIONATTRS"),
-        ("host=db", {"PGHOSTADDR": "127.0.0.1"}, "PGHOSTADDR"),
-        ("host=db", {"PGSERVICE": "no such one"}, "'no such one' .* is not defined"),
-        ("host=db dbname=''", {"PGDATABASE": "d"}, "dbname is empty, but PGDATABASE"),
+        ("host=db", {"PGSERVICE": "no such one"}, 'service "no such one" not found'),
         ("host=db connect_timeout=soon", {}, "connect_timeout is not a whole number"),
-        ("host=db sslrootcert=system sslmode=require", {}, "needs sslmode=verify-full"),
+        ("host=db sslrootcert=system sslmode=require", {}, "verify-full"),
     ],
 )
-def test_what_the_driver_cannot_do_is_refused_by_name(monkeypatch, dsn, variables, cause):
+def test_what_a_node_cannot_use_is_refused_by_name(monkeypatch, dsn, variables, cause):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
 

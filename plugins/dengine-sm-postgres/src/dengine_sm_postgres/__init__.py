@@ -25,6 +25,8 @@ class PostgresLogOptions:
     """Holds the tables of this log; the first node makes them."""
     pgbouncer: bool = False
     """The hosts are poolers in transaction mode: use no prepared statements or notifications."""
+    allow_fsync_off: bool = False
+    """Accept `fsync = off`, for a service that syncs in its own storage, such as Neon."""
     timeout_s: float = attrs.field(default=30.0, validator=gt(0))
     """Seconds of trying until the servers count as silent."""
 

@@ -1,71 +1,32 @@
-"""Reads a connection string as libpq does: then a service file, then the `PG*` variables."""
+"""Turns a connection string into libpq's parameters for each server.
+
+libpq reads the service file, the `PG*` variables and the password file. This module only splits
+the string: libpq's own errors would quote the password, and it refuses forms that are in use, such
+as `postgresql+driver://`, a raw `@` in a password, and settings of the session.
+"""
 
 from __future__ import annotations
 
-import getpass
 import os
 import re
 import ssl
-from pathlib import Path
+from collections.abc import Mapping
 from typing import Any
-from urllib.parse import parse_qsl, unquote, urlencode
+from urllib.parse import parse_qsl, unquote
 
 from dengine_sm.errors import ConfigError
 
 _FORM = "expected postgresql://USER@HOST:PORT,HOST:PORT/DATABASE, or key=value pairs"
 _PAIR = re.compile(r"\s*(\w+)\s*=\s*(?:'((?:\\.|[^\\'])*)'|((?:\\.|[^\\\s'])+))\s*")
-_FIELD = r"((?:\\.|[^\\:])*)"
-_PASSWORD_LINE = re.compile(":".join([_FIELD] * 5))
-_VARIABLES = {
-    key: "PG" + key.upper().replace("_", "")
-    for key in (
-        *("host", "hostaddr", "port", "user", "password", "passfile", "service", "options"),
-        *("sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl", "sslcrldir", "sslcertmode"),
-        *("sslsni", "sslcompression", "sslnegotiation", "requiressl", "requirepeer"),
-        *("ssl_min_protocol_version", "ssl_max_protocol_version", "require_auth"),
-        *("channel_binding", "gssencmode", "gssdelegation", "gsslib", "krbsrvname"),
-        *("target_session_attrs", "load_balance_hosts", "min_protocol_version"),
-    )
-} | {
-    "dbname": "PGDATABASE",
-    "application_name": "PGAPPNAME",
-    "connect_timeout": "PGCONNECT_TIMEOUT",
-}
-_SYSTEM_DIRECTORIES = "postgresql-common", "sysconfig/pgsql"
-_NOTICED = "remove it; nodes notice a dead connection by themselves"
-_LACKING = "the driver, asyncpg, lacks it"
-_NOT_FOR_THE_DRIVER: dict[str, tuple[tuple[str, ...], str]] = {
-    "pgbouncer": ((), "set pgbouncer = true in [log.options] instead"),
-    "ssl": ((), "use sslmode"),
-    "requiressl": (("0",), "use sslmode"),
-    "target_session_attrs": (("any", "primary", "read-write"), "a node needs the primary"),
-    "load_balance_hosts": (("disable", "random"), "expected disable or random"),
-    "channel_binding": (
-        ("disable", "prefer"),
-        "remove it; sslmode=verify-full authenticates the server",
-    ),
-    "gssencmode": (("disable", "prefer"), "use sslmode"),
-    "gssdelegation": (("0",), _LACKING),
-    "sslsni": (("1",), "the driver always sends the host's name"),
-    "sslcompression": (("0",), _LACKING),
-    "sslcertmode": (("allow",), _LACKING),
-    "sslcrldir": ((), "use sslcrl"),
-    "require_auth": ((), _LACKING),
-    "requirepeer": ((), _LACKING),
-    "min_protocol_version": (("3.0",), _LACKING),
-    "replication": (("0", "off", "false", "no"), "a node needs an ordinary connection"),
-    "keepalives": (("0",), _NOTICED),
-    "keepalives_idle": (("0",), _NOTICED),
-    "keepalives_interval": (("0",), _NOTICED),
-    "keepalives_count": (("0",), _NOTICED),
-    "tcp_user_timeout": (("0",), _NOTICED),
-}
-"""For each parameter, the values that ask for what a node does anyway, and advice for others."""
-
-
-_BOOLEANS = dict.fromkeys(("true", "1", "on", "yes"), True) | dict.fromkeys(
-    ("false", "0", "off", "no"), False
+_BOOLEANS = dict.fromkeys(("true", "1", "on", "yes"), True)
+_BOOLEANS |= dict.fromkeys(("false", "0", "off", "no"), False)
+_OWN = "schema", "pgbouncer", "allow_fsync_off", "timeout_s"
+_MAY_BE_EMPTY = "host", "port", "dbname", "user", "password"
+_MAY_HAVE_AT = re.compile(
+    r"user|password|passfile|host|dbname|database|service|options|role|search_path|krbsrvname"
+    r"|ssl\w+|\w*application_name|\w+\.[\w.]+"
 )
+_RED_HAT_DIRECTORY = "/etc/sysconfig/pgsql"
 
 
 def options_of(url: str) -> dict[str, Any]:
@@ -74,7 +35,7 @@ def options_of(url: str) -> dict[str, Any]:
     options: dict[str, Any] = {}
     if "schema" in pairs:
         options["schema"] = pairs["schema"]
-    for name in ("pgbouncer",):
+    for name in ("pgbouncer", "allow_fsync_off"):
         if name in pairs:
             if pairs[name].lower() not in _BOOLEANS:
                 raise ConfigError(f"the URL's parameter {name} must be true or false")
@@ -89,58 +50,92 @@ def options_of(url: str) -> dict[str, Any]:
     return {"dsn": f"{address}?{rest}" if rest else address, **options}
 
 
-def servers_of(dsn: str) -> dict[str, str]:
-    """Return a URI for each host, by a name that has no secret; errors quote nothing."""
-    pairs = _completed(_parsed(dsn))
-    # With other separators, such as semicolons, a password would be shown as part of a name.
-    if any("=" in pairs.get(key, "") for key in ("host", "user", "dbname")):
-        raise ConfigError(f"log.options.dsn: {_FORM}, separated by spaces")
-    hosts, ports = pairs.pop("host", "").split(","), pairs.pop("port", "").split(",")
-    if len(ports) not in (1, len(hosts)) or not all(one.isdecimal() for one in ports if one):
-        raise ConfigError(f"log.options.dsn: {_FORM}, with one port or one for each host")
+def servers_of(dsn: str) -> dict[str, dict[str, str]]:
+    """Return libpq's parameters for each host, by a name that has no secret."""
+    given, settings = _translated(_parsed(dsn))
+    found = _completed(given)
+    if found.get("target_session_attrs", "any") not in ("any", "primary", "read-write"):
+        raise _refusal("target_session_attrs (or PGTARGETSESSIONATTRS) must allow the primary")
+    if _BOOLEANS.get(found.get("replication", "0").lower(), True):
+        raise _refusal("replication is not supported; a node needs an ordinary connection")
+    if not re.fullmatch(r"\s*[-+]?\d+\s*", found.get("connect_timeout", "0")):
+        raise _refusal("connect_timeout is not a whole number of seconds")
+    # A node has to reach standbys too, to notice their promotion.
+    given |= {"target_session_attrs": "any", "client_encoding": "UTF8"}
+    given |= {key: found[key] for key in ("connect_timeout", "sslkey") if key in found}
+    if settings:
+        given["options"] = " ".join([found.get("options", ""), *settings])
+    if found.get("sslrootcert") == "system":  # the OpenSSL in psycopg's wheel has its own paths
+        if not (bundle := ssl.get_default_verify_paths().cafile):
+            raise _refusal("sslrootcert is system, but this host has no CA bundle; name a file")
+        given |= {"sslrootcert": bundle, "sslmode": "verify-full"}
+    hosts, addresses, ports = (
+        found.get(key, "").split(",") for key in ("host", "hostaddr", "port")
+    )
+    if not all(one.isdecimal() for one in ports if one):
+        raise _refusal(f"{_FORM}, with one port or one for each host")
     servers = {}
-    for host, port in zip(hosts, ports * len(hosts), strict=False):
-        if not port and os.environ.get("PGPORT"):  # which the driver would take for an empty one
-            port = "5432"
-        if host.startswith("@") or (not host and os.environ.get("PGHOST")):
-            raise ConfigError("log.options.dsn: host: expected a name, an address or a directory")
-        host = f"[{host}]" if ":" in host and host[0] != "/" else host
-        query = {
-            key: value for key, value in {**pairs, "host": host, "port": port}.items() if value
-        }
-        servers[f"{host or 'default'}:{port or 'default'}"] = f"postgresql://?{urlencode(query)}"
+    for number in range(max(len(hosts), len(addresses))):  # libpq has compared their lengths
+        host, address, port = (one[number % len(one)] for one in (hosts, addresses, ports))
+        host = host.strip("[]")
+        shown = address or host or "default"
+        shown = f"[{shown}]" if ":" in shown and shown[0] != "/" else shown
+        own = {"host": host or address, "hostaddr": address, "port": port}
+        servers[f"{shown}:{port or 'default'}"] = given | own
     return servers
 
 
-def arguments_of(uri: str) -> dict[str, Any]:
-    """Return the driver's arguments for a URI of `servers_of`; reads the password file anew."""
-    pairs = dict(parse_qsl(uri.partition("?")[2]))
-    arguments: dict[str, Any] = {}
-    if (timeout_s := int(pairs.pop("connect_timeout", 0))) > 0:
-        arguments["timeout"] = max(timeout_s, 2)  # libpq's minimum
-    if "password" not in pairs:
-        arguments["password"] = _stored_password(pairs)
-    return {"dsn": f"postgresql://?{urlencode(pairs)}", **arguments}
+def conninfo(parameters: Mapping[str, str]) -> bytes:
+    """Return parameters as the string that libpq reads."""
+    quoted = {key: re.sub(r"['\\]", r"\\\g<0>", value) for key, value in parameters.items()}
+    return os.fsencode(" ".join(f"{key}='{value}'" for key, value in quoted.items()))
 
 
-def _stored_password(pairs: dict[str, str]) -> str | None:
-    """Read the password file; the driver keeps its backslashes, and ignores socket directories."""
-    path = Path(pairs.get("passfile") or os.path.expanduser("~/.pgpass"))
+def _refusal(problem: str) -> ConfigError:
+    return ConfigError(f"log.options.dsn: {problem}")
+
+
+def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Return what libpq knows, in its spelling, and the rest as settings of the session."""
+    from psycopg import pq  # slow to import, and `options_of` does without it
+
+    if mode := pairs.pop("ssl", ""):  # of asyncpg and JDBC
+        if mode.lower() in _BOOLEANS:
+            mode = "require" if _BOOLEANS[mode.lower()] else "disable"
+        if pairs.setdefault("sslmode", mode) != mode:
+            raise _refusal("ssl contradicts sslmode; keep only sslmode")
+    known = {one.keyword.decode() for one in pq.Conninfo.get_defaults()} | {"requiressl"}
+    given, settings = {}, []
+    for key, value in pairs.items():
+        if not value and key not in _MAY_BE_EMPTY:
+            continue
+        if key in _OWN:
+            raise _refusal(f"{key} is no parameter of libpq; set it in [log.options] or log.url")
+        if key == "sslmode":  # asyncpg also took verify_full and TLSv1_2
+            given[key] = value.replace("_", "-")
+        elif key in ("ssl_min_protocol_version", "ssl_max_protocol_version"):
+            given[key] = value.replace("_", ".")
+        elif key in known:
+            given[key] = value
+        elif key.lower() not in ("timezone", "datestyle"):  # they cannot affect the log
+            settings.append("-c " + re.sub(r"[\s\\]", r"\\\g<0>", f"{key}={value}"))
+    return given, settings
+
+
+def _completed(given: dict[str, str]) -> dict[str, str]:
+    """Let libpq check the parameters, and add those of the service and the variables."""
+    from psycopg import pq
+
+    if os.path.exists(f"{_RED_HAT_DIRECTORY}/pg_service.conf"):  # the wheel looks in Debian's
+        os.environ.setdefault("PGSYSCONFDIR", _RED_HAT_DIRECTORY)
+    # libpq has no call that only completes. An invalid value stops it before it opens a socket.
+    stopped = pq.PGconn.connect_start(conninfo(given | {"gssencmode": "(stop)"}))
     try:
-        if path.stat().st_mode & 0o077:
-            return None  # the driver warns of it
-        lines = path.read_text(errors="replace").splitlines()
-    except OSError:
-        return None
-    user, host = pairs.get("user") or getpass.getuser(), pairs.get("host", "localhost").strip("[]")
-    wanted = host, pairs.get("port", "5432"), pairs.get("dbname", user), user
-    for match in filter(None, map(_PASSWORD_LINE.match, lines)):
-        *fields, password = match.groups()
-        if all(
-            one == "*" or _unescaped(one) == own for one, own in zip(fields, wanted, strict=True)
-        ):
-            return _unescaped(password)
-    return None
+        if b"(stop)" not in stopped.error_message:
+            raise _refusal(stopped.error_message.decode(errors="replace").strip())
+        return {one.keyword.decode(): os.fsdecode(one.val) for one in stopped.info if one.val}
+    finally:
+        stopped.finish()
 
 
 def _parsed(dsn: str) -> dict[str, str]:
@@ -149,87 +144,16 @@ def _parsed(dsn: str) -> dict[str, str]:
     try:
         pairs = _of_uri(dsn.strip()) if "://" in dsn.split("=")[0] else _of_pairs(dsn)
     except ValueError:
-        raise ConfigError(f"log.options.dsn: {_FORM}; percent-encode a password in a URI") from None
+        raise _refusal(f"{_FORM}; percent-encode a password in a URI") from None
     if "database" in pairs:
         pairs.setdefault("dbname", pairs.pop("database"))
-    return pairs
-
-
-def _completed(given: dict[str, str]) -> dict[str, str]:
-    """Add the service and the variables, and translate or refuse what the driver lacks."""
-    pairs = {key: os.environ[name] for key, name in _VARIABLES.items() if os.environ.get(name)}
-    sources = {key: f"{_VARIABLES[key]}, for log.options.dsn" for key in pairs}
-    if service := given.get("service", pairs.get("service")):
-        found = _of_service(service)
-        pairs |= found
-        sources |= dict.fromkeys(found, f"the service {service!r} of log.options.dsn")
-    pairs |= given
-    pairs.pop("service", None)
-
-    def refusal(key: str, problem: str) -> ConfigError:
-        return ConfigError(
-            f"{'log.options.dsn' if key in given else sources[key]}: {key} {problem}"
-        )
-
-    for key, (harmless, advice) in _NOT_FOR_THE_DRIVER.items():
-        if pairs.pop(key, "") not in ("", *harmless):
-            raise refusal(key, f"is not supported; {advice}")
-    for key, name in _VARIABLES.items():  # the driver would fall back on the variable
-        if pairs.get(key) == "" and key not in ("host", "port") and os.environ.get(name):
-            raise refusal(key, f"is empty, but {name} is set; remove one of them")
-    if not re.fullmatch(r"\s*[-+]?\d+\s*", pairs.get("connect_timeout") or "0"):
-        raise refusal("connect_timeout", "is not a whole number of seconds")
-    if pairs.get("sslrootcert") == "system":
-        if pairs.setdefault("sslmode", "verify-full") != "verify-full":
-            raise refusal("sslrootcert", "is system, which needs sslmode=verify-full")
-        if not (bundle := ssl.get_default_verify_paths().cafile):
-            raise refusal("sslrootcert", "is system, but this host has no CA bundle; name a file")
-        pairs["sslrootcert"] = bundle
-    if address := pairs.pop("hostaddr", ""):
-        if pairs.get("host", "") not in ("", address):
-            raise refusal("hostaddr", "is not supported together with host; keep one of them")
-        pairs["host"] = address
-    pairs.pop("client_encoding", None)  # the driver decodes text by itself, from UTF-8
-    pairs.setdefault("application_name", pairs.pop("fallback_application_name", ""))
-    # The driver reads PGTARGETSESSIONATTRS too, and a node has to reach standbys to watch them.
-    return pairs | {"target_session_attrs": "any"}
-
-
-def _of_service(name: str) -> dict[str, str]:
-    paths = [Path(os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf"))]
-    if directory := os.environ.get("PGSYSCONFDIR"):
-        paths.append(Path(directory, "pg_service.conf"))
-    else:  # libpq has it compiled in; these are Debian's and Red Hat's
-        paths += [Path("/etc", one, "pg_service.conf") for one in _SYSTEM_DIRECTORIES]
-    for path in paths:
-        try:
-            lines = [one.strip() for one in path.read_text().splitlines()]
-        except (OSError, ValueError) as exc:
-            if isinstance(exc, FileNotFoundError) and str(path) != os.environ.get("PGSERVICEFILE"):
-                continue
-            reason = getattr(exc, "strerror", "it is not UTF-8")
-            raise ConfigError(f"cannot read the service file {path}: {reason}") from None
-        for start, line in enumerate(lines, 1):
-            if line.startswith(f"[{name}]"):
-                return _of_section(path, lines, start)
-    raise ConfigError(
-        f"the service {name!r} (of log.options.dsn or PGSERVICE) is not defined in "
-        + " or ".join(map(str, paths))
-    )
-
-
-def _of_section(path: Path, lines: list[str], start: int) -> dict[str, str]:
-    pairs: dict[str, str] = {}
-    for number, line in enumerate(lines[start:], start + 1):
-        if line.startswith("["):
-            break
-        if line and not line.startswith("#"):
-            key, equals, value = line.partition("=")
-            if not equals or not key.isidentifier() or key == "service":
-                raise ConfigError(
-                    f"{path}, line {number}: expected key=value, without spaces or another service"
-                )
-            pairs.setdefault(key, value)
+    for key, value in pairs.items():
+        if "\0" in key + value:
+            raise _refusal("it contains a NUL character")
+        # With other separators, such as semicolons, messages would show the password in a value.
+        is_name = key in ("host", "user", "dbname")
+        if key != "password" and re.search("=" if is_name else "(?i)password *=", f"{key} {value}"):
+            raise _refusal(f"{_FORM}, separated by spaces")
     return pairs
 
 
@@ -262,5 +186,11 @@ def _of_uri(uri: str) -> dict[str, str]:
         ",".join(part.strip("[]") for part in parts) for parts in zip(*split, strict=True)
     )
     pairs = {"host": hosts, "port": ports, "dbname": database, "user": user, "password": password}
-    given = parse_qsl(query.replace("+", "%2B"), strict_parsing=bool(query))
+    given = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True, strict_parsing=bool(query))
+    given = [(key, value) for key, value in given if value or key in _OWN]
+    # After a raw `?` or `/` in a password, its parts would be shown as a host, port or setting.
+    if any("@" in key + value and not _MAY_HAVE_AT.fullmatch(key) for key, value in given) or (
+        not re.fullmatch(r"[\d,]*", ports)
+    ):
+        raise ValueError
     return {key: unquote(value) for key, value in pairs.items() if value} | dict(given)

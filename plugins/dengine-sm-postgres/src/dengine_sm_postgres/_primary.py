@@ -5,26 +5,28 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
-
-import asyncpg
+from weakref import WeakSet
 
 from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreUnavailableError
-from dengine_sm_postgres._dsn import arguments_of
+from dengine_sm_postgres._connection import Connection, ServerError, connect
 from dengine_sm_postgres._settings import for_session, for_transaction
 
-_FAILURES = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
+MARK = "/* dengine-sm */ "
+"""Begins each statement of a node, so that other nodes can tell its sessions from an operator's."""
+_FAILURES = (ServerError, OSError, UnicodeError)
 _TRANSIENT = ("08", "25006", "25P03", "25P04", "40", "53300", "55P03", "57", "23505")
 """SQLSTATEs: connection, standby, timeouts, conflict, too many clients, lock, shutdown, a race."""
 _OF_SETTINGS = ("23505", "25P03", "25P04", "40001", "55P03", "57014")
 """SQLSTATEs that come of an isolation level or a timeout."""
-_OWN = {"DS002": DataLossError, "DS003": PurgedError}
+_OWN: dict[str, type[Exception]] = {"DS002": DataLossError, "DS003": PurgedError}
 _SERVER = """SELECT pg_is_in_recovery(), pg_backend_pid(),
     current_setting('default_transaction_read_only') = 'on',
     current_setting('default_transaction_isolation') IN ('repeatable read', 'serializable')"""
@@ -36,9 +38,18 @@ _WAITS = """SELECT DISTINCT CASE WHEN wait_event = 'SyncRep'
         || array_to_string(pg_blocking_pids(pid), ', ') END
     FROM pg_stat_activity WHERE usename = session_user AND datname = current_database()
     AND (wait_event = 'SyncRep' OR wait_event_type = 'Lock')"""
+_END_ABANDONED = f"""SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
+    WHERE usename = session_user AND starts_with(query, '{MARK}') AND wait_event_type = 'Client'
+    AND state <> 'idle' AND state_change < clock_timestamp() - interval '3 s' AND pid IN (
+        SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity WHERE wait_event_type = 'Lock'
+    )"""  # noqa: S608 - a constant
+"""Ends the sessions that hold a lock and wait for a node that was cut off in mid-statement.
+
+The server has no timeout for that state. Their transactions are rolled back, and then repeated.
+"""
 _PROBE_S, _STALLED_S, _IDLE_PROBE_S = 0.1, 0.25, 5.0
 _FIRST_LIMIT_S, _REPORTED_STALL_S, _REPORT_AGAIN_S = 5.0, 2.0, 60.0
-_CONNECT_S, _FIRST_CONNECT_S = 3.0, 10.0
+_CONNECT_S, _FIRST_CONNECT_S, _PROBE_LIMIT_S = 3.0, 10.0, 3.0
 _CONNECTIONS = 5
 
 logger = logging.getLogger("dengine_sm.log")
@@ -48,15 +59,15 @@ class Primary:
     """Connections to the server with the highest timeline; each promotion begins a new one.
 
     Args:
-        servers: URIs by name.
-        listen: a channel, and what its notifications call; None through a pooler.
+        servers: libpq's parameters, by name.
+        listen: a channel, and what the notifications of other nodes call; None through a pooler.
         timeout_s: of the log; limits the first connection to a server.
     """
 
     def __init__(
         self,
-        servers: dict[str, str],
-        listen: tuple[str, Callable[..., None]] | None,
+        servers: dict[str, dict[str, str]],
+        listen: tuple[str, Callable[[], None]] | None,
         timeout_s: float,
     ):
         self.name, self._servers, self._listen = "", servers, listen
@@ -73,14 +84,15 @@ class Primary:
         self._needs_transactions = False
         """A pooler's sessions have settings in the way, which only a transaction can override."""
         self._found = asyncio.Event()
-        self._idle: list[Any] = []
+        self._connections: WeakSet[Connection] = WeakSet()
+        self._idle: list[Connection] = []
         self._busy: dict[asyncio.Timeout, float] = {}
-        self._ending: set[asyncio.Task[None]] = set()
-        self._listening: Any = None
+        self._ending: set[asyncio.Task[Any]] = set()
+        self._listening: Connection | None = None
         self._pooled: set[str] = set()
         """Through a pooler, a statement's name may mean another process's statement."""
         self._limits_s: dict[str, float] = {}
-        """Doubled whenever a statement took too long: its link may be slow, not dead."""
+        """For the statements whose last attempt took too long."""
         self._watching = [asyncio.create_task(self._watch(name)) for name in servers]
 
     async def close(self) -> None:
@@ -92,15 +104,26 @@ class Primary:
         await asyncio.wait(self._watching)
         while self._busy:  # noqa: ASYNC110 - they end within a few turns of the loop
             await asyncio.sleep(0)
-        await asyncio.gather(*self._ending)
+        await asyncio.gather(*self._ending, return_exceptions=True)
 
-    def _use(self, name: str) -> None:
-        for connection in self._idle:
-            connection.terminate()
+    def _condemn_all(self) -> None:
+        """Close the idle connections, and interrupt the statements on the others."""
+        self._close_idle()
         for limit in self._busy:
             if not limit.expired():
                 limit.reschedule(0)
-        self.name, self._idle = name, []
+
+    def _close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
+
+    def _end_later(self, task: asyncio.Task[Any]) -> None:
+        self._ending.add(task)
+        task.add_done_callback(self._ending.discard)
+
+    def _use(self, name: str) -> None:
+        self._condemn_all()
+        self.name = name
         (self._found.set if name else self._found.clear)()
 
     def _report(self, text: str) -> None:
@@ -116,18 +139,43 @@ class Primary:
     def _is_direct(self, name: str) -> bool:
         return self._listen is not None and name not in self._pooled
 
-    async def _connect(self, name: str, cached: int = 0) -> Any:
-        began_s, distance_s = time.monotonic(), self._distances_s.get(name)
-        limit_s = self._first_connect_s if distance_s is None else max(_CONNECT_S, 3 * distance_s)
-        arguments = {"timeout": limit_s} | arguments_of(self._servers[name])
+    async def _connect(self, name: str) -> Connection:
+        """Connect. While the first attempt has no answer, make a new one beside it now and then.
+
+        The first may be only slow. But if its packets were dropped, TCP's back-off would keep it
+        waiting long after the network has healed.
+        """
+        server, began_s = self._servers[name], time.monotonic()
+        distance_s = self._distances_s.get(name)
+        usual_s = max(_CONNECT_S, 3 * (distance_s or 0))
+        limit_s = self._first_connect_s if distance_s is None else usual_s
+        if (given_s := int(server.get("connect_timeout", 0))) > 0:
+            limit_s = max(given_s, 2)  # as in libpq before 17
+        attempts: list[asyncio.Task[Connection]] = []
         try:
-            connection = await asyncpg.connect(**arguments, statement_cache_size=cached)
-        except TimeoutError:
-            text = f"no answer within {arguments['timeout']:.0f} s (connect_timeout)"
-            raise TimeoutError(text) from None
-        took_s = time.monotonic() - began_s
-        self._distances_s[name] = min(took_s, distance_s or took_s)
-        return connection
+            while (left_s := began_s + limit_s - time.monotonic()) > 0:
+                if len(attempts) > 1:
+                    self._abandon(attempts.pop())
+                attempts.append(asyncio.create_task(connect(server)))
+                wait_s = usual_s if left_s > usual_s + 1 else left_s + 0.01
+                done, _ = await asyncio.wait(
+                    attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
+                )
+                if done:
+                    attempts.remove(first := done.pop())
+                    connection, took_s = first.result(), time.monotonic() - began_s
+                    self._distances_s[name] = min(took_s, distance_s or took_s)
+                    return connection
+            raise TimeoutError(f"no answer within {limit_s:.0f} s (connect_timeout)")
+        finally:
+            for attempt in attempts:
+                self._abandon(attempt)
+
+    def _abandon(self, attempt: asyncio.Task[Connection]) -> None:
+        if attempt.cancel():
+            self._end_later(attempt)
+        elif not attempt.cancelled() and attempt.exception() is None:
+            attempt.result().close()
 
     def _stalled_s(self) -> float:
         """Return for how long the oldest statement has run, beyond what the distance explains."""
@@ -145,7 +193,7 @@ class Primary:
                 try:
                     await self._probe(name)
                     self._problems.pop(name, None)
-                except (*_FAILURES, ValueError) as exc:
+                except _FAILURES as exc:
                     self._problems[name] = exc
                 self._unasked.discard(name)
             await asyncio.sleep(_PROBE_S)
@@ -153,24 +201,19 @@ class Primary:
     async def _probe(self, name: str) -> None:
         connection = await self._connect(name)
         try:
-            is_standby, pid, is_read_only, is_isolated = await connection.fetchrow(
-                _SERVER, timeout=3
-            )
+            [(is_standby, pid, is_read_only, is_isolated)] = await _ask(connection, _SERVER)
             if is_standby or is_read_only:
-                await connection.close(timeout=1)
                 raise ConnectionError(
                     "it is a standby" if is_standby else "default_transaction_read_only is on"
                 )
             timeline = await self._optional(name, connection, _TIMELINE)
             system = await self._optional(name, connection, _SYSTEM)
-            if self._is_direct(name) and pid != connection.get_server_pid():
-                await self._examine_pooler(name, pid)
+            if self._is_direct(name) and pid != connection.pid:
+                await self._examine_pooler(name, connection)
             if name == self.name and self._stalled_s() > _REPORTED_STALL_S:
-                for (cause,) in await connection.fetch(_WAITS, timeout=3):
-                    self._report(f"{name}: {cause}")
-            await connection.close(timeout=1)
+                await self._examine_stall(name, connection)
         finally:
-            connection.terminate()
+            connection.close()
         highest = self._timelines.setdefault(system, timeline)
         timeline = timeline or highest
         if timeline < highest:
@@ -182,27 +225,59 @@ class Primary:
         if name == self.name:
             self._system = system
 
-    async def _optional(self, name: str, connection: Any, sql: str) -> int:
+    async def _optional(self, name: str, connection: Connection, sql: str) -> int:
         """Return a number, or 0 from a service that withholds it; safety rests on none of them."""
         try:
-            return int(await connection.fetchval(sql, timeout=3))
-        except asyncpg.PostgresError as exc:
+            return int((await _ask(connection, sql))[0][0])
+        except ServerError as exc:
             if not _is_final(exc):
                 raise
             if len(self._servers) > 1:
                 self._report(f"{name}: {exc}; nodes may not tell which of two primaries is newer")
             return 0
 
-    async def _examine_pooler(self, name: str, pid: int) -> None:
-        """Stop listening if a second client gets the session of one that is still connected."""
-        other = await self._connect(name)
+    async def _examine_stall(self, name: str, connection: Connection) -> None:
+        for (cause,) in await _ask(connection, _WAITS):
+            self._report(f"{name}: {cause}")
         try:
-            if await other.fetchval("SELECT pg_backend_pid()", timeout=3) == pid:
-                logger.warning("%s pools transactions; set pgbouncer = true in [log.options]", name)
+            if await _ask(connection, _END_ABANDONED) != [(0,)]:
+                self._report(f"{name}: ended the session of a silent node, which held a lock")
+        except ServerError as exc:
+            self._report(f"{name}: cannot end the sessions of silent nodes: {exc}")
+
+    async def _examine_pooler(self, name: str, listener: Connection) -> None:
+        """Stop listening unless a notification reaches an idle client, as in session mode."""
+        channel, sender = f"dengine_{secrets.token_hex(8)}", await self._connect(name)
+        heard, is_session = asyncio.Event(), False
+
+        def hear(is_listener: bool, pid: int) -> None:
+            nonlocal is_session
+            is_session |= is_listener
+            heard.set()
+
+        # The sender hears itself if it gets the listener's session, which saves the wait.
+        listener.on_notification, sender.on_notification = partial(hear, True), partial(hear, False)
+        try:
+            await _ask(listener, f"LISTEN {channel}")
+            await _ask(sender, f"NOTIFY {channel}")
+            with suppress(TimeoutError):
+                await asyncio.wait_for(heard.wait(), 0.5 + self._distances_s[name])
+            if not is_session:
+                logger.warning(
+                    "%s pools transactions, so this node polls for the writes of others every "
+                    "0.1 s; set pgbouncer = true in [log.options] or in the URL to accept that",
+                    name,
+                )
                 self._listen = None
+            self._pooled.add(name)
+            await _ask(listener, f"UNLISTEN {channel}")
+        except ServerError as exc:
+            if not _is_final(exc):
+                raise
+            self._report(f"{name} has no notifications, so this node polls every 0.1 s: {exc}")
+            self._listen = None
         finally:
-            other.terminate()
-        self._pooled.add(name)
+            sender.close()
 
     async def _wait(self) -> None:
         """Wait a moment for a primary."""
@@ -226,97 +301,102 @@ class Primary:
             return await self._attempt(sql, arguments)
 
     async def _attempt(self, sql: str, arguments: tuple[Any, ...]) -> list[Any]:
-        name, connection, limit_s = self.name, None, self._limits_s.get(sql, _FIRST_LIMIT_S)
+        name, connection, began_s = self.name, None, time.monotonic()
+        is_repeated, limit_s = sql in self._limits_s, self._limits_s.get(sql, _FIRST_LIMIT_S)
         limit = asyncio.timeout(limit_s)
         try:
             async with limit:
-                self._busy[limit] = time.monotonic()
-                connection = self._take_idle() or await self._open(name)
-                rows = await self._run(name, connection, sql, arguments)
-            if connection.is_closed() or name != self.name:
+                self._busy[limit] = began_s
+                if is_repeated:  # only a new connection tells a slow statement from a dead link
+                    self._close_idle()
+                if (connection := self._take_idle()) is None:
+                    limit.reschedule(None)
+                    connection = await self._open(name)
+                    limit.reschedule(asyncio.get_running_loop().time() + limit_s)
+                    await self._configure(name, connection)
+                if self._listen and (self._listening is None or self._listening.is_closed):
+                    self._listening, connection.on_notification = connection, self._notify
+                    await connection.execute(f"LISTEN {self._listen[0]}")
+                if self._needs_transactions and not self._is_direct(name):
+                    await connection.execute(for_transaction(connection.version))
+                    rows = await connection.fetch(sql, *arguments)
+                    await connection.execute("COMMIT")
+                else:
+                    rows = await connection.fetch(sql, *arguments)
+            if name != self.name:
                 raise ConnectionError("the commit is not confirmed")
-            self._limits_s.pop(sql, None)
-            self._idle.append(connection)
-            return rows
         except BaseException as exc:
-            began_s = self._busy.pop(limit)
+            del self._busy[limit]
+            took_s = time.monotonic() - began_s
             if connection is not None:
-                self._ending.add(ending := asyncio.create_task(_end(connection)))
-                ending.add_done_callback(self._ending.discard)
+                self._condemn(connection, took_s)
+                if limit.expired() and took_s >= limit_s - 0.01:
+                    self._limits_s[sql] = min(2 * limit_s, 600) if is_repeated else limit_s
+                    if not is_repeated:  # a NAT forgets all connections at once
+                        self._condemn_all()
             if not isinstance(exc, _FAILURES):
                 raise
-            text, state = _text(name, exc), getattr(exc, "sqlstate", "")
-            if _is_final(exc):
-                raise _OWN.get(state, CommitLogError)(text) from None
-            self._needs_transactions |= state in _OF_SETTINGS
-            if isinstance(exc, TimeoutError):
-                if time.monotonic() - began_s >= limit_s:
-                    self._limits_s[sql] = min(2 * limit_s, 600)
-            elif state == "53300":  # the connections that this node has still work
-                self._report(f"{text}; a node uses up to {_CONNECTIONS + 1}")
-            elif name == self.name:
-                self._use("")
-            raise StoreUnavailableError(text, is_in_doubt=connection is not None) from None
-        finally:
-            self._busy.pop(limit, None)
-
-    async def _run(
-        self, name: str, connection: Any, sql: str, arguments: tuple[Any, ...]
-    ) -> list[Any]:
-        is_explicit = self._needs_transactions and not self._is_direct(name)
-        if is_explicit:
-            await connection.execute(for_transaction(connection.get_server_version().major))
-        rows: list[Any] = await connection.fetch(sql, *arguments)
-        if is_explicit:
-            await connection.execute("COMMIT")
+            raise self._failure(name, exc, is_in_doubt=connection is not None) from None
+        del self._busy[limit]
+        if is_repeated:
+            self._limits_s.pop(sql, None)
+        # The listener is used first, so that its silent death is noticed like any other.
+        self._idle.insert(len(self._idle) if connection is self._listening else 0, connection)
         return rows
 
-    def _take_idle(self) -> Any:
+    def _condemn(self, connection: Connection, took_s: float) -> None:
+        """End a connection whose call has failed or was cancelled; the caller does not wait."""
+        if connection is self._listening:
+            self._listening = None
+        if took_s > 1:  # the others may be as dead
+            self._close_idle()
+        self._end_later(asyncio.create_task(connection.cancel_and_close()))
+
+    def _failure(self, name: str, error: Exception, *, is_in_doubt: bool) -> Exception:
+        """Learn from an error, and return the one for the caller."""
+        text, state = _text(name, error), getattr(error, "sqlstate", "")
+        if _is_final(error):
+            return _OWN.get(state, CommitLogError)(text)
+        self._needs_transactions |= state in _OF_SETTINGS
+        if state == "53300":  # the connections that this node has still work
+            self._report(f"{text}; a node uses up to {_CONNECTIONS + 1}")
+        elif name == self.name and not isinstance(error, TimeoutError):
+            self._use("")
+        return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
+
+    def _take_idle(self) -> Connection | None:
         while self._idle:
-            if not (connection := self._idle.pop()).is_closed():
+            if not (connection := self._idle.pop()).is_closed:
                 return connection
         return None
 
-    async def _open(self, name: str) -> Any:
+    async def _open(self, name: str) -> Connection:
         if not name:
             raise ConnectionError("the connection was closed")
-        is_direct = self._is_direct(name)
-        connection = await self._connect(name, 100 if is_direct else 0)
-        try:
-            connection.add_log_listener(partial(self._hear, name))
-            if is_direct:  # a pooler would hand the settings to other clients
-                await connection.execute(for_session(connection.get_server_version().major))
-            if self._listen and (self._listening is None or self._listening.is_closed()):
-                self._listening = connection
-                await connection.add_listener(*self._listen)
-        except BaseException:
-            connection.terminate()
-            raise
+        self._connections.add(connection := await self._connect(name))
+        connection.on_warning = lambda text: self._report(f"{name}: {text}")
         return connection
 
-    def _hear(self, name: str, connection: Any, notice: Any) -> None:
-        if notice.severity_en != "WARNING":
-            return
-        # A commit whose wait for the standby is cancelled succeeds, with only a warning. Its text
-        # is translated and it has no code of its own, so its source file identifies it.
-        if "syncrep" in (notice.server_source_filename or "syncrep"):
-            connection.terminate()
-        self._report(f"{name}: {notice.message}")
+    async def _configure(self, name: str, connection: Connection) -> None:
+        if self._is_direct(name):  # a pooler would hand settings and statements to other clients
+            connection.prepares = True
+            await connection.execute(for_session(connection.version))
+
+    def _notify(self, pid: int) -> None:
+        # This node's own records come with the answers to its appends.
+        if self._listen and all(one.pid != pid or one.is_closed for one in self._connections):
+            self._listen[1]()
 
 
-async def _end(connection: Any) -> None:
-    """Let the driver cancel a statement: a backend that waits does not notice a closed socket."""
-    try:
-        with suppress(*_FAILURES):
-            await asyncio.wait_for(connection.close(), 1)
-    finally:
-        connection.terminate()
+async def _ask(connection: Connection, sql: str) -> list[Any]:
+    async with asyncio.timeout(_PROBE_LIMIT_S):
+        return await connection.fetch(sql)
 
 
 def _is_final(error: BaseException) -> bool:
-    if isinstance(error, asyncpg.PostgresError):
+    if isinstance(error, ServerError):
         return not error.sqlstate.startswith(_TRANSIENT)
-    return isinstance(error, ValueError)  # the connection string
+    return isinstance(error, UnicodeError)  # such as in a host's name
 
 
 def _text(name: str, error: BaseException) -> str:

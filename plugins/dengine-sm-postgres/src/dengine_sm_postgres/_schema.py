@@ -8,7 +8,7 @@ from importlib.resources import files
 
 from dengine_sm_postgres._settings import OF_FUNCTIONS
 
-_REVISION = 2
+_REVISION = 3
 """Of `functions.sql`; kept in a comment on `verify`. Without one, the revision is 1."""
 
 
@@ -20,7 +20,7 @@ def creation() -> str:
     IF NOT FOUND THEN CREATE SCHEMA {{s}}; END IF;
     IF NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace('{{s}}')) THEN
         EXECUTE $script${_read("schema.sql")}{_functions()}$script$;
-        PERFORM {{s}}.verify(NULL, 0, 0);
+        PERFORM {{s}}.verify(NULL, 0, 0) WHERE {{heard}};
     END IF;
 END $create$"""
 

@@ -23,6 +23,8 @@ HEARD = "(SELECT set_config('client_min_messages', 'warning', true) <> '')"
 
 It lasts for the transaction, so it holds through a pooler, and with the functions of any release.
 """
+FSYNC_OFF_ALLOWED = "set_config('dengine_sm.allow_fsync_off', 'on', true)"
+"""Tells `verify`, for one transaction, that this node has the option `allow_fsync_off`."""
 
 
 def for_session(version: int) -> str:

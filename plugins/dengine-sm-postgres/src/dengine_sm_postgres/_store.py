@@ -1,14 +1,12 @@
 """The `LogStore` on PostgreSQL; `schema.sql` has its tables, `functions.sql` its logic."""
 
-# ruff: noqa: S608 - only the name of the schema, which is validated, becomes part of a statement
-
 from __future__ import annotations
 
 import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping, Sequence
 from typing import Any
 
 from dengine_sm.errors import CommitLogError
@@ -16,9 +14,9 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Identity, Member, MissingLogError, Place, Record
 from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._dsn import servers_of
-from dengine_sm_postgres._primary import Primary
+from dengine_sm_postgres._primary import MARK, Primary
 from dengine_sm_postgres._schema import creation, upgrade
-from dengine_sm_postgres._settings import HEARD
+from dengine_sm_postgres._settings import FSYNC_OFF_ALLOWED, HEARD
 
 _FORMAT = "postgres-log/1"
 _BUSY_POLL_S, _BUSY_S, _IDLE_POLL_S, _HURRIED_POLL_S = 0.03, 0.05, 0.1, 0.001
@@ -38,17 +36,23 @@ class PostgresStore:
         self.name = f"the PostgreSQL log {options.schema!r}"
         self._options, self._servers = options, servers_of(options.dsn)
         self._primary: Primary | None = None
+        self._statements: dict[str, str] = {}
+        """By template."""
 
-    async def _fetch(self, sql: str, *arguments: Any) -> list[Any]:
+    def _fetch(self, template: str, *arguments: Any) -> Awaitable[list[Any]]:
         if self._primary is None:
             raise CommitLogError(f"{self.name} is closed")
-        return await self._primary.fetch(
-            sql.replace("{s}", f'"{self._options.schema}"'), *arguments
-        )
+        if (sql := self._statements.get(template)) is None:
+            heard = HEARD
+            if self._options.allow_fsync_off:
+                heard += f" AND (SELECT {FSYNC_OFF_ALLOWED} <> '')"
+            sql = template.replace("{heard}", heard).replace("{s}", f'"{self._options.schema}"')
+            sql = self._statements[template] = MARK + sql
+        return self._primary.fetch(sql, *arguments)
 
     async def _checked(self, sql: str, *arguments: Any) -> list[Any]:
         """Run a statement that has `{ok}` as a condition: the log and its server are sound."""
-        condition = f"{HEARD} AND (SELECT {{s}}.verify(${len(arguments) + 1}, 0, 0) >= 0)"
+        condition = f"{{heard}} AND (SELECT {{s}}.verify(${len(arguments) + 1}, 0, 0) >= 0)"
         return await self._fetch(sql.replace("{ok}", condition), *arguments, self._identity)
 
     async def _shared(self, sql: str) -> list[Any]:
@@ -68,7 +72,7 @@ class PostgresStore:
         self._sharing = asyncio.Lock()
         self._answers: dict[str, tuple[float, list[Any]]] = {}
         """By query: when it began, and its rows."""
-        listen = f'"{options.schema}"', lambda *_: self._changed.set()
+        listen = f'"{options.schema}"', self._changed.set
         self._primary = Primary(
             self._servers, None if options.pgbouncer else listen, options.timeout_s
         )
@@ -92,10 +96,11 @@ class PostgresStore:
             raise CommitLogError(f"{self.name} has the format {format!r:.80}; upgrade this plugin")
         await self._fetch(upgrade())
         for name, risk in await self._fetch(_RISKS):
-            logger.warning("%s: %s is off; %s", self.name, name, risk)
+            if name != "full_page_writes" or not options.allow_fsync_off:
+                logger.warning("%s: %s is off; %s", self.name, name, risk)
         [row] = await self._fetch(
             "SELECT identity, created_s, {s}.verify(identity, 0, 0), {s}.confirm() FROM {s}.log "
-            f"WHERE {HEARD}"
+            "WHERE {heard}"
         )
         self._identity: str = row[0]
         return Identity(*row[:2])
@@ -111,26 +116,24 @@ class PostgresStore:
 
     async def _call(self, call: str, after: Place, *arguments: Any, own: bytes = b"") -> int:
         """Return the position that a function answers, and keep the records that come with it."""
-        head, *rows = await self._fetch(
-            f"SELECT * FROM {{s}}.{call} WHERE {HEARD}", self._identity, *after, *arguments
-        )
+        head, *rows = await self._fetch(call, self._identity, *after, *arguments)
         for position, key, kind, data, stored_ms in rows:
             if position == after.position + 1:
                 data = own if data is None else data
                 self._ready[after] = Record(position, key, kind, data, stored_ms)
                 after = Place(position, key)
         self._last = head[0]
-        if rows:
+        if rows or self._last > after.position:
             self._changed.set()
         return self._last
 
     async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
         """Store a record, and fetch those before it in the same round trip."""
-        return await self._call("append($1, $2, $3, $4, $5, $6)", after, key, kind, data, own=data)
+        return await self._call(_APPEND, after, key, kind, data, own=data)
 
     async def tail(self, after: Place) -> int:
         """Return the last position, confirmed by the synchronous standbys."""
-        return await self._call("read($1, $2, $3, true)", after)
+        return await self._call(_TAIL, after)
 
     async def read(self, after: Place) -> Sequence[Record]:
         """Return the records that are at hand; or ask for some, after a notification or a pause."""
@@ -143,7 +146,7 @@ class PostgresStore:
             timer.cancel()
         self._changed.clear()
         if after not in self._ready:
-            last = await self._call("read($1, $2, $3, false)", after)
+            last = await self._call(_READ, after)
             if last > after.position and after not in self._ready:
                 raise PurgedError(f"the records after {after.position} were trimmed")
         records = []
@@ -219,14 +222,18 @@ class PostgresStore:
 
     async def describe(self) -> Mapping[str, Any]:
         """Return the primary, its synchronous standbys, and the size of the tables."""
-        [row] = await self._shared(_DESCRIBE)
+        [(standbys, size_bytes)] = await self._shared(_DESCRIBE)
         return {
             "schema": self._options.schema,
             "leader": self._primary and self._primary.name,
-            **row,
+            "synchronous_standbys": standbys,
+            "size_bytes": size_bytes,
         }
 
 
+_APPEND = "SELECT * FROM {s}.append($1, $2, $3, $4, $5, $6) WHERE {heard}"
+_TAIL = "SELECT * FROM {s}.read($1, $2, $3, true) WHERE {heard}"
+_READ = "SELECT * FROM {s}.read($1, $2, $3, false) WHERE {heard}"
 _OWN = "log", "records", "blobs", "blob_ids", "members"
 _RELATIONS = """SELECT relname, CASE
     WHEN relpersistence <> 'p' THEN 'is UNLOGGED, so a crash empties it'
@@ -244,6 +251,6 @@ _ANNOUNCE = """
 _MEMBERS = """
     SELECT name, address, at, elapsed_ms + (extract(epoch FROM now() - seen) * 1000)::bigint
     FROM {s}.members WHERE seen > now() - interval '3 s' AND {ok} ORDER BY name"""
-_DESCRIBE = """SELECT current_setting('synchronous_standby_names') AS synchronous_standbys,
-    pg_total_relation_size('{s}.records') + pg_total_relation_size('{s}.blobs') AS size_bytes
+_DESCRIBE = """SELECT current_setting('synchronous_standby_names'),
+    pg_total_relation_size('{s}.records') + pg_total_relation_size('{s}.blobs')
     WHERE {ok}"""

@@ -1,0 +1,276 @@
+"""One connection on libpq's non-blocking interface, which the event loop drives.
+
+psycopg's cursors and adapters would double the CPU time of a statement, and they wait for the
+server when a call is cancelled. The statements of this plugin need neither.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import re
+import socket
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psycopg
+from psycopg import pq
+from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
+
+from dengine_sm_postgres._dsn import conninfo
+
+_SOCKET_DIRECTORIES = "/var/run/postgresql", "/run/postgresql", "/tmp", "/private/tmp"  # noqa: S108
+_CONNECT_STATES = {
+    "53300": "too many (clients|connections)|remaining connection slots",
+    "28000": "authentication failed|no password supplied|pg_hba.conf|not permitted to log in"
+    "|permission denied for database|does not exist|channel binding|certificate|private key"
+    "|authentication method|server does not support SSL",
+    "22023": "unrecognized configuration parameter|invalid .*value|cannot be changed",
+}
+"""libpq gives no SQLSTATE for a failed connection. A text that is not listed is retried."""
+_integer = partial(int.from_bytes, signed=True)
+_DECODERS: dict[int, Callable[[bytes], Any]] = {
+    16: any,  # bool
+    17: bytes,  # bytea
+    20: _integer,  # bigint
+    23: _integer,  # int
+}
+"""By the OID of a type, for the binary format. All other columns are text or void."""
+_ERROR, _BAD = pq.ExecStatus.FATAL_ERROR, pq.ConnStatus.BAD
+_FIELD = pq.DiagnosticField
+
+
+class ServerError(Exception):
+    """The server has refused a statement or a connection."""
+
+    def __init__(self, message: str, sqlstate: str) -> None:
+        super().__init__(message)
+        self.sqlstate = sqlstate
+
+
+class Connection:
+    """Runs one statement at a time. After an error or a cancellation, it must be closed.
+
+    Its calls raise `ServerError` or `OSError`.
+    """
+
+    def __init__(self, pgconn: PGconn) -> None:
+        self.pid, self.version = pgconn.backend_pid, pgconn.server_version // 10_000
+        self.is_closed = False
+        self.prepares = False
+        """Whether statements get names, which saves planning them again."""
+        self.on_notification: Callable[[int], None] = lambda pid: None
+        self.on_warning: Callable[[str], None] = lambda text: None
+        self._pgconn, self._loop = pgconn, asyncio.get_running_loop()
+        self._owner = os.getpid()
+        self._names: dict[str, bytes] = {}
+        self._results: list[PGresult] = []
+        self._answer: asyncio.Future[None] | None = None
+        self._is_unconfirmed = False
+        pgconn.nonblocking = 1
+        pgconn.notice_handler = self._hear
+        # libpq closes its descriptor when the connection breaks. If a forked child still had the
+        # socket then, the loop could never stop watching it. So the loop watches a duplicate.
+        self._descriptor = os.dup(pgconn.socket)
+        self._loop.add_reader(self._descriptor, self._receive)
+
+    def close(self, cause: str = "the connection was closed") -> None:
+        """Close without waiting for the server; a call that waits raises `ConnectionError`."""
+        # The garbage collector of a forked child may get here; the session is still the parent's.
+        if self.is_closed or os.getpid() != self._owner:
+            return
+        self.is_closed = True
+        self._loop.remove_reader(self._descriptor)
+        self._loop.remove_writer(self._descriptor)
+        os.close(self._descriptor)
+        self._pgconn.notice_handler = None
+        self._pgconn.finish()
+        if self._answer is not None and not self._answer.done():
+            self._answer.set_exception(ConnectionError(cause))
+
+    async def cancel_and_close(self) -> None:
+        """Cancel a running statement, since a backend that waits does not notice a close."""
+        try:
+            if not self.is_closed and self._answer is not None:
+                request = self._pgconn.cancel_conn()
+                try:
+                    request.start()
+                    async with asyncio.timeout(1):
+                        await _establish(request, request.poll)
+                finally:
+                    request.finish()
+        except (psycopg.Error, OSError):
+            pass  # the server is out of reach, or libpq is older than 17
+        finally:
+            self.close()
+
+    async def execute(self, sql: str) -> None:
+        """Run statements that have no parameters."""
+        await self._send(self._pgconn.send_query, sql.encode())
+        self._last_result()
+
+    async def fetch(self, sql: str, *arguments: int | str | bytes) -> list[Any]:
+        """Run a statement, and return its rows as tuples once the server is ready again."""
+        # A number is sent as text, which suits an integer parameter of any size.
+        values = [str(one).encode() if isinstance(one, (int, str)) else one for one in arguments]
+        formats = [not isinstance(one, int) for one in arguments]
+        if not self.prepares:
+            await self._send(self._pgconn.send_query_params, sql.encode(), values, None, formats, 1)
+        else:
+            if (name := self._names.get(sql)) is None:
+                name = self._names[sql] = b"s%d" % len(self._names)
+                await self._send(self._pgconn.send_prepare, name, sql.encode())
+                self._last_result()
+            await self._send(self._pgconn.send_query_prepared, name, values, formats, 1)
+        return _rows(self._last_result())
+
+    def _send(self, send: Callable[..., None], *arguments: Any) -> asyncio.Future[None]:
+        self._results = []
+        try:
+            send(*arguments)
+            if self._pgconn.flush():
+                self._loop.add_writer(self._descriptor, self._flush)
+        except psycopg.Error as exc:
+            raise ConnectionError(_line(exc)) from None
+        self._answer = self._loop.create_future()
+        return self._answer
+
+    def _flush(self) -> None:
+        try:
+            if not self._pgconn.flush():
+                self._loop.remove_writer(self._descriptor)
+        except psycopg.Error as exc:
+            self.close(_line(exc))
+
+    def _receive(self) -> None:
+        pgconn = self._pgconn
+        try:
+            pgconn.consume_input()
+            while not pgconn.is_busy():
+                if (result := pgconn.get_result()) is not None:
+                    self._results.append(result)
+                    continue
+                if self._answer is not None and not self._answer.done():
+                    self._answer.set_result(None)
+                    self._answer = None
+                break
+            while notification := pgconn.notifies():
+                self.on_notification(notification.be_pid)
+        except psycopg.Error as exc:
+            last_words = [_field(one, _FIELD.MESSAGE_PRIMARY) for one in self._results]
+            self.close(next(filter(None, last_words), _line(exc)))
+        else:
+            if pgconn.status == _BAD:
+                self.close()
+
+    def _last_result(self) -> PGresult:
+        """Return the last result, unless any is an error: a commit can fail after its rows."""
+        results, self._results = self._results, []
+        for result in results:
+            if result.status == _ERROR:
+                if state := _field(result, _FIELD.SQLSTATE):
+                    raise ServerError(_field(result, _FIELD.MESSAGE_PRIMARY), state)
+                raise ConnectionError(_line(result.error_message.decode(errors="replace")))
+        if self._is_unconfirmed or self.is_closed:
+            raise ConnectionError("the commit is not confirmed")
+        return results[-1]
+
+    def _hear(self, notice: PGresult) -> None:
+        if _field(notice, _FIELD.SEVERITY_NONLOCALIZED) != "WARNING":
+            return
+        # A commit whose wait for the standby is cancelled succeeds, with only a warning. Its text
+        # is translated and it has no code of its own, so its source file identifies it.
+        if "syncrep" in (_field(notice, _FIELD.SOURCE_FILE) or "syncrep"):
+            self._is_unconfirmed = True
+        self.on_warning(_field(notice, _FIELD.MESSAGE_PRIMARY))
+
+
+def _rows(result: PGresult) -> list[Any]:
+    decoders = [_DECODERS.get(result.ftype(one), bytes.decode) for one in range(result.nfields)]
+    get = result.get_value
+    return [
+        tuple(
+            [
+                None if (value := get(row, column)) is None else decode(value)
+                for column, decode in enumerate(decoders)
+            ]
+        )
+        for row in range(result.ntuples)
+    ]
+
+
+def _field(result: PGresult, field: int) -> str:
+    return (result.error_field(field) or b"").decode(errors="replace")
+
+
+def _line(message: object) -> str:
+    return " ".join(str(message).split())
+
+
+async def connect(parameters: Mapping[str, str]) -> Connection:
+    """Connect to the one server of libpq's parameters; the caller limits the time."""
+    located = {**parameters, **await _location(parameters)}
+    with _private_key(parameters.get("sslkey", "")) as key:
+        pgconn = pq.PGconn.connect_start(conninfo(located | key))
+        try:
+            if pgconn.status == _BAD or not await _establish(pgconn, pgconn.connect_poll):
+                text = _line(pgconn.error_message.decode(errors="replace"))
+                text = re.sub("^connection to server .*? failed: (FATAL: )?", "", text)
+                for state, pattern in _CONNECT_STATES.items():
+                    if re.search(pattern, text):
+                        raise ServerError(text, state)
+                raise ConnectionError(text)
+            return Connection(pgconn)
+        except BaseException:
+            pgconn.finish()
+            raise
+
+
+async def _location(parameters: Mapping[str, str]) -> dict[str, str]:
+    """Find the server's socket or addresses; libpq's own lookup would block the event loop."""
+    host, port = parameters["host"], parameters["port"] or "5432"
+    if parameters["hostaddr"] or host.startswith(("/", "@")):
+        return {}
+    if not host:
+        for directory in _SOCKET_DIRECTORIES:
+            if os.access(f"{directory}/.s.PGSQL.{port}", os.F_OK):
+                return {"host": directory}
+        host = "localhost"
+    with suppress(ValueError):
+        return {"hostaddr": str(ipaddress.ip_address(host))}
+    found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    addresses = dict.fromkeys(str(one[4][0]) for one in found)
+    return {"host": ",".join([host] * len(addresses)), "hostaddr": ",".join(addresses)}
+
+
+@contextmanager
+def _private_key(path: str) -> Iterator[dict[str, str]]:
+    """Copy a client key that others may read: libpq refuses it, but 0.3.0 accepted it."""
+    key = Path(path or os.path.expanduser("~/.postgresql/postgresql.key"))
+    if not os.access(key, os.R_OK) or not key.stat().st_mode & 0o077:
+        yield {}
+        return
+    with tempfile.NamedTemporaryFile(buffering=0) as copy:
+        copy.write(key.read_bytes())
+        yield {"sslkey": copy.name}
+
+
+async def _establish(pending: PGconn | PGcancelConn, poll: Callable[[], int]) -> bool:
+    """Drive libpq's handshake, in which each step may use another socket; tell if it succeeded."""
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    status: int = pq.PollingStatus.WRITING
+    while status in (pq.PollingStatus.READING, pq.PollingStatus.WRITING):
+        is_reading, descriptor = status == pq.PollingStatus.READING, pending.socket
+        ready.clear()
+        (loop.add_reader if is_reading else loop.add_writer)(descriptor, ready.set)
+        try:
+            await ready.wait()
+        finally:
+            (loop.remove_reader if is_reading else loop.remove_writer)(descriptor)
+        status = poll()
+    return status == pq.PollingStatus.OK
