@@ -25,6 +25,7 @@ from dengine_sm.application._runtime.effects import Effect, notes_of
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.queries import PatchedView, ReadableState
 from dengine_sm.application._runtime.read_set import ReadSet
+from dengine_sm.application._runtime.state import ApplicationState, complete_rows
 from dengine_sm.application._runtime.state_machine import logger
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin

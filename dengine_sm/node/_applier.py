@@ -15,6 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm.contract import ApplyResult, LogId, Outcome
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
 from dengine_sm.files import has_room, is_full_disk
 from dengine_sm.log.contract import Coming, CommitLog, Committed, PurgedError, SnapshotMark
@@ -122,6 +123,8 @@ class Applier:
         self.is_stopping = False
         self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
         """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
+        self.on_applied: Callable[[EntryBlock], None] | None = None
+        """Is called with the entries of each chunk, before their callers are answered."""
         self.timer_ms = math.inf
         self.has_earlier_deadline = asyncio.Event()
         """Set when something is due before `timer_ms`."""
@@ -170,6 +173,8 @@ class Applier:
                 else:
                     results = await manager.apply(item.entries)
                 self.applied = item.entries.last_id
+                if self.on_applied is not None:
+                    self.on_applied(item.entries)
                 if item.batch is not None:
                     self._proposer.resolve(item.batch, results)
                 self.times = item.entries.times[-1]

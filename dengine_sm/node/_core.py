@@ -31,6 +31,7 @@ from dengine_sm.contract import (
     SupportsTasks,
     TaskRunner,
 )
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     CommitLogError,
     DataLossError,
@@ -97,6 +98,8 @@ class NodeCore:
         """Returns what is retained; may be replaced before the start."""
         self.known_log = ""
         """The identity of the shared log that this process has used; may be set before a start."""
+        self.on_applied: Callable[[EntryBlock], None] | None = None
+        """Is called with the entries of each applied chunk; set before the start."""
         self.config = config
         self.source = source
         self.log = log
@@ -126,6 +129,7 @@ class NodeCore:
         self.applier = Applier(
             self.manager, self.log, self.proposer, self.directory.path, self._spawn
         )
+        self.applier.on_applied = self.on_applied
         self.reads = Reads(self.manager, self.applier, self.log, self.running, self.clock)
         self.snapshotter = Snapshotter(
             self.manager,

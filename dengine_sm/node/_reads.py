@@ -90,14 +90,20 @@ class Reads:
 
     async def barrier(self) -> None:
         """Return when everything that was acknowledged before is applied."""
+        if (reader := self.next_barrier()) is not None:
+            await reader
+
+    def next_barrier(self) -> asyncio.Future[None] | None:
+        """Return the future that `barrier` waits for; None if the log needs no barrier."""
         self._running()
         require_loop(self._loop)
-        if self._shared is not None:
-            reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._readers.append(reader)
-            if self._barriers is None:
-                self._barriers = asyncio.create_task(self._run_barriers(self._shared))
-            await reader
+        if self._shared is None:
+            return None
+        reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._readers.append(reader)
+        if self._barriers is None:
+            self._barriers = asyncio.create_task(self._run_barriers(self._shared))
+        return reader
 
     async def _run_barriers(self, log: SharedCommitLog) -> None:
         """Run one barrier after the other, each for all readers that wait when it begins."""
