@@ -4,18 +4,20 @@
     answer    size of the value, an outcome from `_Answer`, the value
 
 A connection carries one command at a time, and makes one attempt. Numbering commands and resending
-them is the job of the caller's `Session`.
+them is the job of the caller's `Session`. The requests of `feed.py` travel like commands.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
+from collections import deque
 from enum import IntEnum
 from struct import Struct
 from typing import cast
 
 from dengine_sm._base.signals import raise_interruption
+from dengine_sm._connect.feed import MAGIC, Feed
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
@@ -46,10 +48,11 @@ class CommandClient:
         if connection is not None:
             connection.close()
 
-    def send(self, command: bytes) -> ApplyResult | None:
+    def send(self, command: bytes, timeout_s: float | None = None) -> ApplyResult | None:
         """Run a command; return None if it has certainly not run.
 
         That includes the cases that there is no host, or one of 0.2.0, which has no such socket.
+        A `timeout_s` replaces the timeout of the present connection.
 
         Raises:
             ProposalOutcomeUnknown: the command was sent, and no result has arrived.
@@ -63,6 +66,8 @@ class CommandClient:
             if connection is None:
                 connection = _unix.connect(self._path)
                 connection.settimeout(self._timeout_s)
+            if timeout_s is not None:
+                connection.settimeout(timeout_s)
             connection.sendall(_SIZE.pack(len(command)) + command, _NO_SIGNAL)
             is_sent = True
             data = _read(connection, b"", _HEAD.size)
@@ -101,10 +106,12 @@ class CommandServer(asyncio.Protocol):
     Args:
         node: runs the commands.
         transports: the open connections, which the host closes when it stops.
+        feed: answers readers; None if they read the log's files.
     """
 
-    def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
+    def __init__(self, node: Node, transports: set[asyncio.Transport], feed: Feed | None) -> None:
         self._node, self._transports, self._data = node, transports, bytearray()
+        self._feed, self._parts = feed, deque[bytes]()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -122,10 +129,19 @@ class CommandServer(asyncio.Protocol):
             self._transport.abort()
         elif len(self._data) >= _SIZE.size + size:
             command, self._data = bytes(memoryview(self._data)[_SIZE.size :]), bytearray()
+            if self._feed is not None and command.startswith(MAGIC):
+                self._feed.answer(command, self._parts, self._reply)
+                return
             try:
                 self._node.submit(command).add_done_callback(self._answer)
             except (TypeError, DEngineError):
                 self._write(_Answer.NOT_RUN)
+
+    def _reply(self, answer: bytes | str) -> None:
+        if isinstance(answer, str):
+            self._write(_Answer.UNKNOWN, answer.encode(errors="replace"))
+        else:
+            self._write(_Answer.APPLIED, answer)
 
     def _answer(self, done: asyncio.Future[ApplyResult]) -> None:
         try:

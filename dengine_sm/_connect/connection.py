@@ -62,6 +62,7 @@ def connect(
     history: HistorySection | None = None,
     host: bool | None = None,
     create: bool = True,
+    max_staleness_s: float = 0.0,
 ) -> Connection[M]:
     """Return a blocking connection to a `Machine`; it opens at its first use.
 
@@ -76,7 +77,7 @@ def connect(
         user: for servers, as for `Client`.
         ssl_context: for servers, as for `Client`.
         readonly: run queries with this process's code, on a copy of the state in its memory. It
-            never hosts, and changes no file. `where` is a directory, in use or not, or a backup.
+            never hosts, and changes no file. `where` is a directory, a backup or a shared log.
         local_queries: whether queries run in the caller's process. By default they do where that
             takes little memory; True keeps a copy of the state if need be, False asks the host.
         at: with `readonly`, show the state at a position or a time in the retained history, such
@@ -86,13 +87,25 @@ def connect(
         host: False sends commands to the running service, and never hosts the node or deploys.
             True marks the service itself: it counts as having sent a command from the start.
         create: False refuses to begin with no data, in an empty directory or a new log.
+        max_staleness_s: a query on a shared log may miss other connections' commands of the last
+            so many seconds, which saves its round trip. Elsewhere, queries are never stale.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
     """
     login = {"token": token, "user": user, "ssl_context": ssl_context}
     opener = _opener(
-        machine, where, timeout_s, login, readonly, local_queries, at, history, host, create
+        machine,
+        where,
+        timeout_s,
+        login,
+        readonly,
+        local_queries,
+        at,
+        history,
+        host,
+        create,
+        max_staleness_s,
     )
     return Connection(machine, opener, timeout_s)
 
@@ -111,11 +124,22 @@ def connect_async(
     history: HistorySection | None = None,
     host: bool | None = None,
     create: bool = True,
+    max_staleness_s: float = 0.0,
 ) -> AsyncConnection[M]:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
     login = {"token": token, "user": user, "ssl_context": ssl_context}
     opener = _opener(
-        machine, where, timeout_s, login, readonly, local_queries, at, history, host, create
+        machine,
+        where,
+        timeout_s,
+        login,
+        readonly,
+        local_queries,
+        at,
+        history,
+        host,
+        create,
+        max_staleness_s,
     )
     return AsyncConnection(machine, opener, timeout_s)
 
@@ -131,6 +155,7 @@ def _opener(
     history: HistorySection | None,
     host: bool | None,
     create: bool,
+    max_staleness_s: float,
 ) -> Opener:
     """Check the arguments of `connect`."""
     if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
@@ -141,8 +166,13 @@ def _opener(
     if not isinstance(local_queries, bool | None) or (readonly and local_queries is False):
         expected = "True or None with readonly=True" if readonly else "True, False or None"
         raise ConfigError(f"local_queries: expected {expected}, observed {local_queries!r:.80}")
-    if local_queries and not (isinstance(place, Directory) and place.has_own_log):
-        raise ConfigError("local_queries: expected a directory with the log 'embedded'")
+    if local_queries and not isinstance(place, Directory):
+        raise ConfigError("local_queries: expected a directory or a URL, observed addresses")
+    if type(max_staleness_s) is bool or not (
+        isinstance(max_staleness_s, int | float) and 0 <= max_staleness_s < threading.TIMEOUT_MAX
+    ):
+        expected = "a finite number of seconds, at least 0"
+        raise ConfigError(f"max_staleness_s: expected {expected}, observed {max_staleness_s!r:.80}")
     if not isinstance(host, bool | None):
         raise ConfigError(f"host: expected True, False or None, observed {host!r:.80}")
     if host and (readonly or not isinstance(place, Directory)):
@@ -162,14 +192,24 @@ def _opener(
 
     if not isinstance(place, Directory):
         if readonly:
-            raise ConfigError("readonly: expected a directory or a backup, observed addresses")
+            raise ConfigError(
+                "readonly: expected a directory or a backup, or a URL, observed addresses"
+            )
         new_client()  # refuses a malformed address now
         return Opener(machine, None, new_client)
     if given := [name for name, value in login.items() if value is not None]:
         raise ConfigError(
             f"{', '.join(given)}: only for addresses; file permissions protect {str(place.path)!r}"
         )
-    return Opener(machine, place, new_client, local_queries, readonly)
+    return Opener(
+        machine,
+        place,
+        new_client,
+        local_queries,
+        readonly,
+        timeout_s=timeout_s,
+        max_staleness_s=max_staleness_s,
+    )
 
 
 def _with_past(
@@ -225,6 +265,12 @@ class _Base(Generic[M]):
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
         value: R = result_of(call, result, self._machine.versions)
         return value
+
+    def _answered(self, by: Dispatcher, call: Operation[Any, Any, R], result: ApplyResult) -> R:
+        """Decode a result from the node; later local queries see at least the state behind it."""
+        if by.local is not None:
+            by.local.invalidate()
+        return self._result(call, result)
 
 
 class Connection(_Base[M]):
@@ -283,8 +329,8 @@ class Connection(_Base[M]):
         return self._execute(call, args, kwargs)
 
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        command = self._command(call, args, kwargs, key)
-        return self._result(call, self._dispatcher().execute(*command))
+        command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
+        return self._answered(dispatcher, call, dispatcher.execute(*command))
 
     def once(self, key: str) -> Keyed[M]:
         """Bind an idempotency key for a command: `once(key).execute(...)`."""
@@ -299,7 +345,7 @@ class Connection(_Base[M]):
         call = own_method(Query, call, self._machine)
         query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
         work = dispatcher.router.query(query, partial(self._result, call), schema_error)
-        return self._result(call, dispatcher.run(work, self._timeout_s))
+        return self._answered(dispatcher, call, dispatcher.run(work, self._timeout_s))
 
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -311,7 +357,7 @@ class Connection(_Base[M]):
             local = self._local()
             while not local.is_closed:
                 commit = local.next_commit()
-                if watch.is_new(result := local.run(watch.rerun)):
+                if watch.is_new(result := local.run(watch.rerun, watch.since_s)):
                     yield self._result(call, result)
                 commit.result()
         except NotLocalError as exc:
@@ -323,7 +369,7 @@ class Connection(_Base[M]):
         try:
             while True:
                 if watch.is_new(result := dispatcher.run(_next(results), None)):
-                    yield self._result(call, result)
+                    yield self._answered(dispatcher, call, result)
         finally:
             dispatcher.forget(results.aclose())
 
@@ -378,7 +424,8 @@ class AsyncConnection(_Base[M]):
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
         work = dispatcher.router.execute(*command)
-        return self._result(call, await dispatcher.run_async(work, self._timeout_s, writes=True))
+        result = await dispatcher.run_async(work, self._timeout_s, writes=True)
+        return self._answered(dispatcher, call, result)
 
     def once(self, key: str) -> AsyncKeyed[M]:
         """Bind an idempotency key for a command: `once(key).execute(...)`."""
@@ -394,7 +441,7 @@ class AsyncConnection(_Base[M]):
         call = own_method(Query, call, self._machine)
         query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
         work = dispatcher.router.query(query, partial(self._result, call), schema_error)
-        return self._result(call, await dispatcher.run_async(work, self._timeout_s))
+        return self._answered(dispatcher, call, await dispatcher.run_async(work, self._timeout_s))
 
     async def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -406,7 +453,7 @@ class AsyncConnection(_Base[M]):
             local = await self._local()
             while not local.is_closed:
                 commit = local.next_commit()
-                if watch.is_new(result := await local.run_async(watch.rerun)):
+                if watch.is_new(result := await local.run_async(watch.rerun, None, watch.since_s)):
                     yield self._result(call, result)
                 await asyncio.wrap_future(commit)
         except NotLocalError as exc:
@@ -418,7 +465,7 @@ class AsyncConnection(_Base[M]):
         try:
             while True:
                 if watch.is_new(result := await dispatcher.run_async(_next(results), None)):
-                    yield self._result(call, result)
+                    yield self._answered(dispatcher, call, result)
         finally:
             dispatcher.forget(results.aclose())
 
@@ -456,6 +503,11 @@ class _Watch:
     def __init__(self, query: bytes) -> None:
         self.query, self._read = query, ReadSet()
         self._last: ApplyResult | None = None
+
+    @property
+    def since_s(self) -> float | None:
+        """Only the first result needs a read barrier; the later ones follow the log."""
+        return None if self._last is None else -math.inf
 
     def rerun(self, state: ReadableState) -> ApplyResult:
         if self._last is None or state.has_changed(self._read):

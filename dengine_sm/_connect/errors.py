@@ -1,6 +1,12 @@
-"""The exception by which a local query is passed on to the hosting process."""
+"""The exceptions by which a local query is passed on to the hosting process."""
 
 from __future__ import annotations
+
+from dengine_sm.errors import DEngineError
+
+
+class TooLargeError(DEngineError):
+    """The state needs more memory than a replica may take."""
 
 
 class NotLocalError(Exception):

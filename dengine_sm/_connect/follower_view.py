@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import Protocol
 
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import Changes, Limits, PatchedView, ReadableState, effects
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError
-from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._store import engine_errors
@@ -22,14 +22,25 @@ _MOST_ENTRIES = 256
 """A state that is further behind the log is no longer the one that a host writes."""
 
 
+class LogTail(Protocol):
+    """Follows a log; `Tail` does so in files, and describes the methods."""
+
+    index: int
+
+    def has_news(self) -> bool: ...
+
+    def read(self, after: int = 0) -> Iterator[EntryBlock]: ...
+
+
 class TailedState(ReadableState):
-    """Shows the log up to its synced end, so no reader sees less than an earlier one did.
+    """Shows the log as far as its tail reads, so no reader sees less than an earlier one did.
 
     Args:
         machine: the class of this process.
         path: of the data directory.
         base: pins the host's rows.
         is_current: tells whether the host still uses these.
+        tail_after: returns a tail that begins after an entry.
     """
 
     def __init__(
@@ -38,12 +49,14 @@ class TailedState(ReadableState):
         path: Path,
         base: Callable[[], View],
         is_current: Callable[[], bool],
+        tail_after: Callable[[LogId], LogTail],
     ) -> None:
         super().__init__(machine, Limits())
         self.is_private = True
         self._path, self._base, self._is_current = path, base, is_current
         self._lock = threading.RLock()
-        self._tail: Tail | None = None
+        self._tail_after = tail_after
+        self._tail: LogTail | None = None
         self._ahead: list[EntryBlock] = []
         self._patch: tuple[int, int, Changes] = (0, 0, {})
         """Two log indexes, and the row changes between them."""
@@ -72,13 +85,13 @@ class TailedState(ReadableState):
             with self.errors("read"):
                 raise
 
-    def _follow(self, progress: effects.Progress) -> Tail:
+    def _follow(self, progress: effects.Progress) -> LogTail:
         # Taken, so that no tail is used again after an interrupt.
         tail, self._tail = self._tail, None
         if tail is None:
             if not progress.base:
                 raise NotRunningError("the node has not begun its state yet")
-            tail = Tail(self._path / "log", LogId(progress.term, progress.index), has_node=True)
+            tail = self._tail_after(progress.last_applied)
             self._ahead = []
         # A rehearsal checks only the rows that it is told of again.
         rehearsal = self.rehearsal

@@ -40,6 +40,7 @@ from dengine_sm._connect.election import (
     SuccessorAnnounced,
     decide,
 )
+from dengine_sm._connect.feed import Feed
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.shared_retention import SharedRetention
@@ -336,6 +337,7 @@ class Hosting:
         core_of(node).history = self._retention
         core_of(node).known_log = self._known_log
         core_of(node).is_visitor = self.directory.is_visitor
+        feed = None if self.directory.has_own_log else Feed(core_of(node))
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free
@@ -373,7 +375,7 @@ class Hosting:
                 node.announce("")  # other computers cannot reach the private socket
             # Peers last: a standby that is greeted sends calls at once.
             protocols: list[Callable[[], asyncio.Protocol]] = [
-                partial(CommandServer, node, transports),
+                partial(CommandServer, node, transports, feed),
                 self._new_peer,
             ]
             for socket, protocol in zip(sockets[1:], protocols, strict=True):

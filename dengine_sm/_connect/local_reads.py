@@ -4,6 +4,9 @@
     an engine with shared readers     the host's files, and the log after them
     `file`, up to a size; read-only   a replica in memory
 
+The log is read in its files if it is `embedded`. Any other log comes from the host, after a read
+barrier; a read-only connection reads the servers of a shared log itself.
+
 Otherwise, and whenever a local read fails, the host answers. Only the host repairs the state.
 """
 
@@ -25,13 +28,16 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
-from dengine_sm._connect.errors import NotLocalError
-from dengine_sm._connect.follower_view import TailedState
-from dengine_sm._connect.replica import PastReplica, Replica, TooLargeError
+from dengine_sm._connect.errors import NotLocalError, TooLargeError
+from dengine_sm._connect.follower_view import LogTail, TailedState
+from dengine_sm._connect.host_link import HostLink, HostTail
+from dengine_sm._connect.log_follower import LogFollower
+from dengine_sm._connect.replica import HostReplica, PastReplica, Replica
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
+from dengine_sm.contract import LogId
 from dengine_sm.errors import (
     ClientError,
     ConfigError,
@@ -41,7 +47,7 @@ from dengine_sm.errors import (
     SnapshotError,
     StorageError,
 )
-from dengine_sm.log._embedded import SyncedEnd
+from dengine_sm.log._embedded import SyncedEnd, Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import stored_by
@@ -68,10 +74,12 @@ class LocalReader:
 
     Args:
         machine: the class.
-        directory: has the log `embedded`; without `hosting`, it may be a backup.
+        directory: without `hosting`, it may be a backup.
         hosting: None for a read-only connection.
         is_forced: keep a replica of any size where there is no other way.
         may_share: False if this process cannot open the storage.
+        timeout_s: for a read barrier.
+        max_staleness_s: how long before a query its read barrier may have begun.
     """
 
     def __init__(
@@ -82,9 +90,19 @@ class LocalReader:
         *,
         is_forced: bool = True,
         may_share: bool = False,
+        timeout_s: float,
+        max_staleness_s: float,
     ) -> None:
         self._machine, self._directory, self._hosting = machine, directory, hosting
         self._is_forced, self._may_share = is_forced, may_share
+        self._max_staleness_s = max_staleness_s
+        self._link: HostLink | None = None
+        if hosting and not directory.has_own_log:
+            self._link = HostLink(hosting, timeout_s)
+        self._follower: LogFollower | None = None
+        if not (hosting or directory.has_own_log or directory.at):
+            self._follower = LogFollower(machine, directory.config, timeout_s)
+        self._barriers = self._link or self._follower
         self._lock = threading.RLock()
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
         """The node's application if this process hosts, and a function that returns the state."""
@@ -97,17 +115,22 @@ class LocalReader:
         self.is_closed = False
         self._threads = QueryThreads()
 
-    def run(self, query: Callable[[ReadableState], T]) -> T:
+    def run(self, query: Callable[[ReadableState], T], since_s: float | None = None) -> T:
         """Call a function with the present state.
+
+        Args:
+            query: the function.
+            since_s: a read barrier counts if it began later; by default, now less the staleness.
 
         Raises:
             NotLocalError: the host has to answer. A read-only connection never raises this.
         """
         # The context is copied, so that a signal handler's exception leaves no variable set.
-        return copy_context().run(self._run, query)
+        return copy_context().run(self._run, since_s, time.monotonic(), query)
 
-    def _run(self, query: Callable[[ReadableState], T]) -> T:
+    def _run(self, since_s: float | None, began_s: float, query: Callable[[ReadableState], T]) -> T:
         hosting, attempts, thread = self._hosting, _ATTEMPTS, threading.get_ident()
+        since_s = began_s - self._max_staleness_s if since_s is None else since_s
         now_ms = at.time_ms or 0 if (at := self._directory.at) else time.time_ns() // 1_000_000
         PRESENT.set((now_ms, 0))
         try:
@@ -117,8 +140,15 @@ class LocalReader:
                 try:
                     if hosting and hosting.own.failure:
                         raise NotLocalError
+                    if (barriers := self._barriers) is not None:
+                        if not own and time.monotonic() < self._retry_s:
+                            raise NotLocalError  # before the barrier, which the host would repeat
+                        barriers.refresh(since_s, began_s)
+                        # The barrier may have waited until this process took over.
+                        own = own or (hosting and hosting.node and machine_of(hosting.node))
                     if source is None or (own and own is not source[0]):
-                        source = self._open(own)
+                        self._open(own)
+                        continue
                     return query(source[1]())
                 except Exception as exc:
                     raise_interruption(exc)
@@ -130,15 +160,18 @@ class LocalReader:
             self.running.pop(thread, None)
 
     async def run_async(
-        self, query: Callable[[ReadableState], T], timeout_s: float | None = None
+        self,
+        query: Callable[[ReadableState], T],
+        timeout_s: float | None = None,
+        since_s: float | None = None,
     ) -> T:
         """Do the same in a thread, with the caller's context: a slow query blocks no loop."""
+        # The time is taken here, so that the queries that wait for a thread share a barrier.
+        run = partial(self._run, since_s, time.monotonic())
         self.running[token := object()] = None
         try:
             async with asyncio.timeout(timeout_s if self._hosting else None):
-                return await self._threads.run(
-                    partial(copy_context().run, contained, self._run, query)
-                )
+                return await self._threads.run(partial(copy_context().run, contained, run, query))
         except TimeoutError:
             raise too_late(timeout_s, False) from None
         finally:
@@ -160,25 +193,30 @@ class LocalReader:
             self._retry_s = math.inf if is_final else time.monotonic() + _RETRY_S
         raise NotLocalError
 
-    def _open(self, own: Any) -> tuple[object, Callable[[], ReadableState]]:
+    def _open(self, own: Any) -> None:
         with self._lock:
             if (source := self._source) is not None and (not own or own is source[0]):
-                return source
+                return
             if self._hosting and self.is_closed:
                 raise ClientError("the connection was closed", code="CLOSED")
             if not own and time.monotonic() < self._retry_s:
                 raise NotLocalError
             self.release()
-            source = self._source = own, self._choose(own)
-            return source
+            current = self._choose(own)
+            self.invalidate()  # a new source must not show less than the previous one has
+            self._source = own, current
 
     def _choose(self, own: Any) -> Callable[[], ReadableState]:
         machine, path = self._machine, self._directory.path
         if own:
-            state = TailedState(machine, path, own.state.view, lambda: own.state.is_open)
+            state = TailedState(
+                machine, path, own.state.view, lambda: own.state.is_open, self._tail
+            )
             return lambda: state
         if at := self._directory.at:
             return PastReplica(machine, self._directory.config, at).current
+        if self._follower is not None:
+            return self._follower.current
         if self._hosting is None:
             return Replica(machine, path).current
         if not (backend := stored_by(path)):
@@ -187,14 +225,26 @@ class LocalReader:
             config = self._directory.config if self._directory.is_configured else None
             self._has_shared = True
             if shared := open_shared_rows(path, config):
-                state = TailedState(machine, path, shared.view, shared.is_current)
+                state = TailedState(machine, path, shared.view, shared.is_current, self._tail)
                 self.shared, watch = shared, partial(self._release_when_replaced, shared)
                 threading.Thread(target=watch, name="dengine_sm reader", daemon=True).start()
                 return lambda: state
         if ON in backend and not self._is_forced:
             raise ConfigError(f"this process has no shared reader for {backend!r}")
         max_bytes = math.inf if self._is_forced else REPLICA_BYTES
+        if self._link is not None:
+            return HostReplica(machine, path, max_bytes, self._link).current
         return Replica(machine, path, max_bytes, has_node=True).current
+
+    def _tail(self, last: LogId) -> LogTail:
+        if self._link is not None:
+            return HostTail(self._link, last.index)
+        return Tail(self._directory.path / "log", last, has_node=True)
+
+    def invalidate(self) -> None:
+        """Note that the host has answered a call, so later queries must see at least as much."""
+        if self._link is not None:
+            self._link.invalidate()
 
     def _release_when_replaced(self, shared: SharedRows) -> None:
         """Close a state that a purge has deleted, even if no query comes: its files have data."""
@@ -219,6 +269,8 @@ class LocalReader:
     def close(self) -> None:
         """Release the state, and end the watches."""
         self.is_closed = True
+        if self._barriers is not None:
+            self._barriers.close()
         self._threads.close()
         self.release()
 
@@ -228,15 +280,21 @@ class LocalReader:
             if self._commit is None or self._commit.done():
                 commit: Future[None] = Future()
                 commit.set_running_or_notify_cancel()  # all watches share it, so none may cancel it
-                read = self._synced_reader()
                 threading.Thread(
-                    target=self._poll,
-                    args=(commit, read, read()),
+                    target=_settle_after,
+                    args=(self._waiter(), commit),
                     name="dengine_sm watch",
                     daemon=True,
                 ).start()
                 self._commit = commit
             return self._commit
+
+    def _waiter(self) -> Callable[[], None]:
+        """Return a function that waits for a commit after this call, for about a second."""
+        if self._barriers is not None:
+            return self._barriers.wait_for_change
+        read = self._synced_reader()
+        return partial(self._poll, read, read())
 
     def _synced_reader(self) -> Callable[[], bytes]:
         try:
@@ -245,11 +303,17 @@ class LocalReader:
             raise_interruption(exc)
             return bytes
 
-    def _poll(self, commit: Future[None], read: Callable[[], bytes], seen: bytes) -> None:
+    def _poll(self, read: Callable[[], bytes], seen: bytes) -> None:
         end_s = time.monotonic() + _RETRY_S
         with suppress(OSError):
             while not self.is_closed and time.monotonic() < end_s:
                 time.sleep(_POLL_S)
                 if read() != seen:
                     break
+
+
+def _settle_after(wait: Callable[[], None], commit: Future[None]) -> None:
+    try:
+        wait()
+    finally:
         commit.set_result(None)

@@ -43,6 +43,8 @@ class Opener:
         new_client: returns a client of the servers, or of the directory's host.
         local_queries: as for `connect`.
         is_readonly: whether the connection has a `reader` in place of a dispatcher.
+        timeout_s: as for `connect`.
+        max_staleness_s: as for `connect`.
     """
 
     def __init__(
@@ -52,9 +54,13 @@ class Opener:
         new_client: Callable[[], Client],
         local_queries: bool | None = None,
         is_readonly: bool = False,
+        *,
+        timeout_s: float = 30.0,
+        max_staleness_s: float = 0.0,
     ) -> None:
         self._machine, self._directory, self._new_client = machine, directory, new_client
         self._local_queries, self.is_readonly = local_queries, is_readonly
+        self._timeout_s, self._max_staleness_s = timeout_s, max_staleness_s
         # Read the code now, because its files may be edited before the first call.
         self._code = None if directory is None else fingerprint_of(machine, directory)
         self._may_host, self._has_greenlet_host = True, False
@@ -86,7 +92,14 @@ class Opener:
                 from dengine_sm._connect.local_reads import LocalReader
 
                 assert self._directory is not None
-                self._reader = LocalReader(self._machine, self._directory)
+                self._reader = LocalReader(
+                    self._machine,
+                    self._directory,
+                    timeout_s=self._timeout_s,
+                    max_staleness_s=self._max_staleness_s,
+                )
+                if not self._directory.has_own_log:
+                    _close_at_exit(self.close)
             return self._reader
 
     def _notice_fork(self) -> None:
@@ -113,13 +126,15 @@ class Opener:
                 )
             own = Candidate(self._code, self._may_host, self._directory.host is False)
             hosting = Hosting(self._machine, self._directory, own)
-            if self._local_queries is not False and self._directory.has_own_log:
+            if self._local_queries is not False:
                 local = LocalReader(
                     self._machine,
                     self._directory,
                     hosting,
                     is_forced=bool(self._local_queries),
                     may_share=self._directory.path not in _INHERITED,
+                    timeout_s=self._timeout_s,
+                    max_staleness_s=self._max_staleness_s,
                 )
         return Dispatcher(Router(self._new_client(), hosting), local)
 
@@ -159,9 +174,9 @@ class Opener:
             if reader is not None:
                 reader.close()
             dispatcher, self._dispatcher = self._dispatcher, None
+            atexit.unregister(self.close)
             if dispatcher is None:
                 return
-            atexit.unregister(self.close)
             self._closing.add(dispatcher)  # a fork before it has closed must still disown it
         # Close outside the lock: closing waits for tasks, which may use this connection themselves.
         if dispatcher.local is not None and threading.get_ident() in dispatcher.local.running:
@@ -194,6 +209,8 @@ class Opener:
                 _INHERITED.add(hosting.directory.path)
             if hosting.node is not None:
                 self._has_greenlet_host = is_patched()
+        if self._reader is not None and self._directory and not self._directory.has_own_log:
+            never_finalize(self._reader)  # its connection to the log is the parent's
         # The lock is replaced, because a thread that the child does not have may have held it.
         self._dispatcher, self._closing, self._lock = None, set(), threading.RLock()
         self._reader, self._pid = None, os.getpid()

@@ -1,6 +1,7 @@
 """A copy of an application's state in this process, from a snapshot and the log after it.
 
 It reads the files of a directory, whichever backend stores the state there, and changes none.
+On a shared log, it reads what the hosting process sends.
 """
 
 from __future__ import annotations
@@ -11,19 +12,22 @@ import threading
 from collections.abc import Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.signals import raise_interruption
+from dengine_sm._connect.errors import TooLargeError
+from dengine_sm._connect.follower_view import LogTail
+from dengine_sm._connect.host_link import HostLink, HostTail
 from dengine_sm._history import source as past
 from dengine_sm._history.replay import replay
 from dengine_sm._history.shared_log import configured_source
 from dengine_sm.application import Application, Machine
-from dengine_sm.application._internal import ReadableState
+from dengine_sm.application._internal import ApplicationState
 from dengine_sm.config import NodeConfig
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._formats import stored_formats
@@ -35,11 +39,9 @@ _LOADS = 3
 """A host may delete a snapshot or purge the log while they are read."""
 _RACES = (PurgedError, SnapshotError, StorageError)
 
+_Loaded: TypeAlias = tuple[Application, LogTail | None]
+
 logger = logging.getLogger("dengine_sm.connect")
-
-
-class TooLargeError(DEngineError):
-    """The state needs more memory than a replica may take."""
 
 
 class _LimitedEngine(MemoryEngine):
@@ -51,6 +53,28 @@ class _LimitedEngine(MemoryEngine):
         super().write(rows)
         if self.size_bytes > self._max_bytes:
             raise TooLargeError(f"the state has more than {self._max_bytes} bytes")
+
+
+def replayed(
+    machine: type[Machine],
+    path: Path,
+    snapshot: PublishedSnapshot | None = None,
+    blocks: Iterable[EntryBlock] = (),
+    max_bytes: float = math.inf,
+) -> Application:
+    """Return a private state in memory, after a snapshot and some entries."""
+    application = Application(machine, path, _LimitedEngine(path, max_bytes))
+    names = [*stored_formats(path).values()] if path.is_dir() else []
+    for name in (*names, snapshot.metadata.format if snapshot else ""):
+        if name and not application.reads(name):
+            expected = application.snapshot_format
+            raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
+    if snapshot and snapshot.size_bytes > max_bytes:
+        raise TooLargeError(f"the snapshot has {snapshot.size_bytes} bytes")
+    application.state.is_private = True
+    application.start()
+    replay(application, snapshot, blocks)
+    return application
 
 
 class Replica:
@@ -73,10 +97,10 @@ class Replica:
         self._machine, self._path, self._max_bytes = machine, path, max_bytes
         self._has_node = has_node
         self._lock = threading.RLock()
-        self._loaded: tuple[Application, Tail | None] | None = None
-        self._loading: Future[tuple[Application, Tail | None]] | None = None
+        self._loaded: _Loaded | None = None
+        self._loading: Future[_Loaded] | None = None
 
-    def current(self) -> ReadableState:
+    def current(self) -> ApplicationState:
         """Return the state, with every entry that was synced before this call.
 
         Raises:
@@ -100,7 +124,7 @@ class Replica:
                             raise StorageError(f"{self._path}: {exc}", path=self._path) from None
                         raise
 
-    def _wait_for_load(self) -> tuple[Application, Tail | None]:
+    def _wait_for_load(self) -> _Loaded:
         """Load in a thread, which goes on if the caller is interrupted, as by a timeout."""
         if (loading := self._loading) is None:
             loading = Future()
@@ -113,36 +137,52 @@ class Replica:
         self._loading = None
         return loading.result()
 
-    def _load_into(self, loading: Future[tuple[Application, Tail | None]]) -> None:
+    def _load_into(self, loading: Future[_Loaded]) -> None:
         try:
             loading.set_result(self._load())
         except Exception as exc:
             loading.set_exception(exc)
 
-    def _load(self) -> tuple[Application, Tail | None]:
+    def _load(self) -> _Loaded:
         path = self._path
         with scratch_directory() as scratch:
             source = past.source_at(path, scratch)
             start, snapshot = past.sound_start(source, source.starts())
             tail = Tail(path / "log", start, has_node=self._has_node) if path.is_dir() else None
-            return self._replayed(snapshot, tail.read() if tail else ()), tail
+            blocks = tail.read() if tail else ()
+            return replayed(self._machine, path, snapshot, blocks, self._max_bytes), tail
 
-    def _replayed(
-        self, snapshot: PublishedSnapshot | None, blocks: Iterable[EntryBlock]
-    ) -> Application:
-        path = self._path
-        application = Application(self._machine, path, _LimitedEngine(path, self._max_bytes))
-        names = [*stored_formats(path).values()] if path.is_dir() else []
-        for name in (*names, snapshot.metadata.format if snapshot else ""):
-            if name and not application.reads(name):
-                expected = application.snapshot_format
-                raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
-        if snapshot and snapshot.size_bytes > self._max_bytes:
-            raise TooLargeError(f"the snapshot has {snapshot.size_bytes} bytes")
-        application.state.is_private = True
-        application.start()
-        replay(application, snapshot, blocks)
-        return application
+
+class HostReplica(Replica):
+    """A replica that the hosting process fills; it reaches at least the link's position."""
+
+    def __init__(
+        self, machine: type[Machine], path: Path, max_bytes: float, link: HostLink
+    ) -> None:
+        super().__init__(machine, path, max_bytes)
+        self._link = link
+
+    def current(self) -> ApplicationState:
+        """Return the state; load it again if it is not one that the node has had."""
+        with self._lock:
+            state = super().current()
+            # After a shared log was restored, the same index may stand for another entry.
+            progress, (index, base) = state.progress, self._link.position
+            if progress.index > index or (progress.index == index and progress.base != base):
+                self._loaded = None
+                return super().current()
+            return state
+
+    def _load(self) -> _Loaded:
+        application = replayed(self._machine, self._path, max_bytes=self._max_bytes)
+        state = application.state
+        for rows in self._link.rows(self._max_bytes):
+            state.store.write(rows)
+        state.reload()
+        # This also moves the link's position up to the rows.
+        tail = HostTail(self._link, state.progress.index)
+        replay(application, None, tail.read())
+        return application, tail
 
 
 class PastReplica(Replica):
@@ -152,13 +192,13 @@ class PastReplica(Replica):
         super().__init__(machine, config.node.data_dir)
         self._config, self._at = config, at
 
-    def _load(self) -> tuple[Application, Tail | None]:
+    def _load(self) -> _Loaded:
         with scratch_directory() as scratch, configured_source(self._config, scratch) as source:
             log_range = past.range_of(source, None, self._at)
             logger.info("%s: %s is %s", self._path, self._at, log_range.last.shown(self._at.zone))
             if log_range.warning:
                 logger.warning("%s: at %s, %s", self._path, self._at, log_range.warning)
-            return self._replayed(log_range.snapshot, log_range.blocks()), None
+            return replayed(self._machine, self._path, log_range.snapshot, log_range.blocks()), None
 
 
 def _finish(work: Coroutine[Any, Any, Any]) -> None:

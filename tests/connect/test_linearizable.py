@@ -1,5 +1,7 @@
 """Four workers write and query, with kills, pauses, signals, snapshots, purges and `defrag`.
 
+They share one directory, or a log on etcd with two workers in each of two directories.
+
 For a longer run: `DENGINE_SM_EFFORT=50 pytest tests/connect/test_linearizable.py`.
 """
 
@@ -15,12 +17,12 @@ import signal
 import time
 from contextlib import ExitStack, suppress
 from importlib import import_module
-from pathlib import Path
 
 import attrs
 import pytest
 from cluster.linearizability import Operation, first_contradiction
 from support.effort import EFFORT
+from support.etcd import run_etcd
 
 from dengine_sm import ClientError, Machine, NodeConfig, command, connect, query
 from dengine_sm.client import BlockingClient
@@ -48,7 +50,7 @@ class SignalError(TimeoutError):
     pass
 
 
-def work(directory, backend, name):
+def work(directory, data_dir, log, backend, name):
     """Log each call before and after it is made; a kill leaves it unanswered."""
 
     def interrupt(*_):
@@ -61,8 +63,8 @@ def work(directory, backend, name):
     is_armed, rng = False, random.Random(name)
     signal.signal(signal.SIGUSR1, interrupt)
     config = NodeConfig(
-        node=NodeSection(data_dir=Path(directory, "data")),
-        log=LogSection(options={"segment_bytes": 8192}),
+        node=NodeSection(data_dir=data_dir),
+        log=log,
         state_machine=StateMachineSection(storage=backend),
         server=ServerSection(enabled=False),
     )
@@ -101,6 +103,22 @@ def operations_in(file):
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite", "lmdb", "rocksdb"])
 def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
+    log = LogSection(options={"segment_bytes": 8192})
+    check_history(tmp_path, [tmp_path / "data"] * 4, log, backend)
+    assert not (tmp_path / "data/log" / f"{1:020}.log").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["file", "sqlite"])
+def test_the_history_of_two_hosts_on_a_shared_log_is_linearizable(tmp_path, backend):
+    pytest.importorskip("dengine_sm_etcd")
+    with run_etcd(tmp_path / "etcd") as address:
+        log = LogSection(engine="etcd", options={"endpoints": [address]})
+        check_history(tmp_path, [tmp_path / "a", tmp_path / "b"] * 2, log, backend)
+
+
+def check_history(tmp_path, data_dirs, log, backend):
+    """Run a worker in each of four directories, which need not differ."""
     rng, starts = random.Random(backend), itertools.count()
     # Not forked from here: an earlier test may have started the threads of RocksDB.
     context = multiprocessing.get_context("forkserver")
@@ -109,7 +127,9 @@ def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
 
     def start(slot):
         name = f"{slot}-{next(starts)}"
-        process = context.Process(target=target, args=(tmp_path, backend, name))
+        process = context.Process(
+            target=target, args=(tmp_path, data_dirs[slot], log, backend, name)
+        )
         process.start()
         stack.callback(process.join)
         stack.callback(process.kill)
@@ -122,34 +142,37 @@ def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
                 assert process.is_alive()
                 time.sleep(0.01)
 
-    def administer(action):
-        with suppress(ClientError), BlockingClient(f"unix:{tmp_path}/data/.connect/node") as client:
+    def is_hosting(slot):
+        return str(workers[slot][0].pid) in (data_dirs[slot] / "LOCK").read_text()
+
+    def administer(action, slot):
+        socket = f"unix:{data_dirs[slot]}/.connect/node"
+        # A node that passes over a mark keeps the other one waiting for its snapshot.
+        timeout_s = 30 if log.engine == "embedded" else 0.5
+        with suppress(ClientError), BlockingClient(socket, timeout_s=timeout_s) as client:
             getattr(client, action)()
 
     with ExitStack() as stack:
         workers = [start(slot) for slot in range(4)]
         for _ in range(ROUNDS):
             progress()
-            for process, _ in workers:
+            for slot, (process, _) in enumerate(workers):
                 os.kill(process.pid, signal.SIGSTOP)  # it falls behind a purge, unless it hosts
                 time.sleep(0.05)
-                if str(process.pid) not in (tmp_path / "data/LOCK").read_text():
+                if not is_hosting(slot):
                     for action in ("take_snapshot", rng.choice(["defragment", "take_snapshot"])):
-                        administer(action)
+                        administer(action, slot)
                 os.kill(process.pid, signal.SIGCONT)
-            administer("defragment")
+            administer("defragment", 0)
             for _ in range(60):
                 os.kill(rng.choice(workers)[0].pid, signal.SIGUSR1)
                 time.sleep(0.002)
             progress()
-            lock = (tmp_path / "data/LOCK").read_text()
-            host = next(at for at, (one, _) in enumerate(workers) if str(one.pid) in lock)
-            for slot in {host, rng.randrange(4)}:
+            for slot in {*filter(is_hosting, range(4)), rng.randrange(4)}:
                 workers[slot][0].kill()
                 workers[slot] = start(slot)
         progress()
 
     history = [one for file in tmp_path.glob("*.history") for one in operations_in(file)]
-    assert not (tmp_path / "data/log" / f"{1:020}.log").exists()
     assert sum(one.kind == "cas" and one.matched for one in history) > 10
     assert first_contradiction(history) is None

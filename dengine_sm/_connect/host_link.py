@@ -1,0 +1,181 @@
+"""The caller's side of `feed.py`: read barriers, entries and rows from the hosting process."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any
+
+from dengine_sm._base.codec import decode, encode
+from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm._connect.errors import NotLocalError, TooLargeError
+from dengine_sm._connect.feed import MAGIC, WAIT_S, Request
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
+from dengine_sm.log.contract import PurgedError
+
+if TYPE_CHECKING:
+    from dengine_sm._connect.host import Hosting
+
+_PAUSE_S = 0.02
+
+
+class HostLink:
+    """Tracks how far a connection's queries must see; any thread may use it.
+
+    Args:
+        hosting: knows whether there is a hosting process, which may be this one.
+        timeout_s: for a request, including the wait for a takeover.
+    """
+
+    def __init__(self, hosting: Hosting, timeout_s: float) -> None:
+        self._hosting, self._timeout_s = hosting, timeout_s
+        self._client, self._watching = self._new_client(), self._new_client()
+        self._lock = threading.RLock()
+        self.position: tuple[int, bytes] = (0, b"")
+        """The index and the base of the node's state, at its latest answer."""
+        self._barrier_s = -math.inf
+        """When the latest completed barrier began."""
+        self._wanted = self._reached = object()
+        """These differ while the connection may have seen more than `position`."""
+        self._watched_index = -1
+        self._is_closed = False
+
+    def _new_client(self) -> CommandClient:
+        return CommandClient(str(self._hosting.directory.command_socket), self._timeout_s)
+
+    def close(self) -> None:
+        """Disconnect; requests that wait for a hosting process fail."""
+        self._is_closed = True
+        self._client.close()
+        self._watching.close()
+
+    def invalidate(self) -> None:
+        """Note that the node may be ahead of `position`, as after this connection's command."""
+        self._wanted = object()
+
+    def refresh(self, since_s: float, began_s: float) -> None:
+        """Make `position` cover a barrier, and all that the connection has seen.
+
+        Args:
+            since_s: a barrier counts only if it began later.
+            began_s: when the query began; the timeout counts from then.
+        """
+        if self._barrier_s > since_s and self._wanted is self._reached:
+            return
+        # The queries that wait for the lock together share the barrier of the first among them.
+        with self._lock:
+            wanted, now_s = self._wanted, time.monotonic()
+            if self._barrier_s <= since_s:
+                self._ask(Request.BARRIER, 0, began_s)
+                self._barrier_s = now_s
+            elif wanted is not self._reached:
+                self._ask(Request.POSITION, 0, began_s)
+            self._reached = wanted
+
+    def entries_after(self, index: int) -> list[EntryBlock]:
+        """Return the entries from after an index up to the node's state, or raise `PurgedError`."""
+        with self._lock:
+            blocks = self._ask(Request.ENTRIES, index, time.monotonic())
+        if blocks is None:
+            raise PurgedError(f"the hosting process does not have the entries after {index}")
+        return [
+            EntryBlock(at, term, [*map(tuple, times)], data) for at, term, times, data in blocks
+        ]
+
+    def rows(self, max_bytes: float) -> Iterator[dict[bytes, bytes]]:
+        """Yield all rows of one state of the node.
+
+        Raises:
+            TooLargeError, PurgedError: they exceed the size, or the hosting process has stopped.
+        """
+        with closing(self._new_client()) as client:
+            _, _, parts = self._send(client, Request.ROWS, max_bytes, time.monotonic())
+            if parts is None:
+                raise TooLargeError(f"the state has more than {max_bytes} bytes")
+            for _ in range(parts):
+                try:  # only once, because the copy belongs to one connection
+                    yield decode(_exchange(client, Request.PART, 0, self._timeout_s)[2])
+                except (ProposalOutcomeUnknown, NotLocalError) as exc:
+                    raise PurgedError("the hosting process has stopped") from exc
+
+    def wait_for_change(self) -> None:
+        """Return soon after an entry that follows the previous call, or earlier; for one thread."""
+        try:
+            answer = _exchange(self._watching, Request.CHANGE, self._watched_index, 2 * WAIT_S)
+            self._watched_index = answer[0]
+        except (ProposalOutcomeUnknown, NotLocalError):
+            time.sleep(_PAUSE_S)
+        if self._is_closed:
+            self._watching.close()
+        self.invalidate()
+
+    def _ask(self, kind: Request, number: float, began_s: float) -> Any:
+        """Send a request, and note the node's position; the lock is held."""
+        index, base, value = self._send(self._client, kind, number, began_s)
+        self.position = index, base
+        return value
+
+    def _send(self, client: CommandClient, kind: Request, number: float, began_s: float) -> Any:
+        """Repeat a request until a hosting process answers it.
+
+        Raises:
+            NotLocalError: the hosting process has no feed, or this one has failed to start a node.
+            ClientError: the time is over, or the connection was closed.
+        """
+        hosting, reason, code = self._hosting, "", "DEADLINE_EXCEEDED"
+        while (left_s := began_s + self._timeout_s - time.monotonic()) > 0:
+            if self._is_closed:
+                raise ClientError("the connection was closed", code="CLOSED")
+            if (host := hosting.node or hosting.own.host) is None:
+                if hosting.own.failure:
+                    raise NotLocalError
+                reason, code = f": {hosting.obstacle}", "UNAVAILABLE"
+            else:
+                try:
+                    with suppress(NotLocalError):  # the connection may be to an earlier host
+                        return _exchange(client, kind, number, left_s)
+                    return _exchange(client, kind, number, left_s)
+                except NotLocalError:
+                    if host is hosting.own.host:
+                        raise
+                except ProposalOutcomeUnknown as exc:
+                    if not isinstance(exc.__cause__, TimeoutError):
+                        reason, code = f": {exc}", "UNAVAILABLE"
+            time.sleep(_PAUSE_S)
+        raise ClientError(f"no result within {self._timeout_s:g} s{reason}", code=code)
+
+
+def _exchange(client: CommandClient, kind: Request, number: float, timeout_s: float) -> Any:
+    """Make one attempt at a request; raise `NotLocalError` if no feed has received it."""
+    answer = client.send(MAGIC + encode((kind.value, number)), timeout_s)
+    if answer is None or not answer.succeeded:
+        raise NotLocalError
+    return decode(answer.value or b"")
+
+
+class HostTail:
+    """Follows the log through the hosting process, as a `Tail` does through files.
+
+    Args:
+        link: says how far to read.
+        index: of the entry after which reading begins.
+    """
+
+    def __init__(self, link: HostLink, index: int) -> None:
+        self._link, self.index = link, index
+
+    def has_news(self) -> bool:
+        """Tell whether `read` has anything to do."""
+        return self._link.position[0] > self.index
+
+    def read(self, after: int = 0) -> Iterator[EntryBlock]:
+        """Yield the new entries, except those up to an index; see `Tail.read`."""
+        self.index = max(self.index, after)
+        if self.has_news() or not after:
+            for block in self._link.entries_after(self.index):
+                self.index = block.last_id.index
+                yield block

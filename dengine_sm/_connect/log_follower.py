@@ -1,0 +1,180 @@
+"""The replica of a read-only connection to a shared log. It only reads, and joins no cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from contextlib import suppress
+from functools import partial
+
+from dengine_sm._admin.backup import unopened_log
+from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm._base.loop_thread import LoopThread
+from dengine_sm._base.signatures import offered
+from dengine_sm._base.threads import in_thread
+from dengine_sm._connect.replica import replayed
+from dengine_sm.application import Application, Machine
+from dengine_sm.application._internal import ReadableState
+from dengine_sm.config import NodeConfig
+from dengine_sm.errors import ClientError, CommitLogError, ConfigError, DataLossError
+from dengine_sm.log._optional import SupportsIdentity
+from dengine_sm.log._records import Position, RecordDecoder
+from dengine_sm.log._retry import RetryPolicy
+from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
+from dengine_sm.log.contract import Committed, PurgedError
+from dengine_sm.log.store import LogStore, Place
+from dengine_sm.node._scratch import scratch_directory
+from dengine_sm.snapshots import SnapshotStore
+
+_READ_TIMEOUT_S = 30.0
+_WATCH_S = 1.0
+
+
+class LogFollower:
+    """Applies a shared log to a state in memory, in a background thread; any thread may use it.
+
+    After a failure, the next barrier connects and loads the state again.
+
+    Args:
+        machine: the class.
+        config: names the log.
+        timeout_s: for reaching the log's servers; loading the state may take longer.
+    """
+
+    def __init__(self, machine: type[Machine], config: NodeConfig, timeout_s: float) -> None:
+        self._machine, self._config, self._timeout_s = machine, config, timeout_s
+        self._lock, self._barrier_s = threading.RLock(), -math.inf
+        self._following: asyncio.Task[None] | None = None
+        self._progress = asyncio.Event()
+        self._store: LogStore | None = None
+        """The store, while it is open and `_application` has a state of it."""
+        self._application: Application | None = None
+        self._place = self._watched = Place()
+        """The last record that was applied, and the last one that the watches were woken for."""
+        self._thread = LoopThread("the connection was closed")
+        self._thread.start()
+
+    def close(self) -> None:
+        """Disconnect, and end the thread."""
+        self._thread.stop(asyncio.sleep(0) if self._following is None else _ended(self._following))
+
+    def current(self) -> ReadableState:
+        """Return the state; `refresh` has returned before."""
+        assert self._application is not None
+        return self._application.state
+
+    def refresh(self, since_s: float, began_s: float) -> None:
+        """Apply what was committed before a barrier; see `HostLink.refresh`."""
+        if self._barrier_s <= since_s:
+            with self._lock:
+                if self._barrier_s <= since_s:
+                    self._thread.run(self._barrier(began_s))
+
+    def wait_for_change(self) -> None:
+        """Return soon after a record that follows the previous call, or earlier."""
+        with suppress(ClientError):
+            self._thread.run(self._change())
+
+    async def _change(self) -> None:
+        if self._watched == self._place:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_WATCH_S):
+                    await self._progress.wait()
+        self._watched = self._place
+
+    async def _barrier(self, began_s: float) -> None:
+        try:
+            if (following := self._following) is None or following.done():
+                began_s = math.inf  # loading does not count toward the timeout
+                following = self._following = asyncio.create_task(self._follow())
+                following.add_done_callback(self._end)
+            while (store := self._store) is None:
+                await self._next_progress(following)
+            now_s = time.monotonic()
+            retry = RetryPolicy(min(self._timeout_s, max(began_s + self._timeout_s - now_s, 0.1)))
+            tail = await retry.call("find the end of the log", partial(store.tail, self._place))
+            while self._place.position < tail:
+                await self._next_progress(following)
+        except CommitLogError as exc:
+            raise ClientError(str(exc), code="UNAVAILABLE") from exc
+        self._barrier_s = now_s
+
+    async def _next_progress(self, following: asyncio.Task[None]) -> None:
+        if not following.done():
+            await self._progress.wait()
+        if following.done():
+            following.result()
+
+    def _notify(self) -> None:
+        self._progress.set()
+        self._progress = asyncio.Event()
+
+    def _end(self, following: asyncio.Task[None]) -> None:
+        if not following.cancelled():
+            following.exception()  # or asyncio logs it, if no query waits
+        self._barrier_s = -math.inf
+        self._notify()
+
+    async def _follow(self) -> None:
+        config = self._config
+        log = offered(unopened_log(config, config.node.data_dir / "log")[0], SupportsIdentity)
+        if log is None:
+            raise ConfigError(f"readonly: cannot follow the log {config.log.engine!r}")
+        store, retry = log.store, RetryPolicy(_READ_TIMEOUT_S)
+        try:
+            try:
+                async with asyncio.timeout(self._timeout_s):
+                    # Without an identity, a store would create a log that is missing.
+                    if not (identity := await log.find_identity()):
+                        raise ConfigError(f"{store.name} does not exist, and readonly creates none")
+                    term = (await store.open(identity)).created_s
+            except TimeoutError:
+                text = f"cannot open {store.name}: no answer within {self._timeout_s:g} s"
+                raise CommitLogError(text) from None
+            manifest = SnapshotManifest(store, retry)
+            published = await manifest.published()
+            while True:
+                try:
+                    application, start = await self._load(manifest, published)
+                    await self._apply(store, retry, application, start, term)
+                except PurgedError as exc:
+                    if published == (published := await manifest.published()):
+                        raise DataLossError(f"{exc}, and no published snapshot has them") from exc
+        finally:
+            self._store = None
+            await store.close()
+
+    async def _load(
+        self, manifest: SnapshotManifest, published: list[Published]
+    ) -> tuple[Application, Position]:
+        """Return the state of the newest snapshot, or the empty one."""
+        path = self._config.node.data_dir
+        if not published:
+            return replayed(self._machine, path), Position()
+        with scratch_directory() as scratch:
+            snapshots = SnapshotStore(scratch / "fetched")
+            snapshots.open()
+            await manifest.fetch(published[0], directory := snapshots.new_directory("fetched"))
+            snapshot = await in_thread(snapshots.publish, directory, published[0].metadata)
+            return await in_thread(replayed, self._machine, path, snapshot), published[0].position
+
+    async def _apply(
+        self, store: LogStore, retry: RetryPolicy, to: Application, start: Position, term: int
+    ) -> None:
+        """Let queries use a state, and apply the records after it until that fails."""
+        decoder = RecordDecoder(start, start.index + 1, term, "", LogClock(SystemClock()), {})
+        self._store, self._application, self._place = store, to, Place(start.sequence)
+        self._notify()
+        while True:
+            if records := await retry.call("read the log", partial(store.read, self._place)):
+                for item in decoder.read(records):
+                    if isinstance(item, Committed):
+                        await to.apply_chunk(item.entries)
+                self._place = Place(*records[-1][:2])
+                self._notify()
+
+
+async def _ended(task: asyncio.Task[None]) -> None:
+    await asyncio.wait([task])

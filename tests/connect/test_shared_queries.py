@@ -1,0 +1,290 @@
+"""Queries on a shared log run in the caller: barriers, staleness, and read-only connections."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import secrets
+import shutil
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from support.etcd import run_etcd
+from support.polling import until
+
+from dengine_sm import (
+    ClientError,
+    ConfigError,
+    Machine,
+    NodeConfig,
+    command,
+    connect,
+    connect_async,
+    query,
+)
+from dengine_sm._admin.purge import purge
+from dengine_sm._connect import command_socket, feed, local_reads
+from dengine_sm._connect.host_link import HostLink
+from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import StoreUnavailableError
+
+EtcdStore = pytest.importorskip("dengine_sm_etcd._store").EtcdStore
+pytestmark = pytest.mark.slow
+
+
+class Notes(Machine):
+    texts: dict[int, str]
+
+    @command
+    def add(self, text: str = "") -> int:
+        self.texts[len(self.texts)] = text
+        return len(self.texts)
+
+    @query
+    def count(self) -> int:
+        return len(self.texts)
+
+    @query
+    def thread(self) -> int:
+        return threading.get_ident()
+
+
+class Cluster:
+    """Connections to one new log; those with the same name share a directory, like workers."""
+
+    def __init__(self, address, root, stack):
+        self.root, self.stack = root, stack
+        options = {"endpoints": [address], "prefix": f"/{secrets.token_hex(4)}/"}
+        self.log = LogSection(engine="etcd", options=options)
+
+    def config(self, name, storage="file"):
+        return NodeConfig(
+            node=NodeSection(data_dir=self.root / name),
+            log=self.log,
+            state_machine=StateMachineSection(storage=storage),
+            server=ServerSection(enabled=False),
+        )
+
+    def __call__(self, name, storage="file", **options):
+        return self.stack.enter_context(connect(Notes, self.config(name, storage), **options))
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    with run_etcd(tmp_path_factory.mktemp("etcd")) as found:
+        yield found
+
+
+@pytest.fixture
+def cluster(address, tmp_path):
+    with ExitStack() as stack:
+        yield Cluster(address, tmp_path, stack)
+
+
+def is_local(notes):
+    return notes.query(Notes.thread) == threading.get_ident()
+
+
+def on_node(notes, work):
+    dispatcher = notes._dispatcher()
+    return dispatcher.run(work(dispatcher.hosting.node))
+
+
+def count_calls(monkeypatch, owner, name):
+    calls, original = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *args: calls.append(args[1:]) or original(*args))
+    return calls
+
+
+def cut_off(monkeypatch):
+    async def tail(*args):
+        if EtcdStore.tail is tail:  # a retry keeps this function after the patch is undone
+            raise StoreUnavailableError("the cable is cut")
+        return await EtcdStore.tail(*args)
+
+    monkeypatch.setattr(EtcdStore, "tail", tail)
+
+
+@pytest.mark.parametrize("storage", ["file", "sqlite"])
+def test_every_worker_runs_its_queries_and_sees_the_commands_of_another_host(cluster, storage):
+    readers = [cluster("a", storage), cluster("a", storage), cluster("none", readonly=True)]
+    other = cluster("b")
+    for number in range(1, 6):
+        other.execute(Notes.add)
+        assert [one.query(Notes.count) for one in readers] == [number] * 3
+    assert all(map(is_local, readers))
+    assert not is_local(cluster("a", storage, local_queries=False))
+
+
+def test_a_replica_follows_without_loading_again_unless_it_falls_behind(cluster, monkeypatch):
+    loads = count_calls(monkeypatch, HostLink, "rows")
+    monkeypatch.setattr(feed, "_KEPT_BYTES", 20_000)
+    monkeypatch.setattr(feed, "_PART_BYTES", 3000)
+    host, worker = cluster("a"), cluster("a")
+    for _ in range(3):
+        assert host.execute(Notes.add, "x" * 2000) == worker.query(Notes.count)
+    assert len(loads) == 1
+    for _ in range(10):
+        host.execute(Notes.add, "x" * 2000)
+    assert (worker.query(Notes.count), len(loads), is_local(worker)) == (13, 2, True)
+
+
+def test_a_large_state_stays_in_the_host_unless_local_queries_are_forced(cluster, monkeypatch):
+    monkeypatch.setattr(local_reads, "REPLICA_BYTES", 5000)
+    cluster("a").execute(Notes.add, "x" * 10_000)
+    assert not is_local(cluster("a"))
+    assert is_local(cluster("a", local_queries=True))
+
+
+def test_a_host_without_a_feed_answers_the_queries_and_watches(cluster, monkeypatch):
+    monkeypatch.setattr(command_socket, "MAGIC", b"unknown")  # as in 0.3.0
+    monkeypatch.setattr(HostLink, "rows", None)
+    host, worker = cluster("a", local_queries=False), cluster("a")
+    watch = worker.watch(Notes.count)
+    assert (next(watch), is_local(worker)) == (0, False)
+    assert host.execute(Notes.add) == next(watch) == worker.query(Notes.count)
+    watch.close()
+
+
+def test_queries_and_watches_outlast_a_purge_a_takeover_and_a_deleted_directory(cluster, address):
+    url = f"etcd://{address}{cluster.log.options['prefix']}"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DENGINE_SM_CACHE_DIR", str(cluster.root / "cache"))
+        host, *workers = (cluster.stack.enter_context(connect(Notes, url)) for _ in range(3))
+    workers.append(cluster("none", readonly=True))
+    watches = [one.watch(Notes.count) for one in workers]
+
+    def check(count):
+        assert workers[0].execute(Notes.add) == count
+        assert [*map(next, watches)] == [one.query(Notes.count) for one in workers] == [count] * 3
+        assert all(map(is_local, workers))
+
+    check(1)
+    on_node(host, purge)
+    check(2)
+    host.close()
+    check(3)
+    directory = workers[0]._dispatcher().hosting.directory
+    shutil.rmtree(directory.path, ignore_errors=True)
+    until(directory.peers_socket.exists)
+    check(4)
+
+
+@pytest.mark.parametrize("readonly", [False, True])
+def test_queries_share_a_barrier_but_not_one_that_began_before_them(cluster, monkeypatch, readonly):
+    other, _, reader = cluster("b"), cluster("a"), cluster("a", readonly=readonly)
+    reader.query(Notes.count)
+    begun, gate, tail, tails = threading.Event(), threading.Event(), EtcdStore.tail, []
+
+    async def slow_tail(*args):
+        tails.append(found := await tail(*args))
+        begun.set()
+        await asyncio.to_thread(gate.wait)
+        return found
+
+    local = reader._local()
+    monkeypatch.setattr(EtcdStore, "tail", slow_tail)
+    with ThreadPoolExecutor(9) as pool:
+        try:
+            first = pool.submit(reader.query, Notes.count)
+            begun.wait()
+            other.execute(Notes.add)
+            later = [pool.submit(reader.query, Notes.count) for _ in range(8)]
+            until(lambda: len(local.running) == 9)
+        finally:
+            gate.set()
+        assert [one.result() for one in later] == [1] * 8
+        assert (first.result() <= 1, len(tails)) == (True, 2)
+
+
+@pytest.mark.parametrize("storage", ["file", "sqlite"])
+def test_stale_queries_send_nothing_and_see_their_own_commands(cluster, monkeypatch, storage):
+    both = [cluster("a", storage, max_staleness_s=600) for _ in range(2)]
+    assert [one.query(Notes.count) for one in both] == [0, 0]
+    barriers = count_calls(monkeypatch, SharedLog, "read_barrier")
+    for notes in both * 2:
+        assert notes.execute(Notes.add) == notes.query(Notes.count)
+        sent = count_calls(monkeypatch, command_socket.CommandClient, "send")
+        assert (is_local(notes), sent) == (True, [])
+    assert not barriers
+
+
+async def test_an_async_connection_sees_its_own_commands(cluster):
+    await asyncio.to_thread(cluster, "a")
+    async with connect_async(Notes, cluster.config("a"), max_staleness_s=600) as notes:
+        watch = notes.watch(Notes.count)
+        for number in range(3):
+            assert await notes.query(Notes.count) == await anext(watch) == number
+            await notes.execute(Notes.add)
+        await watch.aclose()
+
+
+@pytest.mark.parametrize("role", ["host", "worker", "readonly"])
+def test_a_node_that_is_cut_off_stops_answering_after_the_bound(cluster, monkeypatch, role):
+    cluster("a")
+    options = {"readonly": role == "readonly", "max_staleness_s": 600}
+    notes = cluster("b" if role == "host" else "a", **options)
+    assert notes.query(Notes.count) == 0
+    barriers = notes._local()._barriers
+    with monkeypatch.context() as patch:
+        cut_off(patch)
+        patch.setattr(barriers, "_timeout_s", 0.2)
+        assert notes.query(Notes.count) == 0
+        barriers._barrier_s = time.monotonic() - 600
+        with pytest.raises(ClientError, match=r"no result within|cable is cut"):
+            notes.query(Notes.count)
+    assert notes.query(Notes.count) == 0
+
+
+def test_a_read_only_connection_creates_and_writes_nothing(cluster, monkeypatch):
+    with pytest.raises(ConfigError, match="does not exist"):
+        cluster("none", readonly=True)
+    with connect(Notes, cluster.config("a")) as service:
+        service.execute(Notes.add)
+        on_node(service, purge)
+        service.execute(Notes.add)
+    for name in ("append", "announce", "swap_manifest"):
+        monkeypatch.setattr(EtcdStore, name, None)
+    assert cluster("none", readonly=True).query(Notes.count) == 2
+    assert cluster("a", readonly=True, at="now").query(Notes.count) == 2
+    assert not (cluster.root / "none").exists()
+
+
+def test_a_read_only_connection_survives_trimming_and_a_fork(cluster, monkeypatch):
+    service, reader = cluster("a"), cluster("none", readonly=True)
+    service.execute(Notes.add)
+    gate = threading.Event()
+    reader._local()._follower._thread.call_soon(gate.wait)
+    try:
+        for _ in range(3):
+            service.execute(Notes.add)
+        on_node(service, purge)
+    finally:
+        gate.set()
+    assert reader.query(Notes.count) == 4
+
+    def child():
+        assert reader.query(Notes.count) == 4
+        reader.close()
+
+    process = multiprocessing.get_context("fork").Process(target=child)
+    process.start()
+    process.join()
+    assert process.exitcode == 0
+    assert service.execute(Notes.add) == reader.query(Notes.count)
+
+
+def test_a_directory_accepts_a_staleness_and_is_never_stale(tmp_path):
+    with connect(Notes, tmp_path) as host, connect(Notes, tmp_path, max_staleness_s=600) as worker:
+        for _ in range(2):
+            assert host.execute(Notes.add) == worker.query(Notes.count)
+
+
+@pytest.mark.parametrize("bound", [-1, float("nan"), float("inf"), True, "1", None])
+def test_a_wrong_staleness_is_refused(tmp_path, bound):
+    with pytest.raises(ConfigError, match="max_staleness_s: expected a finite number"):
+        connect(Notes, tmp_path, max_staleness_s=bound)
