@@ -3,6 +3,7 @@
 LOCK           held while a node runs
 CLUSTER_ID     identifies the store, unless its log is shared
 STATE          which state is in use, and how it was left
+MOVED          keeps nodes out; see `_admin/move.py`
 STATES         the state directories that a node created; it deletes no others
 state-<n>/     private to the state machine
 log/           private to the commit log
@@ -37,6 +38,8 @@ from dengine_sm.files import (
 from dengine_sm.log._embedded import is_unfinished
 from dengine_sm.snapshots import unknown_version
 from dengine_sm.storage._descriptors import sync_state
+
+MOVED = "MOVED"
 
 
 @attrs.frozen
@@ -75,12 +78,12 @@ class DataDirectory:
         self._lock = DirectoryLock(path)
         self._record: _Record | None = None
 
-    def open(self, require_data: bool) -> None:
+    def open(self, require_data: bool, *, ignores_move: bool = False) -> None:
         """Lock the directory, and find out which state is in use.
 
         Raises:
             DataLossError: it is empty, and must not be.
-            StorageError: another node uses it, or the disk refused.
+            StorageError: another node uses it, its data was moved, or the disk refused.
         """
         with storage_errors(self.path, "open"):
             if require_data and self.is_empty():
@@ -93,6 +96,8 @@ class DataDirectory:
             with suppress(PermissionError):  # then it was not created by a node that was killed
                 sync_path(self.path.parent)
             self._lock.acquire()
+            if not ignores_move:
+                self.refuse_moved()
             self.is_new = self.is_empty()  # under the lock: another node may have filled it
             has_run = self.states() or (self.path / "CLUSTER_ID").exists()
             self.is_restored = (self.log / "SYNCED").exists() and not has_run
@@ -108,6 +113,12 @@ class DataDirectory:
         self.refuse_empty()
         self._lock.acquire(is_reader=True)
         self._find_state()
+
+    def refuse_moved(self) -> None:
+        """Raise `StorageError` if its data was moved to a shared log, or is being moved here."""
+        if os.path.exists(self.path / MOVED):
+            reason = read_file(self.path / MOVED).decode().partition("\n")[0]
+            raise StorageError(f"{self.path}: {reason}", path=self.path)
 
     def refuse_empty(self) -> None:
         """Raise `DataLossError` if it holds no data."""

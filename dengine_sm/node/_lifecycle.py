@@ -230,6 +230,7 @@ class MachineManager:
         path, log = self._directory.path, offered(self._log, SupportsSegments)
         is_embedded = log is not None and log.segment_directory == self._directory.log
         # These checks precede the lock, which creates a file: a refused directory stays unchanged.
+        self._directory.refuse_moved()
         if is_old := formats.is_first_release(path):
             adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
         elif is_embedded:
