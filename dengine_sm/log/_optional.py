@@ -82,6 +82,20 @@ class SupportsIdentity(Protocol):
         """Return the identity of the log, or nothing if it does not exist; not while it is open."""
 
 
+class SupportsFormatName(Protocol):
+    """A shared log that tools can use without the application's code."""
+
+    async def name_format(self, format: str) -> None:
+        """Tell tools which state machine the log is for."""
+
+
+class SupportsSnapshotCount(Protocol):
+    """A shared log that knows which snapshots the other nodes have taken lately."""
+
+    async def nodes_without_snapshots(self, count: int, after_index: int) -> list[str]:
+        """Return the live nodes that have told of fewer snapshots after an index."""
+
+
 class SupportsRollCall(Protocol):
     """A shared log that can find out whether a node of an earlier release follows it."""
 

@@ -6,6 +6,7 @@
     state     CBOR [node, index, checksum]: a node has taken it
               CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
               CBOR [node, "retention", [when it was set, age, bytes]]: for all nodes of a URL
+              CBOR [node, "format", format]: of the snapshots, in a log that has published none
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
@@ -18,6 +19,7 @@ import logging
 import zlib
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import attrs
@@ -121,6 +123,20 @@ def pack_roll_call(node: str, *, is_question: bool) -> bytes:
 def pack_retention(node: str, retention: Retention) -> bytes:
     """Return a `state` record that sets the retention; 0.3.0 ignores it."""
     return encode([node, _RETENTION, [*retention]])
+
+
+def pack_format(node: str, format: str) -> bytes:
+    """Return a `state` record that names the state machine, for tools; nodes ignore it."""
+    return encode([node, "format", format])
+
+
+def format_in(record: Record) -> str:
+    """Return the format that a record names; nothing for any other record."""
+    with suppress(ValueError):
+        match decode(record.data) if record.kind == "state" else None:
+            case [_, "format", str(format)]:
+                return format
+    return ""
 
 
 @attrs.define

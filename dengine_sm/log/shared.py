@@ -40,6 +40,7 @@ from dengine_sm.log._records import (
     RecordDecoder,
     Retention,
     pack_commands,
+    pack_format,
     pack_mark,
     pack_retention,
     pack_roll_call,
@@ -502,6 +503,18 @@ class SharedLog:
     async def store_retention(self, retention: Retention) -> None:
         """Store a retention, for the nodes that have none of their own."""
         await self._store_own("state", pack_retention(self.node_name, retention))
+
+    async def name_format(self, format: str) -> None:
+        """Tell tools which state machine the log is for, unless a published snapshot does."""
+        if not self._published:
+            await self._store_own("state", pack_format(self.node_name, format))
+
+    async def nodes_without_snapshots(self, count: int, after_index: int) -> list[str]:
+        """Return the live nodes that have told of fewer snapshots after an index."""
+        members = await self._call("find the other nodes", self.store.members)
+        marks = self._decoder.marks if self._decoder else {}
+        told = [name for at, mark in marks.items() if at > after_index for name in mark.told]
+        return sorted(one.name for one in members if told.count(one.name) < count)
 
     def compare_snapshots(self, format: str) -> None:
         """Note that equal states give identical snapshots in a custom format."""

@@ -42,7 +42,12 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import storage_errors
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._optional import SupportsIdentity, SupportsLocalFiles, SupportsRollCall
+from dengine_sm.log._optional import (
+    SupportsFormatName,
+    SupportsIdentity,
+    SupportsLocalFiles,
+    SupportsRollCall,
+)
 from dengine_sm.log.contract import (
     CommitLog,
     SharedCommitLog,
@@ -198,6 +203,9 @@ class NodeCore:
         if not self.is_visitor:
             await self._unless_failed(self._commit_settings())
         await self._unless_failed(self._start_evaluator())
+        naming = offered(self.log, SupportsFormatName)
+        if naming and config.log.url and not self.is_visitor:
+            await self._unless_failed(naming.name_format(format_of(self.running().machine)))
         if not self.is_visitor:
             self._start_background_work()
         if self._shutdown_event is not None:
