@@ -44,3 +44,4 @@ from dengine_sm.application._types.values import (
     type_of,
     unaliased,
 )
+from dengine_sm.application._without_code import stand_in

@@ -63,7 +63,8 @@ def _timer(scope: Scope, number: int, timer: Scheduled, schedule: object) -> Jso
         if reader is not None:
             command = scope.binding.cls.operations[name]
             arguments = browse.shown_arguments(command, reader.decode(values))
-    state = "parked" if number in scope.timers.parked else "pending" if reader else "waiting"
+    can_run = reader or not scope.binding.cls.operations  # a stand-in for the class cannot tell
+    state = "parked" if number in scope.timers.parked else "pending" if can_run else "waiting"
     times = {"due": _time(scope, *timer[:2]), "schedule": schedule and str(schedule)}
     return {"id": str(number), "name": name, "arguments": arguments, "state": state, **times}
 

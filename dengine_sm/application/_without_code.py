@@ -1,0 +1,78 @@
+"""Stands in for a `Machine` class whose code is not at hand, on an operator's temporary node.
+
+Applying effects runs no user code, and neither do snapshots, a purge, or changes of tasks. The
+node must be a visitor or run on a copy, so that it deploys nothing. The stand-in converts no values
+and lets no idempotency key expire, because only the real class knows how and when.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from types import new_class
+from typing import Any
+
+from dengine_sm.application._containers.layout import CONVERTING, SCHEMA
+from dengine_sm.application._machine import Machine
+from dengine_sm.application._model.binding import Binding
+from dengine_sm.application._model.scope import first_rows
+from dengine_sm.application._runtime.effects import Applying, switch_entry
+from dengine_sm.application._runtime.executor import Evaluation
+from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.application._runtime.state_machine import Application
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import ConfigError
+from dengine_sm.plugins import Backend
+from dengine_sm.storage._rows import SNAPSHOT_FILE, Rows
+from dengine_sm.storage.engine import Engine
+
+_ADVICE = "needs the application's code; add --machine MODULE:CLASS"
+_OLD_DATA = f"the data is in the format of release 6286cdb, which {_ADVICE}"
+
+
+def stand_in(data_name: str) -> Any:
+    """Return a class without fields or methods, which a node can run on any data of this name."""
+
+    def backends(cls: Any) -> list[Backend]:
+        create = partial(_Application, cls)
+        return [Backend(data_name, create, on_engine=create)]
+
+    settings = {"data_name": data_name, "key_retention": timedelta.max}
+    made: Any = new_class(data_name, (Machine,), settings, lambda body: body.update(__module__=""))
+    made.dengine_sm_backends = classmethod(backends)
+    return made
+
+
+class _Application(Application):
+    def __init__(
+        self, machine: Any, directory: Path, engine: Engine | None = None, options: object = None
+    ) -> None:
+        super().__init__(machine, directory, engine, options)
+        self.state = _State(self, machine, self._storage, self.state.limits)
+
+    def _apply_calls(self, block: EntryBlock, applying: Applying) -> int:
+        first = next(filter(None, block.payloads), switch_entry(0))
+        if first != switch_entry(0) or self.state.rows.get(SCHEMA) is not None:
+            raise ConfigError(_OLD_DATA)
+        return super()._apply_calls(block, applying)
+
+    def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        if not (directory / SNAPSHOT_FILE).exists():
+            raise ConfigError(_OLD_DATA)
+        super()._install(metadata, directory)
+
+
+class _State(ApplicationState):
+    def bind(self, rows: Rows) -> Binding:
+        return Binding(self.newest, first_rows(self.newest))
+
+    def new_evaluation(self) -> Evaluation:
+        return _Evaluation(self.newest, self.bind, self.watchdog)
+
+
+class _Evaluation(Evaluation):
+    def follow_schema(self) -> None:
+        super().follow_schema()
+        self.conversion_error = f"that {_ADVICE}" if self.rows.get(CONVERTING) else ""
