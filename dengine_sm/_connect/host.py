@@ -79,6 +79,17 @@ class _OwnerAccess(Access):
         return False
 
 
+def private_server(node: Node, socket: Path) -> NodeServer:
+    """Return a server for the processes of the user who owns the socket's directory."""
+    return NodeServer(
+        node,
+        listen=f"unix:{socket}",
+        max_request_bytes=MOST_BYTES,
+        max_answer_bytes=MOST_BYTES,
+        access=_OwnerAccess(ServerSection(), node),
+    )
+
+
 class Hosting:
     """Reports one process's events to the election, and carries out its decisions.
 
@@ -398,13 +409,7 @@ class Hosting:
         return NodeBuilder(config).state_machine(self.machine).build()
 
     def _servers_of(self, node: Node) -> list[NodeServer]:
-        private = NodeServer(
-            node,
-            listen=f"unix:{self.directory.socket}",
-            max_request_bytes=MOST_BYTES,
-            max_answer_bytes=MOST_BYTES,
-            access=_OwnerAccess(ServerSection(), node),
-        )
+        private = private_server(node, self.directory.socket)
         return [private, configured_server(node)] if node.config.server.enabled else [private]
 
     async def _stop(self, node: Node, servers: list[NodeServer]) -> None:
