@@ -16,11 +16,12 @@ from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, KeyValueStateMachine, Put, encode_command
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._optional import SupportsLogStore
+from dengine_sm.log._optional import SupportsLogStore, SupportsSnapshotCount
 from dengine_sm.log.store import SupportsGroupTrim
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.node._lifecycle import format_of
+from dengine_sm.node._retention import LEAST
 
 _ROUNDS = 12
 _OWN_KEY = b"\0dengine-sm purge"
@@ -46,16 +47,23 @@ async def purge(node: Node) -> int:
         # Two snapshots are kept, so both have to be newer. In a cluster, others publish them.
         for round_ in range(_ROUNDS):
             await node.take_snapshot()
-            if round_ and node.status().first_index > erased:
+            behind = await _nodes_behind(node, erased)
+            if round_ and node.status().first_index > erased and not behind:
                 break
             await asyncio.sleep(round_ / 4)
             await node.propose(b"")
         else:
-            raise SnapshotError(
-                "the log is not purged yet, as no snapshot was published; repeat it"
-            )
+            cause = f"{', '.join(behind)} took too few" if behind else "no node has published"
+            raise SnapshotError(f"the purge is not complete, as {cause} snapshots; repeat it")
         await node.defragment()  # engines leave deleted rows in their files
     return node.status().first_index - 1
+
+
+async def _nodes_behind(node: Node, erased: int) -> list[str]:
+    """Return the live nodes of a cluster that may still have a snapshot with erased values."""
+    log = offered(core_of(node).log, SupportsSnapshotCount)
+    # A node tells of a snapshot before it deletes older ones, so only the next one confirms that.
+    return await log.nodes_without_snapshots(LEAST + 1, erased) if log else []
 
 
 async def _erase_in_state(node: Node) -> None:

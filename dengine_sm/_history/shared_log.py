@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import chain
 from pathlib import Path
+from typing import Any
 
 from dengine_sm._admin.backup import unopened_log
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.source import NoHistoryError, Source, source_at
+from dengine_sm._urls import is_cache
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.errors import CommitLogError, ConfigError, SnapshotError
 from dengine_sm.log._local_metadata import LocalMetadata
-from dengine_sm.log._optional import SupportsLogStore
-from dengine_sm.log._records import Position, RecordDecoder
+from dengine_sm.log._optional import SupportsIdentity, SupportsLogStore
+from dengine_sm.log._records import Position, RecordDecoder, format_in
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
-from dengine_sm.log.store import LogStore, Place
+from dengine_sm.log.store import LogStore, Member, Place, Record
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
@@ -33,46 +36,108 @@ _TIMEOUT_S = 30.0
 def configured_source(config: NodeConfig, scratch: Path) -> Iterator[Source]:
     """Yield the history of a node, whichever log it has; not in a running event loop."""
     directory = config.node.data_dir
-    log, _ = unopened_log(config, directory / "log")
-    if not log.is_shared:
+    if not unopened_log(config, directory / "log")[0].is_shared:
         yield source_at(directory, scratch)
         return
+    with on_servers(config, scratch) as source:
+        yield source
+
+
+@contextmanager
+def on_servers(
+    config: NodeConfig, scratch: Path, *, may_create: bool = False
+) -> Iterator[OnServers]:
+    """Yield the configured shared log; not in a running event loop."""
+    directory = config.node.data_dir
+    log, _ = unopened_log(config, directory / "log")
     shared = offered(log, SupportsLogStore)
     if shared is None or not shared.has_log_store:
         raise NoHistoryError(f"the log {config.log.engine!r} is no SharedLog, so it has no history")
+    identity, format = "", ""
+    if not is_cache(config):  # a cache may be that of an earlier log at the same URL
+        identity = LocalMetadata(directory / "log").identity
+        format = stored_formats(directory).get(directory / "STATE", "")
+    if not (identity or config.log.url):
+        raise ConfigError(f"{directory}: expected the data directory of a node of the cluster")
     with closing(asyncio.new_event_loop()) as loop:
         try:
-            yield _OnServers(shared.store, directory, scratch, loop)
+            # Without an identity, a store would create a log that is missing.
+            if not (identity or may_create):
+                asked = offered(log, SupportsIdentity)
+                if not (
+                    identity := loop.run_until_complete(asked.find_identity()) if asked else ""
+                ):
+                    raise CommitLogError(f"{shared.store.name} does not exist; check the URL")
+            yield OnServers(shared.store, identity, format, scratch, loop)
         finally:
             loop.run_until_complete(shared.store.close())
             loop.run_until_complete(loop.shutdown_asyncgens())
             loop.run_until_complete(loop.shutdown_default_executor())
 
 
-class _OnServers:
+class OnServers:
+    """A `Source` that shows a shared log as it was at the last `refresh`."""
+
     def __init__(
-        self, store: LogStore, directory: Path, scratch: Path, loop: asyncio.AbstractEventLoop
+        self,
+        store: LogStore,
+        identity: str,
+        format: str,
+        scratch: Path,
+        loop: asyncio.AbstractEventLoop,
     ) -> None:
-        self._store, self._run = store, loop.run_until_complete
+        self._store, self._run, self._format = store, loop.run_until_complete, format
         self._retry = RetryPolicy(_TIMEOUT_S)
         self._manifest, self._fetched = SnapshotManifest(store, self._retry), scratch / "fetched"
-        # Without an identity, a store would make a log that is missing.
-        if not (identity := LocalMetadata(directory / "log").identity):
-            raise ConfigError(f"{directory}: expected the data directory of a node of the cluster")
-        self.format = stored_formats(directory).get(directory / "STATE", "")
-        self._term = self._run(store.open(identity)).created_s
-        self._published = {
-            one.metadata.last_included: one for one in self._run(self._manifest.published())
-        }
+        self.identity, self._term = self._run(store.open(identity))
+        self.name = store.name
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Read which snapshots there are, and where the log ends."""
+        published = self._run(self._manifest.published())
+        self._published = {one.metadata.last_included: one for one in published}
+        self.origin = published[0].origin if published else None
+        """Where the first snapshot ended, if there was one."""
         self._positions = {LogId.ZERO: Position()}
         for start, one in sorted(self._published.items()):
             self._positions[start] = one.position
-        if any(one.origin.term != self._term for one in self._published.values()):  # seeded
-            del self._positions[LogId.ZERO]
-        tail = self._retry.call("find the end of the log", partial(store.tail, Place()))
-        self._tail: int = self._run(tail)
+        if any(one.origin.term != self._term or not one.position.sequence for one in published):
+            self._positions = {k: v for k, v in self._positions.items() if k in self._published}
+        self._tail: int = self._call("find the end of the log", self._store.tail, Place())
+
+    def _call(self, what: str, method: Callable[..., Any], *arguments: object) -> Any:
+        return self._run(self._retry.call(what, partial(method, *arguments)))
+
+    @property
+    def format(self) -> str:
+        """The format of the machine's snapshots; empty if it is not known."""
+        if self._published:
+            return self._format or self._published[max(self._published)].metadata.format
+        records = chain.from_iterable(self._records(0))
+        self._format = self._format or next(filter(None, map(format_in, records)), "")
+        return self._format
+
+    def has_data(self) -> bool:
+        """Tell whether a node has written to the log, or it was seeded."""
+        records = chain.from_iterable(self._records(0))
+        return bool(self._published) or any(one.kind != "barrier" for one in records)
+
+    def nodes(self) -> Sequence[Member]:
+        """Return the nodes that are live now."""
+        members: Sequence[Member] = self._call("find the nodes", self._store.members)
+        return members
+
+    def describe(self) -> dict[str, Any]:
+        """Return what a node's status has of the log."""
+        nodes = [
+            {"node": name, "address": address, "unread_messages": max(0, self._tail - position)}
+            for name, address, position, _ in self.nodes()
+        ]
+        return {**self._call("describe the log", self._store.describe), "nodes": nodes}
 
     def starts(self) -> list[LogId]:
+        """Return the published snapshots that the log reaches."""
         starts = [*self._positions]
         while starts:
             try:
@@ -83,11 +148,13 @@ class _OnServers:
         return starts
 
     def time_at(self, start: LogId) -> int:
+        """Return the time of a start, or else that of the entry after it."""
         return self._positions[start].time_ms or next(
             (block.times[0][0] for block in self.blocks(start)), 0
         )
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
+        """Download the snapshot of a start."""
         if (published := self._published.get(start)) is None:
             return None
         store = SnapshotStore(self._fetched)
@@ -100,11 +167,15 @@ class _OnServers:
         return store.publish(directory, published.metadata)
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
+        """Yield the entries after a start."""
         position, clock = self._positions[start], LogClock(SystemClock())
         counting = RecordDecoder(position, position.index + 1, self._term, "", clock, {})
-        place = Place(position.sequence)
+        for records in self._records(position.sequence):
+            yield from (one.entries for one in counting.read(records) if type(one) is Committed)
+
+    def _records(self, after: int) -> Iterator[Sequence[Record]]:
+        place = Place(after)
         while place.position < self._tail:
-            read = self._retry.call("read the log", partial(self._store.read, place))
-            if records := self._run(read):
+            if records := self._call("read the log", self._store.read, place):
                 place = Place(*records[-1][:2])
-                yield from (one.entries for one in counting.read(records) if type(one) is Committed)
+                yield records

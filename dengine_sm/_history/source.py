@@ -106,8 +106,13 @@ class LogRange:
     @property
     def data_name(self) -> str | None:
         """The `data_name` of the application; None for any other state machine."""
-        kind, _, name = self.format.rpartition("/")[0].partition(" ")
-        return name if kind == "machine" else None
+        return data_name_in(self.format)
+
+
+def data_name_in(format: str) -> str | None:
+    """Return the `data_name` in the format of an application; None for any other format."""
+    kind, _, name = format.rpartition("/")[0].partition(" ")
+    return name if kind == "machine" else None
 
 
 def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogRange:

@@ -11,6 +11,7 @@ from dengine_sm.cli import (  # noqa: F401 - each adds its commands to `main`
     _history,
     _jobs,
     _load,
+    _move,
     _new,
     _plan,
     _plugins,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import re
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from importlib.metadata import entry_points
@@ -14,6 +15,7 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm._base.installation import install_command
+from dengine_sm.application._internal import masked_urls
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._types import as_typed
 from dengine_sm.errors import ConfigError, DEngineError, PluginError
@@ -21,9 +23,16 @@ from dengine_sm.plugins import CliCommand, find, installed
 
 T = TypeVar("T")
 
+_URLS = "dengine_sm.urls"
+
 
 class CommandGroup(click.Group):
     """The built-in commands and those of plugins; each ends with a documented exit code."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Note the URLs on the command line, which no error may show."""
+        ctx.meta[_URLS] = [url for one in args for url in re.findall(r"(?s)[\w+.-]+://.+", one)]
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command; print an error as one message."""
@@ -35,8 +44,12 @@ class CommandGroup(click.Group):
             )
         try:
             return super().invoke(ctx)
+        except click.ClickException as exc:  # click quotes the arguments that it refuses
+            vars(exc)["message"] = _without_passwords(exc.message, ctx)
+            raise
         except DEngineError as exc:
-            lines = map(inputs.printable, f"error: {as_typed(exc)}".split("\n"))
+            text = _without_passwords(as_typed(exc), ctx)
+            lines = map(inputs.printable, f"error: {text}".split("\n"))
             click.echo("\n".join(lines), err=True)
             ctx.exit(_exit_codes.for_error(exc))
         except KeyboardInterrupt:
@@ -60,6 +73,15 @@ class CommandGroup(click.Group):
         if rows:
             with formatter.section("Commands of plugins"):
                 formatter.write_dl(rows)
+
+
+def _without_passwords(text: str, ctx: click.Context) -> str:
+    # The typed URLs come first, because no pattern finds the end of a password with a space.
+    for url in ctx.meta[_URLS]:
+        if "@" in url or masked_urls(url) != url:
+            for form in (url, repr(url)[1:-1]):
+                text = text.replace(form, f"{inputs.scheme(url)}://...")
+    return re.sub(r"\S+://\S+|\bpassword=\S+", lambda found: masked_urls(found[0]), text)
 
 
 def run_async(work: Coroutine[Any, Any, T]) -> T:

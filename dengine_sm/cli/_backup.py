@@ -17,8 +17,9 @@ from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._history_options import Past, moment_option
+from dengine_sm.cli._loading import load_node_config
 from dengine_sm.cli._output import open_with_progress, print_result, progress_bar
-from dengine_sm.cli._run import load_node_config, machine_of_stopped
+from dengine_sm.cli._run import machine_of_copy
 from dengine_sm.cli._target import (
     Ask,
     config_option,
@@ -28,7 +29,7 @@ from dengine_sm.cli._target import (
     machine_option,
     node_options,
 )
-from dengine_sm.cli._types import InputFile, OutputFile, as_typed, replacing
+from dengine_sm.cli._types import InputFile, LogUrl, OutputFile, as_typed, replacing
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageLockedError
@@ -40,15 +41,15 @@ from dengine_sm.node._formats import Finding
 @click.argument("file", type=OutputFile(dir_okay=False, readable=False))
 @node_options
 @config_options
-@machine_option("The Machine class of a stopped node.")
+@machine_option("The class of a custom state machine, for a stopped node or a URL.")
 @json_option
 def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: Any) -> None:
     """Write the data of a node into FILE.
 
-    With --config or --data-dir, that is a stopped node, or one that `connect` hosts; otherwise the
-    one at --target. The file is a tar archive of one point in time, which can be restored on any
-    backend. It is verified before it replaces an older one. FILE may be a pipe, or - for standard
-    output.
+    With --config or --data-dir, that is a stopped node, one that `connect` hosts, or a URL;
+    otherwise the one at --target. The file is a tar archive of one point in time, which can be
+    restored on any backend. It is verified before it replaces an older one. FILE may be a pipe, or
+    - for standard output.
     """
     with replacing(file) as aside:
         fetch_backup(aside, machine, ask, options)
@@ -61,8 +62,11 @@ def fetch_backup(file: Path, machine: str | None, ask: Ask, options: dict[str, A
     """Write a backup of the directory that `config_options` name, or else of the target."""
     if options["config_file"] or options["data_dir"]:
         config = load_node_config(**options, require_data=True)
+        if config.log.url:
+            ask(lambda client: write_backup(client.backup(), file), config)
+            return
         try:
-            run_async(_write_stopped(*machine_of_stopped(config, machine), file))
+            run_async(_write_stopped(*machine_of_copy(config, machine), file))
             return
         except StorageLockedError as exc:
             if not socket_of(config.node.data_dir).exists():
@@ -155,7 +159,7 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
     "dengine-sm restore monday.tar --config node.toml",
     "dengine-sm restore ./data --until '10m ago' --data-dir ./before",
 )
-@click.argument("file", type=InputFile(exists=True))
+@click.argument("file", type=InputFile(exists=True, takes_url=True))
 @moment_option("--until", "Restore the state of this moment in the history.")
 @click.option(
     "--cancel-timer",
@@ -169,7 +173,7 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
 @_bump_option
 @json_option
 def restore(
-    file: Path,
+    file: Path | LogUrl,
     until: Moment | None,
     timers: tuple[str, ...],
     data_dir: Path | None,
@@ -179,14 +183,15 @@ def restore(
 ) -> None:
     """Make a data directory of a backup, a snapshot of etcd, or a .dsnap snapshot file.
 
-    FILE may be a pipe, or - for standard input. It may also be a data directory, in use or not, or
-    the .toml file of a node, also of a cluster: that is only read, now or --until a moment. The new
+    FILE may be a pipe, or - for standard input. It may also be a data directory, in use or not, a
+    URL, or the .toml file of a node: that is only read, now or --until a point in time. The new
     directory is for a single node; `dengine-sm cluster seed` restores a cluster.
     """
     from dengine_sm._admin.backup import open_backup, unopened_log
     from dengine_sm._admin.backup import restore as restore_from
 
-    seed = ["dengine-sm", "cluster", "seed", "--archive", as_typed(file)]
+    seed = ["dengine-sm", "cluster", "seed", "--archive"]
+    seed += ["BACKUP" if isinstance(file, LogUrl) else as_typed(file)]
     seed += [] if bump_revision is None else ["--bump-revision", str(bump_revision)]
     command = shlex.join([*seed, "--config", as_typed(config_file or "FILE")])
     if config_file is not None:
@@ -206,7 +211,13 @@ def restore(
             f"{engine!r}; to restore a cluster, run: {command}",
             err=True,
         )
-    if until is not None or timers or file.is_dir() or file.suffix.lower() == ".toml":
+    if (
+        isinstance(file, LogUrl)
+        or until
+        or timers
+        or file.is_dir()
+        or file.suffix.lower() == ".toml"
+    ):
         from dengine_sm.cli._point_in_time import rewind
 
         facts, lines, format = rewind(Past(file), until, data_dir, bump_revision, timers)

@@ -14,8 +14,9 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
+from dengine_sm.cli._loading import load_node_config
 from dengine_sm.cli._output import json_fields, print_json, print_result
-from dengine_sm.cli._target import Ask, json_option, node_options
+from dengine_sm.cli._target import Ask, json_option, node_options, target_url, visitor_option
 from dengine_sm.cli._types import Seconds
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import ClientError, UnsupportedError
@@ -166,6 +167,7 @@ def _utf8(word: str) -> str:
 @click.argument("name", default="", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
 @node_options
+@visitor_option(runs_code=True)
 def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     """Run a command or query of an application.
 
@@ -185,6 +187,7 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
 @click.argument("arguments", nargs=-1, type=_utf8)
 @click.option("--eventual", is_flag=True, help="Let a custom machine miss the newest commands.")
 @node_options
+@visitor_option(runs_code=True)
 @json_option
 def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_json: bool) -> None:
     """Run a query of an application, or of a custom state machine.
@@ -227,8 +230,16 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
 @node_options
 @json_option
 def status(ask: Ask, as_json: bool) -> None:
-    """Describe a running node."""
-    found = ask(lambda client: client.status())
+    """Describe a running node, or the log at a URL with its live nodes."""
+    if url := target_url():
+        from dengine_sm.cli import _visit
+
+        try:
+            found = _visit.without_visitor(ask(lambda client: client.status()))
+        except _visit.MissingCodeError:
+            found = _visit.describe_log(load_node_config(None, url, None))
+    else:
+        found = ask(lambda client: client.status())
     machine = found["machine"] or {}
     if "building" in machine and not as_json:
         machine["building"] = [f"index {name}" for name in machine["building"]]
@@ -240,6 +251,7 @@ def status(ask: Ask, as_json: bool) -> None:
 
 @command("dengine-sm snapshot --timeout 60")
 @node_options
+@visitor_option()
 @json_option
 def snapshot(ask: Ask, as_json: bool) -> None:
     """Take a snapshot now."""
@@ -256,6 +268,8 @@ def defrag(ask: Ask, as_json: bool) -> None:
     The node rebuilds its state beside the old one, and serves meanwhile. That needs room for a
     snapshot and a second copy of the state; the node's log shows the progress.
     """
+    if target_url():
+        raise click.UsageError("--target: expected a node or its directory, observed a URL")
     before, after = ask(lambda client: client.defragment())
     _print({"before_bytes": before, "after_bytes": after}, as_json)
 

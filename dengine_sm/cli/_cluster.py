@@ -13,8 +13,9 @@ import click
 from dengine_sm._base.signatures import offered
 from dengine_sm.cli._app import command, example, main, run_async
 from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
+from dengine_sm.cli._loading import load_node_config
 from dengine_sm.cli._output import open_with_progress, print_json, print_result
-from dengine_sm.cli._run import load_node_config, machine_of_stopped
+from dengine_sm.cli._run import machine_of_stopped
 from dengine_sm.cli._target import json_option, machine_option
 from dengine_sm.cli._types import EXISTING_FILE, UserPath, as_typed
 from dengine_sm.config import LogSection, NodeConfig

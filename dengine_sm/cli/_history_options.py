@@ -14,10 +14,10 @@ import attrs
 import click
 
 from dengine_sm._base.points_in_time import Moment, moment
+from dengine_sm.cli._loading import load_node_config
 from dengine_sm.cli._output import progress_bar
-from dengine_sm.cli._run import load_node_config
-from dengine_sm.cli._target import Ask, node_options
-from dengine_sm.cli._types import InputFile
+from dengine_sm.cli._target import Ask, node_options, target_url
+from dengine_sm.cli._types import InputFile, LogUrl
 from dengine_sm.config import NodeConfig
 from dengine_sm.files import storage_errors
 
@@ -36,7 +36,7 @@ def moment_option(name: str, help_text: str) -> Callable[[Any], Any]:
 class Past:
     """The place of a history: the log of `config`; or else `path`; or else the node to `ask`."""
 
-    path: Path | None
+    path: Path | LogUrl | None
     ask: Ask | None = None
     config: NodeConfig | None = None
 
@@ -51,12 +51,14 @@ class Past:
         with ExitStack() as stack:
             scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
             config = self.config
-            if self.path and self.path.suffix.lower() == ".toml":
+            if isinstance(self.path, LogUrl):
+                config = load_node_config(None, self.path, None)
+            elif self.path and self.path.suffix.lower() == ".toml":
                 config = load_node_config(self.path, None, None)
             if config is not None:
                 source = stack.enter_context(shared_log.configured_source(config, scratch))
                 log_range = past.range_of(source, since, until)
-            elif self.path is not None:
+            elif isinstance(self.path, Path):
                 log_range = past.range_of(past.source_at(self.path, scratch), since, until)
             else:
                 assert self.ask is not None
@@ -91,15 +93,16 @@ def past_options(command: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--from",
         "path",
-        type=InputFile(exists=True),
-        metavar="PATH",
-        help="Read a data directory, in use or not, a backup, or the log that a node's .toml file "
-        "names, in place of a running node.",
+        type=InputFile(exists=True, takes_url=True),
+        metavar="PATH|URL",
+        help="Read a data directory, in use or not, a backup, or the log that a URL or a node's "
+        ".toml file names, in place of a running node.",
     )
     @node_options
     @functools.wraps(command)
-    def wrapped(*args: Any, path: Path | None, ask: Ask, **kwargs: Any) -> None:
+    def wrapped(*args: Any, path: Path | LogUrl | None, ask: Ask, **kwargs: Any) -> None:
         target = click.get_current_context().params["target"]
+        path = path or target_url()
         if path is None and os.path.exists(Path(target, "log", "SYNCED")):
             path = Path(target)  # it may be stopped
         command(*args, past=Past(path, ask), **kwargs)

@@ -10,7 +10,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm.cli._app import command, example, main
 from dengine_sm.cli._output import print_result
-from dengine_sm.cli._target import Ask, json_option, node_options
+from dengine_sm.cli._target import Ask, json_option, node_options, visitor_option
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -31,6 +31,7 @@ def timers() -> None:
 def _add_list(group: click.Group, summary: str, *columns: str) -> None:
     @command(f"dengine-sm {group.name} list --json", group=group, name="list", help=summary)
     @node_options
+    @visitor_option()
     @json_option
     def list_jobs(as_json: bool, ask: Ask) -> None:
         found = ask(lambda client: _read(client, str(group.name)))

@@ -34,11 +34,11 @@ from dengine_sm.cli._app import command
 from dengine_sm.cli._backup import write_backup
 from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._history_options import Past, moment_option, past_options
+from dengine_sm.cli._loading import import_machine
 from dengine_sm.cli._output import json_fields, open_with_progress, print_json, print_result
 from dengine_sm.cli._resume import ResumeFile
-from dengine_sm.cli._run import import_machine
-from dengine_sm.cli._target import Ask, json_option, machine_option, node_options
-from dengine_sm.cli._types import EXISTING_FILE, UserPath
+from dengine_sm.cli._target import Ask, json_option, machine_option, node_options, target_url
+from dengine_sm.cli._types import EXISTING_FILE, LogUrl, UserPath
 from dengine_sm.errors import ClientError, ConfigError, DEngineError, StorageError
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
 
@@ -98,6 +98,8 @@ def load(
                 "the file is the dump of an application, and load takes only keys and values. "
                 "To copy an application, use backup and restore"
             )
+    if resume_file and target_url():
+        raise click.UsageError("--resume-file: on a URL, load resumes without a file")
     with open(file, "rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
     job = _Load(_BOOKMARK + digest.encode(), as_json)
@@ -312,6 +314,8 @@ def dump(prefix: bytes, at: Moment | None, machine: str | None, past: Past) -> N
 def _names_a_node(past: Past) -> bool:
     """Tell whether `--target` is to be asked; a directory has to have a host for that."""
     has_from = click.get_current_context().params["path"] is not None
+    if isinstance(past.path, LogUrl):
+        return False
     return past.path is None or (not has_from and socket_of(past.path).exists())
 
 

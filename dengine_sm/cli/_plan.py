@@ -19,8 +19,8 @@ from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._backup import fetch_backup
 from dengine_sm.cli._history_options import Past, past_options
+from dengine_sm.cli._loading import import_machine, load_node_config
 from dengine_sm.cli._output import print_result, progress_display
-from dengine_sm.cli._run import import_machine, load_node_config
 from dengine_sm.cli._target import config_options, json_option, machine_option
 from dengine_sm.cli._types import InputFile
 from dengine_sm.config import HistorySection

@@ -30,10 +30,10 @@ def rewind(
     timers: Sequence[str],
 ) -> tuple[dict[str, Any], list[str], str]:
     """Fill a data directory; return the facts, lines about its tasks and timers, and its format."""
-    assert source.path is not None
-    if data_dir.resolve().is_relative_to(source.path.resolve()):
-        raise ConfigError(f"--data-dir: expected a directory outside {source.path}")
-    backend = stored_by(source.path) if source.path.is_dir() else ""
+    path = source.path if isinstance(source.path, Path) else None
+    if path and data_dir.resolve().is_relative_to(path.resolve()):
+        raise ConfigError(f"--data-dir: expected a directory outside {path}")
+    backend = stored_by(path) if path and path.is_dir() else ""
     with (
         source.log_range(None, until) as (log_range, scratch),
         progress_bar("restoring") as advance,

@@ -7,7 +7,7 @@ from click.core import ParameterSource
 
 from dengine_sm.cli._app import command
 from dengine_sm.cli._output import print_result, progress_bar
-from dengine_sm.cli._target import Ask, json_option, node_options
+from dengine_sm.cli._target import Ask, json_option, node_options, target_url, visitor_option
 
 _OUT_OF_REACH = [
     "backups, exports, restored directories, and what the application has logged",
@@ -18,6 +18,12 @@ _OF_A_CLUSTER = [
     "the directories of the other nodes: purge each of them",
     "the files and backups of the log's servers",
 ]
+_OF_A_URL = [
+    "the caches of nodes that are stopped or cut off, which keep the old values until they are "
+    "deleted: remove ~/.cache/dengine-sm-* there, or what DENGINE_SM_CACHE_DIR names",
+    "the state files of nodes that are configured with a storage on disk: defrag each of them",
+    "the files and backups of the log's servers",
+]
 _NO_LIMIT_S = 10**8
 
 
@@ -26,12 +32,14 @@ _NO_LIMIT_S = 10**8
     prompt="All history is erased, so no earlier change can be undone. Go on?"
 )
 @node_options
+@visitor_option()
 @json_option
 def purge(ask: Ask, as_json: bool) -> None:
     """Erase a node's history, and the deleted values in its data directory.
 
-    Backups, other nodes and blocks that the disk has not overwritten are out of its reach; it lists
-    such places when it is done.
+    On a URL, it erases them in the log and in the cache of every live node. Backups, stopped nodes
+    and blocks that the disk has not overwritten are out of its reach; it lists such places when it
+    is done.
 
     The node serves meanwhile. It needs room for two snapshots and a second copy of the state, and
     there is no --timeout unless you give one. If the purge is interrupted, repeat it.
@@ -42,14 +50,16 @@ def purge(ask: Ask, as_json: bool) -> None:
     is_default = (
         click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT
     )
-    is_shared = ask(lambda client: client.status())["shared_log"] is not None
+    elsewhere = _OF_A_URL
+    if not target_url():
+        elsewhere = _OF_A_CLUSTER if ask(lambda one: one.status())["shared_log"] else []
     timeout_s = _NO_LIMIT_S if is_default else None
     with progress_bar("purging"):
         done = ask(
             lambda one: call_service(one, PurgeRequest(), PurgeResponse, timeout_s=timeout_s)
         )
     left = [f"{name} in the data directory" for name in done.others]
-    left += _OF_A_CLUSTER * is_shared + _OUT_OF_REACH
+    left += elsewhere + _OUT_OF_REACH
     text = f"the history now begins at position {done.index}. A purge cannot reach:"
     facts = {"position": done.index, "not_reached": left}
     print_result(as_json, facts, "\n  ".join([text, *left]))

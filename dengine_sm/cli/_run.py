@@ -22,6 +22,7 @@ from dengine_sm._base import inputs
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.platform import raise_descriptor_limit
 from dengine_sm.cli._app import command, run_async
+from dengine_sm.cli._loading import import_machine, load_node_config
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._service import (
     LEVELS,
@@ -39,11 +40,12 @@ from dengine_sm.cli._target import (
     machine_option,
 )
 from dengine_sm.cli._types import InputFile, OutputFile, as_typed
-from dengine_sm.config import NodeConfig, StateMachineSection, load_config
+from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._builder import ON, with_installed_names
+from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import stored_by
+from dengine_sm.node._formats import stored_formats
 from dengine_sm.plugins import GROUP
 
 _FAREWELL_S = 0.1
@@ -63,6 +65,7 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
 
 @command(
     "dengine-sm run --data-dir /var/lib/dengine",
+    "dengine-sm run --data-dir '$DATABASE_URL'",
     "dengine-sm run --config node.toml --listen 127.0.0.1:0 --json",
     "dengine-sm run --machine shop.stock:Inventory --backend sqlite",
 )
@@ -134,41 +137,6 @@ def run(
         run_async(_serve(config, machine, as_json))
 
 
-def load_node_config(
-    config_file: Path | None,
-    data_dir: Path | None,
-    backend: str | None,
-    listen: str | None = None,
-    require_data: bool | None = None,
-    name: str | None = None,
-    **server: str | None,
-) -> NodeConfig:
-    """Load the configuration that `config_options` and others ask for."""
-    config = load_config(
-        config_file,
-        overrides={
-            "node.data_dir": data_dir,
-            "state_machine.backend": backend,
-            "server.listen": listen,
-            "node.require_data": require_data,
-            "node.name": name,
-            **{f"server.{field}": value for field, value in server.items()},
-        },
-    )
-    return with_installed_names(config)
-
-
-def import_machine(place: str) -> Any:
-    """Import the class that `--machine MODULE:CLASS` names."""
-    try:
-        found = inputs.import_object(place)
-    except ValueError as exc:
-        raise ConfigError(f"--machine {place}: {exc}; expected MODULE:CLASS") from exc
-    if not callable(found) and ":" not in place:
-        raise ConfigError(f"--machine {place}: names no class; expected MODULE:CLASS")
-    return found
-
-
 def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
     """Return what a stopped node ran: `--machine`, or the backend that its state was stored by.
 
@@ -181,6 +149,18 @@ def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeCon
     if machine is not None:
         return config, import_machine(machine)
     return config, backend if backend in installed else section.backend
+
+
+def machine_of_copy(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
+    """Return what can back up a stopped node; an application needs no `--machine` for that."""
+    from dengine_sm._admin.visit import machine_for
+
+    config, chosen = machine_of_stopped(config, machine)
+    format = next(iter(stored_formats(config.node.data_dir).values()), "")
+    is_installed = chosen == stored_by(config.node.data_dir).partition(ON)[0]
+    if machine is None and format.startswith("machine ") and not is_installed:
+        return config, machine_for(format)
+    return config, chosen
 
 
 async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None:
@@ -259,7 +239,9 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
     """
     from dengine_sm._admin.recover import go_on, survey
 
-    config, chosen = machine_of_stopped(load_node_config(**options), machine)
+    if (config := load_node_config(**options)).log.url:
+        raise ConfigError("recover: expected a data directory, observed the URL of a log")
+    config, chosen = machine_of_stopped(config, machine)
     if source is not None:
         last, aside = run_async(go_on(config, chosen, from_state=source == "state"))
         text = f"recovered up to entry {last.index}; the old files are in {aside}"

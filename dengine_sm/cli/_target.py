@@ -15,21 +15,26 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._connect.target import socket_of
 from dengine_sm.cli._app import run_async
-from dengine_sm.cli._types import InputFile, Seconds, UserPath
+from dengine_sm.cli._types import InputFile, LogUrl, Seconds, UserPath, url_in
 from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
+    from dengine_sm.config import NodeConfig
 
 
 T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
+_VISITOR = "dengine_sm.visitor"
+
 
 class Ask(Protocol):
     """Calls a running node, and waits for the answer."""
 
-    def __call__(self, call: Callable[[Client], Awaitable[T]], /, target: str = ...) -> T:
+    def __call__(
+        self, call: Callable[[Client], Awaitable[T]], /, target: str | NodeConfig = ...
+    ) -> T:
         """Hand a client of `--target`, or of another, to `call`, and return what that gives."""
         ...
 
@@ -42,6 +47,27 @@ json_option = click.option(
 def machine_option(help_text: str, *, required: bool = False) -> Callable[[Function], Function]:
     """Add `--machine`."""
     return click.option("--machine", metavar="MODULE:CLASS", required=required, help=help_text)
+
+
+def visitor_option(*, runs_code: bool = False) -> Callable[[Function], Function]:
+    """Add `--machine` for the temporary node that `node_options` runs on a URL."""
+
+    def keep(ctx: click.Context, _option: click.Parameter, machine: str | None) -> None:
+        ctx.meta[_VISITOR] = machine, runs_code
+
+    return click.option(
+        "--machine",
+        metavar="MODULE:CLASS",
+        expose_value=False,
+        callback=keep,
+        help="The class to run if --target is a URL that no process on this computer has open."
+        + ("" if runs_code else " Only a custom state machine needs it."),
+    )
+
+
+def target_url() -> LogUrl | None:
+    """Return `--target`, if it is the URL of a log."""
+    return url_in(click.get_current_context().params["target"])
 
 
 def _file_option(name: str, help_text: str) -> Callable[[Function], Function]:
@@ -119,7 +145,7 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         show_default=True,
         show_envvar=True,
         help="The node to talk to; of several, the first that answers. Or the path of a data "
-        "directory that a program has open with `connect`.",
+        "directory that a program has open with `connect`, or the URL of a shared log.",
     )
     @click.option(
         "--timeout",
@@ -145,11 +171,28 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
     ) -> None:
         from dengine_sm.client import Client
 
-        ssl_context = _ssl_context(target, tls_ca, tls_cert, tls_key)
+        context, url = click.get_current_context(), url_in(target)
+        machine, runs_code = context.meta.get(_VISITOR, (None, False))
+        if machine is not None and url is None:
+            raise click.UsageError("--machine: expected the URL of a log as --target")
+        if url and (tls_ca or tls_cert or tls_key):
+            raise ConfigError("--tls-ca, --tls-cert, --tls-key: a log takes these in its URL")
+        machine = machine or context.params.get("machine")
+        ssl_context = _ssl_context(target, tls_ca, tls_cert, tls_key) if url is None else None
         timeout_s = min(timeout_s, 10**8)  # `inf` has no form in gRPC
         token = os.environ.get("DENGINE_SM_TOKEN") or None
 
-        async def talk(call: Callable[[Client], Awaitable[T]], target: str) -> T:
+        async def talk(call: Callable[[Client], Awaitable[T]], target: str | NodeConfig) -> T:
+            if isinstance(target, str) and url_in(target) is None:
+                return await talk_to(call, target)
+            from dengine_sm.cli._loading import load_node_config
+            from dengine_sm.cli._visit import node_on
+
+            config = load_node_config(None, url, None) if isinstance(target, str) else target
+            async with node_on(config, machine, runs_code) as address:
+                return await talk_to(call, address)
+
+        async def talk_to(call: Callable[[Client], Awaitable[T]], target: str) -> T:
             hosted = _hosted(target)
             try:
                 async with Client(
@@ -166,9 +209,11 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
     return wrapped
 
 
-def data_dir_option(help_text: str, *, required: bool = False) -> Callable[[Function], Function]:
+def data_dir_option(
+    help_text: str, *, required: bool = False, takes_url: bool = False
+) -> Callable[[Function], Function]:
     """Add `--data-dir`."""
-    directory = UserPath(file_okay=False)
+    directory = UserPath(file_okay=False, takes_url=takes_url)
     return click.option("--data-dir", type=directory, required=required, help=help_text)
 
 
@@ -180,6 +225,9 @@ def config_option(help_text: str) -> Callable[[Function], Function]:
 def config_options(command: Function) -> Function:
     """Add `--config`, `--data-dir` and `--backend`, for commands that open a data directory."""
     config = config_option("A TOML file; `dengine-sm config show` prints one.")
-    data_dir = data_dir_option("Where log, state and snapshots are; overrides [node] data_dir.")
+    data_dir = data_dir_option(
+        "Where log, state and snapshots are; overrides [node] data_dir, or as a URL [log] url.",
+        takes_url=True,
+    )
     backend = click.option("--backend", metavar="NAME", help="Overrides [state_machine] backend.")
     return config(data_dir(backend(command)))

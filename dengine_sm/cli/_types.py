@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -11,9 +12,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import attrs
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._urls import is_url
 from dengine_sm.files import storage_errors, sync_path
 
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")
@@ -22,15 +25,40 @@ _TYPED = "dengine_sm.typed"
 """Key in `Context.meta` of what the user typed, by the temporary file that stands in for it."""
 
 
-class UserPath(click.Path):
-    """A path that may have `~`, variables or quotes; takes the arguments of `click.Path`."""
+@attrs.frozen
+class LogUrl:
+    """The URL of a shared log. It is no `str`, so that no message shows its password."""
 
-    def __init__(self, **checks: Any) -> None:
+    text: str = attrs.field(repr=False)
+
+
+def url_in(value: str) -> LogUrl | None:
+    """Return the URL that an argument has, or that is in the variable which it names as `$NAME`."""
+    if named := re.fullmatch(r"\$(\w+)|\$\{(\w+)\}", value := inputs.unquote(value)):
+        value = os.environ.get(named[1] or named[2], "")
+    return LogUrl(value) if is_url(value) else None
+
+
+class UserPath(click.Path):
+    """A path that may have `~`, variables or quotes; takes the arguments of `click.Path`.
+
+    With `takes_url`, the value may be a `LogUrl` instead.
+    """
+
+    def __init__(self, *, takes_url: bool = False, **checks: Any) -> None:
         super().__init__(path_type=Path, **checks)
+        self._takes_url = takes_url
+        self.name = f"{self.name}|url" if takes_url else self.name
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the checked path."""
         if isinstance(value, str):
+            if (url := url_in(value)) and self._takes_url:
+                return url
+            if url or inputs.scheme(value).isalpha():  # a `Path` would show its password
+                expected = "a path or the URL of a log" if self._takes_url else "a path"
+                scheme = inputs.scheme(url.text if url else value)
+                self.fail(f"expected {expected}, observed {scheme}://...", param, ctx)
             try:
                 value = inputs.path(value)
             except ValueError as exc:

@@ -1,0 +1,165 @@
+"""Moves data between a directory and a shared log, by way of a seed or a restore.
+
+The file `MOVED` keeps nodes out of a directory whose data is elsewhere, or not complete yet. Its
+first line tells them why. Its second line is JSON, by which a repeated move finds where it stopped.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import json
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._admin.backup import seed_log, unopened_log, verify_directory
+from dengine_sm._admin.point_in_time import restore_range
+from dengine_sm._base.loop_thread import run_in_new_loop
+from dengine_sm._history.shared_log import OnServers, on_servers
+from dengine_sm._history.source import OLDEST, InDirectory, LogRange, range_of
+from dengine_sm.config import NodeConfig
+from dengine_sm.contract import LogId
+from dengine_sm.errors import CommitLogError, SnapshotError, StorageError
+from dengine_sm.files import read_file, remove_directory, storage_errors, sync_path, write_file
+from dengine_sm.node._directory import MOVED, DataDirectory, hand_to_owner
+from dengine_sm.snapshots import PublishedSnapshot
+
+_FADE_S = 8.0
+"""Longer than a node that has stopped still counts as live."""
+_FILLED = "log", "snapshots", "STATE"
+
+
+def to_log(
+    data_dir: Path, config: NodeConfig, scratch: Path, take: Callable[[], PublishedSnapshot]
+) -> tuple[int, str]:
+    """Seed a new shared log with a directory; return the position, and the name of the log.
+
+    Args:
+        data_dir: has the log `embedded`.
+        config: names the shared log.
+        scratch: an empty directory.
+        take: returns a snapshot of all that the directory has.
+
+    Raises:
+        DEngineError: the directory is in use, the log has data, or the move is not complete.
+    """
+    with closing(DataDirectory(data_dir)) as directory:
+        directory.open_to_read()  # keeps nodes out until the note does
+        end, noted = range_of(InDirectory(data_dir), None, None).last.index, _note_in(data_dir)
+        # The snapshot comes first, so that a directory that cannot be read creates no log.
+        snapshot = take()
+        with on_servers(config, scratch, may_create=noted is None) as log:
+            name, identity = log.name, log.identity
+            if noted is not None and noted.get("log") != identity:
+                raise StorageError(
+                    f"{data_dir}: belongs to a move with another log, so its data may be outdated "
+                    f"or incomplete; to move it all the same, delete {data_dir / MOVED}",
+                    path=data_dir,
+                )
+            if noted and noted["end"] == end and log.origin == LogId(*noted["origin"]):
+                _verify_seed(log, noted["checksum"])  # the earlier attempt has seeded it
+                return noted["origin"][1], name
+            if log.has_data():
+                raise CommitLogError(f"{name} has data, expected a new log; nothing was changed")
+            _require_no_nodes(log)
+        # The note precedes the seed, so that the two places never accept writes at the same time.
+        last, checksum = snapshot.metadata.last_included, snapshot.metadata.checksum.hex()
+        reason = (
+            f"its data is moved to {name}: connect to that URL. If 'dengine-sm move' has not "
+            f"finished, repeat it. To use this old copy again, delete the file {MOVED}"
+        )
+        origin = [last.term, last.index]
+        _note(data_dir, reason, log=identity, end=end, origin=origin, checksum=checksum)
+        run_in_new_loop(seed_log(unopened_log(config, scratch / "log")[0], snapshot))
+        with on_servers(config, scratch) as log:
+            _verify_seed(log, checksum, snapshot)
+        return last.index, name
+
+
+def _verify_seed(log: OnServers, checksum: str, sent: PublishedSnapshot | None = None) -> None:
+    """Download the first snapshot, unless nodes have replaced it, and compare it."""
+    if log.origin is None:
+        raise SnapshotError(f"{log.name} has lost the snapshot that was moved there")
+    if stored := log.snapshot(log.origin):
+        stored.verify()
+        names = [path.name for path in (sent or stored).files()]
+        same = filecmp.cmpfiles((sent or stored).directory, stored.directory, names, False)[0]
+        if same != names or stored.metadata.checksum.hex() != checksum:
+            raise SnapshotError(f"{log.name} returns other data than it was given; do not use it")
+
+
+def to_directory(
+    config: NodeConfig, data_dir: Path, scratch: Path, report: Callable[[int], object]
+) -> tuple[LogRange, str]:
+    """Fill a directory with the retained history of a shared log; return that, and the log's name.
+
+    Raises:
+        DEngineError: the log is in use, the directory has data, or the move is not complete.
+    """
+    with on_servers(config, scratch) as log, closing(DataDirectory(data_dir)) as directory:
+        _require_empty(directory)
+        if not log.has_data():
+            raise CommitLogError(f"{log.name} has no data; nothing was changed")
+        _require_no_nodes(log)
+        log.refresh()
+        directory.open(require_data=False, ignores_move=True)
+        _require_empty(directory)  # again, under the lock
+        _note(data_dir, f"the move from {log.name} has not finished: repeat it", is_filling=True)
+        staged = data_dir / "move.tmp"
+        with storage_errors(data_dir, "fill"):
+            (data_dir / "STATE").unlink(missing_ok=True)
+            for path in (staged, directory.log, directory.snapshots):  # of an interrupted move
+                remove_directory(path)
+            log_range = range_of(log, OLDEST, None)
+            restore_range(log_range, staged, "", report)
+            _verify_copy(staged, log_range)
+            log.refresh()
+            if range_of(log, None, None).last != log_range.last or log.nodes():
+                raise CommitLogError(f"a node has used {log.name} meanwhile; stop it, and repeat")
+            for name in _FILLED:
+                (staged / name).rename(data_dir / name)
+            remove_directory(staged)
+            hand_to_owner(data_dir)
+            sync_path(data_dir)
+            (data_dir / MOVED).unlink()
+            sync_path(data_dir)
+        return log_range, log.name
+
+
+def _require_empty(directory: DataDirectory) -> None:
+    with storage_errors(directory.path, "open"):
+        if not (directory.is_empty() or (_note_in(directory.path) or {}).get("is_filling")):
+            text = "holds data, expected an empty directory or none; nothing was changed"
+            raise StorageError(f"{directory.path}: {text}", path=directory.path)
+
+
+def _verify_copy(data_dir: Path, log_range: LogRange) -> None:
+    *_, last = findings = [*verify_directory(data_dir)]
+    problems = [one.problem for one in findings if one.problem]
+    if problems or last.last is None or last.last.index != log_range.last.index:
+        problem = problems[0] if problems else f"it ends at {last.last}"
+        raise StorageError(f"the copy is not sound: {problem}; repeat the move", path=data_dir)
+
+
+def _require_no_nodes(log: OnServers) -> None:
+    deadline_s = time.monotonic() + _FADE_S
+    while nodes := log.nodes():
+        if time.monotonic() > deadline_s:
+            names = ", ".join(sorted(one.name for one in nodes))
+            raise CommitLogError(f"{log.name} is in use by {names}; stop them. Nothing was changed")
+        time.sleep(0.25)
+
+
+def _note(data_dir: Path, reason: str, **facts: object) -> None:
+    write_file(data_dir / MOVED, f"{reason}\n{json.dumps(facts)}\n".encode())
+
+
+def _note_in(data_dir: Path) -> dict[str, Any] | None:
+    """Return the facts of the note; None if there is no note."""
+    if not (path := data_dir / MOVED).exists():
+        return None
+    with suppress(StorageError, ValueError, IndexError):
+        return dict(json.loads(read_file(path).splitlines()[-1]))
+    return {}
