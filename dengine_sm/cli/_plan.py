@@ -21,8 +21,8 @@ from dengine_sm.cli._backup import fetch_backup
 from dengine_sm.cli._history_options import Past, past_options
 from dengine_sm.cli._loading import import_machine, load_node_config
 from dengine_sm.cli._output import print_result, progress_display
-from dengine_sm.cli._target import config_options, json_option, machine_option
-from dengine_sm.cli._types import InputFile
+from dengine_sm.cli._target import config_options, json_option, machine_option, target_url
+from dengine_sm.cli._types import InputFile, LogUrl
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import ConfigError, StorageError
 
@@ -37,7 +37,7 @@ _SHOWN_PROBLEMS = 20
     "dengine-sm plan --machine shop:Shop monday.tar --json --require-rollback",
     "dengine-sm plan --machine shop:Shop --target 127.0.0.1:9081",
 )
-@click.argument("source", type=InputFile(exists=True), required=False)
+@click.argument("source", type=InputFile(exists=True, takes_url=True), required=False)
 @machine_option("The class to deploy.", required=True)
 @click.option(
     "--require-rollback",
@@ -48,7 +48,7 @@ _SHOWN_PROBLEMS = 20
 @config_options
 @json_option
 def plan(
-    source: Path | None,
+    source: Path | LogUrl | None,
     machine: str,
     require_rollback: bool,
     past: Past,
@@ -66,15 +66,16 @@ def plan(
     context = click.get_current_context()
     has_target = context.get_parameter_source("target") is ParameterSource.COMMANDLINE
     path = source or context.params["path"]
-    # With a directory as the source, --config only says which log and limits it has.
-    is_configured = options["data_dir"] or (options["config_file"] and not (path and path.is_dir()))
+    is_place = isinstance(path, LogUrl) or (path and path.is_dir())
+    # With a directory or a URL as the source, --config only says which log and limits it has.
+    is_configured = options["data_dir"] or (options["config_file"] and not is_place)
     if sum(map(bool, [source, context.params["path"], has_target, is_configured])) > 1:
         raise click.UsageError(
             "expected only one of SOURCE, --from, --target, and --config or --data-dir"
         )
-    if path and path.is_dir():
-        path, options["data_dir"] = None, path
-    elif path and path.suffix.lower() == ".toml":
+    if is_place or not (path or is_configured):
+        path, options["data_dir"] = None, path or target_url()
+    elif isinstance(path, Path) and path.suffix.lower() == ".toml":
         path, options["config_file"] = None, path
     if not issubclass(cls := import_machine(machine), Machine):
         raise ConfigError(f"--machine: expected a Machine, observed {cls.__name__}")

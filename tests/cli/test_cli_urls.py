@@ -1,0 +1,354 @@
+"""The commands on the URL of a shared log, and `move`."""
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import uuid
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Annotated
+
+import pytest
+from click.testing import CliRunner
+from support.counter import InMemory
+from support.etcd import free_port, run_etcd
+from support.polling import until
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+
+from dengine_sm import (
+    Machine,
+    NodeBuilder,
+    NodeConfig,
+    Secret,
+    StorageError,
+    after_commit,
+    command,
+    connect,
+    query,
+    task,
+)
+from dengine_sm._admin import move
+from dengine_sm.application._runtime import maintenance
+from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.cli import main
+from dengine_sm.config import LogSection, NodeSection
+
+PASSWORD = "hunter2"
+CLUB = "--machine", f"{__name__}:Club"
+COUNTER = "--machine", "support.counter:InMemory"
+
+
+@task
+def greet(name: str) -> None:
+    raise OSError("the mail server is down")
+
+
+class Club(Machine, key_retention=timedelta(days=7)):
+    members: dict[str, Annotated[str, Secret]]
+    joined: int = 0
+
+    @command
+    def join(self, name: str) -> int:
+        self.members[name] = "1234"
+        self.joined += 1
+        return self.joined
+
+    @command
+    def invite(self, name: str) -> None:
+        after_commit(greet, name)
+        self.call_later(timedelta(hours=1), Club.join, name)
+
+    @command
+    def leave(self, name: str) -> None:
+        del self.members[name]
+
+    @query
+    def names(self) -> list[str]:
+        return sorted(self.members)
+
+
+class Club2(Club, version=2):
+    members: dict[str, int]
+
+    @staticmethod
+    def convert_members(pin: str) -> int:
+        return int(pin)
+
+
+class Other(Machine):
+    count: int = 0
+
+
+def cli(*words, code=0):
+    result = CliRunner().invoke(main, [*map(str, words)], catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result
+
+
+def lines(*words):
+    return [*map(json.loads, cli(*words, "--json").stdout.splitlines())]
+
+
+@contextmanager
+def on_host(name, url):
+    """Open the URL as another computer does, which has its own cache."""
+    with ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("DENGINE_SM_CACHE_DIR", str(Path(name).absolute()))
+            club = stack.enter_context(connect(Club, url))
+            club.query(Club.names)
+        yield club
+
+
+def fill(club):
+    assert club.once("first").execute(Club.join, "ada") == 1
+    club.execute(Club.invite, "bob")
+
+
+def files_with(text, *roots):
+    paths = [path for root in roots for path in Path(root).rglob("*") if path.is_file()]
+    return [path for path in paths if text in path.read_bytes()]
+
+
+@pytest.fixture(autouse=True)
+def _on_a_laptop(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "laptop"))
+
+
+@pytest.fixture
+def no_wait(monkeypatch):
+    """Spare a move the seconds for which nodes that have stopped count as live."""
+    monkeypatch.setattr(move.OnServers, "nodes", lambda _: [])
+
+
+@pytest.fixture
+def url(postgres_dsn):  # noqa: F811 - the fixture
+    return f"{postgres_dsn}?schema=log_{uuid.uuid4().hex}"
+
+
+@pytest.fixture
+def data():
+    with connect(Club, "./data") as club:
+        fill(club)
+    return "data"
+
+
+@pytest.mark.parametrize("secret", [PASSWORD, f"a {PASSWORD}", f"a/{PASSWORD}@'b"])
+@pytest.mark.parametrize("scheme", ["postgresql", "postgress", "https"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("URL", "status URL", "status --timeout=URL", "verify URL", "backup URL", "load URL"),
+        *("recover --data-dir URL", "run --config URL", "defrag --target URL", "move URL URL"),
+        *("restore . --data-dir URL", "record --machine a:B --data-dir URL out"),
+        *("history --since URL", "plan --machine URL ."),
+    ],
+)
+def test_a_url_in_the_wrong_place_is_refused_without_its_password(line, scheme, secret, caplog):
+    url = f"{scheme}://user:{secret}@127.0.0.1:1/db"
+
+    result = CliRunner().invoke(main, [word.replace("URL", url) for word in line.split()])
+
+    assert result.exit_code in (2, 3)
+    assert PASSWORD not in result.output + caplog.text + str([*Path().rglob("*")])
+
+
+@pytest.mark.slow
+def test_a_laptop_operates_a_service_without_its_code(url, monkeypatch):
+    monkeypatch.setenv("DENGINE_SM_TARGET", url)
+    with on_host("one", url) as club:
+        fill(club)
+        [status] = lines("status")
+        [node] = status["shared_log"]["nodes"]
+        assert ("cache-" in node["node"], status["machine"]["tasks"]["pending"]) == (True, 1)
+        [pending], [timer] = lines("tasks", "list"), lines("timers", "list")
+        assert (timer["name"], timer["state"]) == ("join", "pending")
+        cli("tasks", "cancel", pending["id"])
+        assert lines("tasks", "list") == []
+        assert "add --machine" in cli("call", "join", "cy", code=3).stderr
+        assert "machine Club/2" in cli("call", "--machine", f"{__name__}:Other", code=3).stderr
+        assert cli("call", *CLUB, "join", "cy").stdout == "2\n"
+        assert club.query(Club.names) == ["ada", "cy"]
+
+    assert len(lines("history", "--command", "join")) == 2
+    dumped = cli("dump").stdout
+    assert ("ada" in dumped, "1234" in dumped) == (True, False)
+    assert lines("export", "out.sqlite")[0]["tables"]["members"] == 2
+    for place in ([], [url], ["--from", url], ["--data-dir", url]):
+        assert lines("plan", *CLUB, *place)[0]["changes"] == []
+    cli("restore", url, "--data-dir", "restored")
+    Path("node.toml").write_text(f'[log]\nurl = "{url}"\n')
+    cli("backup", "club.tar", "--config", "node.toml")
+    cli("restore", "club.tar", "--data-dir", "copy")
+    for directory in ("./restored", "./copy"):
+        with connect(Club, directory) as club:
+            assert club.query(Club.names) == ["ada", "cy"]
+    assert files_with(b"ada", "laptop") == []
+
+
+@pytest.mark.slow
+def test_a_process_on_this_computer_answers_without_the_class(url):
+    with on_host("laptop", url):
+        assert cli("call", "join", "ada", "--target", url).stdout == "1\n"
+
+
+@pytest.mark.slow
+def test_no_command_creates_a_log(url):
+    for line in (
+        "status",
+        "history",
+        "backup out",
+        "purge --yes",
+        "put k v",
+        f"call {CLUB[0]}=a:B",
+    ):
+        assert "does not exist" in cli(*line.split(), "--target", url, code=4).stderr
+    assert "does not exist" in cli("move", url, "data", code=4).stderr
+    assert not Path("data").exists()
+
+
+@pytest.mark.slow
+def test_a_purge_reaches_the_log_and_every_live_cache(url, no_wait):
+    with on_host("one", url) as one, on_host("two", url) as two:
+        one.once("first").execute(Club.join, "ada")
+        one.execute(Club.join, "erased-person")
+        cli("snapshot", "--target", url)
+        until(lambda: files_with(b"erased-person", "one") and files_with(b"erased-person", "two"))
+        two.execute(Club.leave, "erased-person")
+
+        assert "nodes that are stopped" in cli("purge", "--yes", "--target", url).stdout
+
+        assert files_with(b"erased-person", "one", "two", "laptop") == []
+        assert two.query(Club.names) == ["ada"]
+    cli("move", url, "all")  # which copies the oldest snapshot, and all records after it
+    assert files_with(b"ada", "all")
+    assert files_with(b"erased-person", "all") == []
+
+
+@pytest.mark.slow
+def test_a_purge_asks_for_the_code_while_values_wait_for_a_conversion(data, url, monkeypatch):
+    own = NodeSection(data_dir=Path(data))
+    with monkeypatch.context() as patch:
+        patch.setattr(ApplicationState, "has_maintenance", lambda *_, **__: False)
+        patch.setattr(maintenance, "maintain", lambda _: None)
+        run_node(Club2, lambda node: node.execute(Club2.invite, "bob"), node=own)
+    cli("move", data, url)
+    assert lines("status", "--target", url)[0]["machine"]["converting"] == ["members"]
+
+    assert "add --machine" in cli("purge", "--yes", "--target", url, code=5).stderr
+
+
+@pytest.fixture(params=["postgres", "etcd", "nats"])
+def any_url(request, tmp_path):
+    if request.param == "postgres":
+        yield request.getfixturevalue("url")
+    elif request.param == "etcd":
+        request.getfixturevalue("no_wait")
+        with run_etcd(tmp_path / "etcd") as address:
+            yield f"etcd://{address}/club"
+    else:
+        local, port = pytest.importorskip("dengine_sm_nats._local"), free_port() - 10
+        with local.start_server(local.configure_server(tmp_path, 0, 1, port)) as server:
+            monitoring = f"http://127.0.0.1:{port + 20}"
+            yield f"nats://127.0.0.1:{port + 10}/club?replicas=1&monitoring={monitoring}"
+            server.kill()
+
+
+@pytest.mark.slow
+def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", any_url)
+
+    assert "history did not come along" in cli("move", data, "$DATABASE_URL").stdout
+
+    with pytest.raises(StorageError, match="its data is moved to"), connect(Club, "./data") as club:
+        club.execute(Club.join, "forgotten")
+    assert len(lines("history", "--from", data, "--command", "join")) == 1
+    with on_host("one", any_url) as club:
+        assert club.once("first").execute(Club.join, "ada") == 1
+        assert club.once("second").execute(Club.join, "cy") == 2
+    assert "holds data" in cli("move", any_url, data, code=4).stderr
+
+    assert "history came along" in cli("move", "$DATABASE_URL", "back").stdout
+
+    with connect(Club, "./back") as club:
+        assert club.once("first").execute(Club.join, "ada") == 1
+        assert club.once("second").execute(Club.join, "cy") == 2
+        assert club.execute(Club.join, "di") == 3
+        jobs = [lines(kind, "list", "--target", "./back") for kind in ("tasks", "timers")]
+        assert [[one["arguments"] for one in kind] for kind in jobs] == [[{"name": '"bob"'}]] * 2
+    assert len(lines("history", "--from", "back", "--command", "join")) == 5  # also the retries
+
+
+@pytest.mark.slow
+def test_a_move_refuses_what_is_in_use_or_has_data(data, url, monkeypatch):
+    monkeypatch.setattr(move, "_FADE_S", 0)
+    with connect(Club, "./data") as club:
+        club.query(Club.names)
+        assert "in use" in cli("move", data, url, code=4).stderr
+    with on_host("one", url):
+        assert "is in use by" in cli("move", url, "back", code=4).stderr
+    assert "has data" in cli("move", data, url, code=4).stderr
+    assert not Path("back").exists()
+    assert not Path(data, "MOVED").exists()
+
+
+@pytest.mark.slow
+def test_an_interrupted_move_can_be_repeated(data, url, no_wait, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    for step in ("seed_log", "_verify_seed"):
+        with monkeypatch.context() as patch:
+            patch.setattr(move, step, interrupt)
+            cli("move", data, url, code=130)
+    cli("move", data, url)
+    cli("move", data, f"{url}x", code=4)  # this copy is outdated now
+    for step in ("_verify_copy", "hand_to_owner"):
+        with monkeypatch.context() as patch:
+            patch.setattr(move, step, interrupt)
+            cli("move", url, "back", code=130)
+        with pytest.raises(StorageError, match="has not finished"), connect(Club, "./back") as club:
+            club.query(Club.names)
+    cli("move", url, "back")
+    with connect(Club, "./back") as club:
+        assert club.query(Club.names) == ["ada"]
+
+
+def run_node(machine, work, **sections):
+    async def run():
+        async with NodeBuilder(NodeConfig(**sections)).state_machine(machine).build() as node:
+            return await work(node)
+
+    return asyncio.run(run())
+
+
+@pytest.mark.slow
+def test_a_custom_machine_moves(url, no_wait):
+    run_node(InMemory, lambda node: node.propose(b"a"), node=NodeSection(data_dir=Path("data")))
+    assert "--machine" in cli("move", "data", url, code=3).stderr
+    cli("move", "data", url, *COUNTER)
+    run_node(InMemory, lambda node: node.propose(b"b"), log=LogSection(url=url))
+    assert lines("status", "--target", url)[0]["format"] == "counter/1"
+    assert "add --machine" in cli("backup", "out", "--target", url, code=3).stderr
+    cli("move", url, "back")
+    back = NodeSection(data_dir=Path("back"))
+    assert run_node(InMemory, lambda node: node.read(b"count"), node=back) == b"2"
+
+
+@pytest.mark.slow
+def test_keys_and_values_on_a_url_that_run_has_created(url, no_wait):
+    run = [sys.executable, "-m", "dengine_sm.cli", "run", "--data-dir", "$URL", "--listen"]
+    with subprocess.Popen([*run, "127.0.0.1:0"], env=os.environ | {"URL": url}, stdout=-1) as node:
+        try:
+            assert node.stdout.readline().startswith(b"ready")
+            cli("put", "k", "v", "--target", url)
+        finally:
+            node.terminate()
+    cli("move", url, "data")
+    cli("move", "data", f"{url}x")
+    assert cli("get", "k", "--target", f"{url}x").stdout == "v\n"
+    assert json.loads(cli("dump", "--from", f"{url}x").stdout)["value"] == "v"
