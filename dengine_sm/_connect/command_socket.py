@@ -1,23 +1,21 @@
 """A fast transport for commands: a blocking caller writes to the host's socket from its own thread.
 
     request   size of the command, the command
-    answer    size of the value, an outcome from `_Answer`, the value
+    answer    size of the value, an outcome from `Answer`, the value
 
 A connection carries one command at a time, and makes one attempt. Numbering commands and resending
-them is the job of the caller's `Session`. The requests of `feed.py` travel like commands.
+them is the job of the caller's `Session`. The socket of `feed.py` has the same framing.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
-from collections import deque
 from enum import IntEnum
 from struct import Struct
 from typing import cast
 
 from dengine_sm._base.signals import raise_interruption
-from dengine_sm._connect.feed import MAGIC, Feed
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
@@ -31,7 +29,7 @@ _NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
 """Suppresses SIGPIPE, in case the program dies of it. Not every platform has this flag."""
 
 
-class _Answer(IntEnum):
+class Answer(IntEnum):
     APPLIED, REJECTED, NOT_RUN, UNKNOWN = range(4)
 
 
@@ -83,9 +81,9 @@ class CommandClient:
                 raise ProposalOutcomeUnknown("the node has stopped") from exc
             return None
         self._socket = connection
-        if outcome <= _Answer.REJECTED:
+        if outcome <= Answer.REJECTED:
             return ApplyResult(0, Outcome.REJECTED if outcome else Outcome.APPLIED, value or None)
-        if outcome == _Answer.NOT_RUN:
+        if outcome == Answer.NOT_RUN:
             return None
         raise ProposalOutcomeUnknown(value.decode(errors="replace"))
 
@@ -106,12 +104,10 @@ class CommandServer(asyncio.Protocol):
     Args:
         node: runs the commands.
         transports: the open connections, which the host closes when it stops.
-        feed: answers readers; None if they read the log's files.
     """
 
-    def __init__(self, node: Node, transports: set[asyncio.Transport], feed: Feed | None) -> None:
+    def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
         self._node, self._transports, self._data = node, transports, bytearray()
-        self._feed, self._parts = feed, deque[bytes]()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -129,30 +125,24 @@ class CommandServer(asyncio.Protocol):
             self._transport.abort()
         elif len(self._data) >= _SIZE.size + size:
             command, self._data = bytes(memoryview(self._data)[_SIZE.size :]), bytearray()
-            if self._feed is not None and command.startswith(MAGIC):
-                self._feed.answer(command, self._parts, self._reply)
-                return
-            try:
-                self._node.submit(command).add_done_callback(self._answer)
-            except (TypeError, DEngineError):
-                self._write(_Answer.NOT_RUN)
+            self._run(command)
 
-    def _reply(self, answer: bytes | str) -> None:
-        if isinstance(answer, str):
-            self._write(_Answer.UNKNOWN, answer.encode(errors="replace"))
-        else:
-            self._write(_Answer.APPLIED, answer)
+    def _run(self, command: bytes) -> None:
+        try:
+            self._node.submit(command).add_done_callback(self._answer)
+        except (TypeError, DEngineError):
+            self._write(Answer.NOT_RUN)
 
     def _answer(self, done: asyncio.Future[ApplyResult]) -> None:
         try:
             result = done.result()
         except (NotRunningError, CommitLogError):
-            self._write(_Answer.NOT_RUN)
+            self._write(Answer.NOT_RUN)
         except (Exception, asyncio.CancelledError) as exc:
-            self._write(_Answer.UNKNOWN, str(exc).encode(errors="replace"))
+            self._write(Answer.UNKNOWN, str(exc).encode(errors="replace"))
         else:
-            self._write(_Answer.APPLIED if result.succeeded else _Answer.REJECTED, result.value)
+            self._write(Answer.APPLIED if result.succeeded else Answer.REJECTED, result.value)
 
-    def _write(self, outcome: _Answer, value: bytes | None = None) -> None:
+    def _write(self, outcome: Answer, value: bytes | None = None) -> None:
         if not self._transport.is_closing():
             self._transport.write(_HEAD.pack(len(value or b""), outcome) + (value or b""))

@@ -1,8 +1,10 @@
 """The hosting process's side of local queries, on a log that other processes cannot read in files.
 
-A caller sends its requests over the command socket, as `MAGIC` and a CBOR array. `host_link.py` has
-the caller's side. Nothing is written to disk, so a cache may be deleted, and a purge has no further
-file to erase.
+A request is a CBOR array of a `Request` and a number; `host_link.py` has the caller's side. The
+framing is that of the command socket, but the socket is another one: a hosting process of 0.3.0
+would append an unknown request to the log.
+
+Nothing is written to disk, so a cache may be deleted, and a purge has no further file to erase.
 """
 
 from __future__ import annotations
@@ -12,19 +14,18 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
 from enum import IntEnum
-from functools import partial
 from itertools import takewhile
 from typing import Any
 
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._connect.command_socket import Answer, CommandServer
 from dengine_sm.application._internal import complete_rows
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.entries import EntryBlock
+from dengine_sm.node import Node
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
 
-MAGIC = b"\xffR1"
-"""No command begins like this, so a hosting process of 0.3.0 answers that it has not run."""
 WAIT_S = 1.0
 _KEPT_BYTES = 16 << 20
 _ENTRY_BYTES = 500
@@ -72,36 +73,8 @@ class Feed:
         while blocks and (self._size_bytes > _KEPT_BYTES or blocks[0].last_id.index < first_index):
             self._size_bytes -= _size_of(blocks.popleft())
 
-    def answer(
-        self, data: bytes, parts: deque[bytes], reply: Callable[[bytes | str], None]
-    ) -> None:
-        """Reply to a request, now or later; a string is the reason why there is no answer.
-
-        Args:
-            data: begins with `MAGIC`.
-            parts: the rest of the copy that this caller is loading.
-            reply: is called once.
-        """
-
-        def finish(value: Callable[[], object], _: object = None) -> None:
-            try:
-                result, progress = value(), self._progress()
-            except (Exception, asyncio.CancelledError) as exc:
-                reply(str(exc) or "the node has stopped")
-            else:
-                reply(encode((progress.index, progress.base, result)))
-
-        try:
-            kind, number = decode(data[len(MAGIC) :])
-            begun = self._begin(kind, number, parts)
-        except Exception as exc:
-            return reply(str(exc))
-        if isinstance(begun, asyncio.Future):
-            return begun.add_done_callback(partial(finish, begun.result))
-        return finish(lambda: begun)
-
-    def _begin(self, kind: int, number: float, parts: deque[bytes]) -> object:
-        """Return the value of the answer, or a future of it."""
+    def begin(self, kind: int, number: float, parts: deque[bytes]) -> object:
+        """Return the value of an answer, or a future of it; `parts` belongs to the caller."""
         match Request(kind):
             case Request.BARRIER:
                 if outage := self._core.outage:
@@ -118,18 +91,19 @@ class Feed:
             case Request.PART:
                 return parts.popleft()
 
-    def _progress(self) -> Any:
+    def progress(self) -> Any:
+        """Return the `Progress` of the state that answers reads."""
         machine: Any = self._core.running().machine
         return machine.state.progress
 
     async def _wait_for_change(self, index: int) -> None:
-        if index == self._progress().index:
+        if index == self.progress().index:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_S):
                     await self._core.applier.wait_applied(index + 1)
 
     def _entries_after(self, index: int) -> list[Any] | None:
-        if index == (last := self._progress().index):
+        if index == (last := self.progress().index):
             return []
         blocks = [*takewhile(lambda one: one.last_id.index > index, reversed(self._blocks))][::-1]
         if not blocks or blocks[0].first_index > index + 1 or blocks[-1].last_id.index != last:
@@ -146,6 +120,34 @@ class Feed:
         parts.clear()
         parts.extend(copied or ())
         return None if copied is None else len(copied)
+
+
+class FeedServer(CommandServer):
+    """The host's end of one reader's connection."""
+
+    def __init__(self, node: Node, transports: set[asyncio.Transport], feed: Feed) -> None:
+        super().__init__(node, transports)
+        self._feed, self._parts = feed, deque[bytes]()
+
+    def _run(self, command: bytes) -> None:
+        try:
+            kind, number = decode(command)
+            begun = self._feed.begin(kind, number, self._parts)
+        except Exception as exc:
+            return self._refuse(exc)
+        if isinstance(begun, asyncio.Future):
+            return begun.add_done_callback(lambda done: self._finish(done.result))
+        return self._finish(lambda: begun)
+
+    def _finish(self, value: Callable[[], object]) -> None:
+        try:
+            result, progress = value(), self._feed.progress()
+        except (Exception, asyncio.CancelledError) as exc:
+            return self._refuse(exc)
+        return self._write(Answer.APPLIED, encode((progress.index, progress.base, result)))
+
+    def _refuse(self, error: BaseException) -> None:
+        self._write(Answer.UNKNOWN, (str(error) or "the node has stopped").encode(errors="replace"))
 
 
 def _size_of(block: EntryBlock) -> int:

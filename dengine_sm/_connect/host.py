@@ -40,7 +40,7 @@ from dengine_sm._connect.election import (
     SuccessorAnnounced,
     decide,
 )
-from dengine_sm._connect.feed import Feed
+from dengine_sm._connect.feed import Feed, FeedServer
 from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.shared_retention import SharedRetention
@@ -332,8 +332,10 @@ class Hosting:
                 break
         logger.warning("%s: its sockets were replaced; the node starts again", self.directory.path)
 
-    def _socket_paths(self) -> tuple[Path, Path, Path]:
-        return self.directory.socket, self.directory.command_socket, self.directory.peers_socket
+    def _socket_paths(self) -> tuple[Path, ...]:
+        directory = self.directory
+        feed = [] if directory.has_own_log else [directory.feed_socket]
+        return directory.socket, directory.command_socket, *feed, directory.peers_socket
 
     def _sockets(self) -> list[tuple[int, int]]:
         try:
@@ -386,7 +388,8 @@ class Hosting:
                 node.announce("")  # other computers cannot reach the private socket
             # Peers last: a standby that is greeted sends calls at once.
             protocols: list[Callable[[], asyncio.Protocol]] = [
-                partial(CommandServer, node, transports, feed),
+                partial(CommandServer, node, transports),
+                *([partial(FeedServer, node, transports, feed)] if feed else []),
                 self._new_peer,
             ]
             for socket, protocol in zip(sockets[1:], protocols, strict=True):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm._connect.errors import NotLocalError, TooLargeError
-from dengine_sm._connect.feed import MAGIC, WAIT_S, Request
+from dengine_sm._connect.feed import WAIT_S, Request
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log.contract import PurgedError
@@ -45,7 +45,7 @@ class HostLink:
         self._is_closed = False
 
     def _new_client(self) -> CommandClient:
-        return CommandClient(str(self._hosting.directory.command_socket), self._timeout_s)
+        return CommandClient(str(self._hosting.directory.feed_socket), self._timeout_s)
 
     def close(self) -> None:
         """Disconnect; requests that wait for a hosting process fail."""
@@ -151,8 +151,8 @@ class HostLink:
 
 def _exchange(client: CommandClient, kind: Request, number: float, timeout_s: float) -> Any:
     """Make one attempt at a request; raise `NotLocalError` if no feed has received it."""
-    answer = client.send(MAGIC + encode((kind.value, number)), timeout_s)
-    if answer is None or not answer.succeeded:
+    answer = client.send(encode((kind.value, number)), timeout_s)
+    if answer is None:
         raise NotLocalError
     return decode(answer.value or b"")
 

@@ -93,6 +93,11 @@ class Directory:
         return self.path / _PRIVATE / "lanes"
 
     @property
+    def feed_socket(self) -> Path:
+        """The socket for read barriers and entries, unless the directory has its own log."""
+        return self.path / _PRIVATE / "feed"
+
+    @property
     def peers_socket(self) -> Path:
         """The socket on which the host tells the other processes which code it runs."""
         return self.path / _PRIVATE / "peers"

@@ -89,6 +89,10 @@ def is_local(notes):
     return notes.query(Notes.thread) == threading.get_ident()
 
 
+def hosting_of(notes):
+    return notes._dispatcher().hosting
+
+
 def on_node(notes, work):
     dispatcher = notes._dispatcher()
     return dispatcher.run(work(dispatcher.hosting.node))
@@ -141,9 +145,10 @@ def test_a_large_state_stays_in_the_host_unless_local_queries_are_forced(cluster
 
 
 def test_a_host_without_a_feed_answers_the_queries_and_watches(cluster, monkeypatch):
-    monkeypatch.setattr(command_socket, "MAGIC", b"unknown")  # as in 0.3.0
-    monkeypatch.setattr(HostLink, "rows", None)
-    host, worker = cluster("a", local_queries=False), cluster("a")
+    host = cluster("a", local_queries=False)
+    missing = str(cluster.root / "missing")  # 0.3.0 has no such socket
+    monkeypatch.setattr(HostLink, "_new_client", lambda _: command_socket.CommandClient(missing, 1))
+    worker = cluster("a")
     watch = worker.watch(Notes.count)
     assert (next(watch), is_local(worker)) == (0, False)
     assert host.execute(Notes.add) == next(watch) == worker.query(Notes.count)
@@ -168,7 +173,7 @@ def test_queries_and_watches_outlast_a_purge_a_takeover_and_a_deleted_directory(
     check(2)
     host.close()
     check(3)
-    directory = workers[0]._dispatcher().hosting.directory
+    directory = hosting_of(workers[0]).directory
     shutil.rmtree(directory.path, ignore_errors=True)
     until(directory.peers_socket.exists)
     check(4)
