@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Self
 from urllib.parse import unquote
+from weakref import WeakSet
 
 import attrs
 
@@ -44,6 +45,8 @@ _OF_HTTP = {
     **dict.fromkeys(("429", "502", "503", "504"), Status.UNAVAILABLE),
 }
 """For a proxy's own responses; others are UNKNOWN. Source: gRPC's http-grpc-status-mapping.md."""
+_SILENT_TICKS = 2
+"""So many ticks without input mean that the server has sent nothing for at least a second."""
 
 
 def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
@@ -224,6 +227,9 @@ class ClientConnection(Connection[Response]):
 class Channel:
     """Calls a server, over one connection that is opened when needed, and again when it broke.
 
+    If a call times out or is cancelled while the server is silent, later calls use a new
+    connection: TCP needs minutes to notice that a NAT has dropped the old one.
+
     Args:
         address: `HOST:PORT`, or `unix:/PATH`.
         ssl_context: encrypts; the channel sets its ALPN protocols.
@@ -242,6 +248,8 @@ class Channel:
         self._limits = limits or Limits()
         self._memory = Total(self._limits.total_bytes)
         self._connection: ClientConnection | None = None
+        self._connections: WeakSet[ClientConnection] = WeakSet()
+        """The current connection, and replaced ones that still carry calls."""
         self._connecting = asyncio.Lock()
         self._is_closed = False
         if ssl_context is not None:
@@ -257,9 +265,19 @@ class Channel:
         """Close the connection; calls under way fail, and later ones."""
         self._is_closed = True
         if self._connection is not None:
-            self._connection.leave()
-            self._connection.abort()
+            self.disconnect()
             await asyncio.sleep(0)  # the event loop closes the socket in its next turn
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the next call would use an existing connection."""
+        return self._connection is not None and not self._connection.is_draining
+
+    def disconnect(self) -> None:
+        """Fail the calls under way; the next call connects again."""
+        for connection in self._connections:
+            connection.leave()
+            connection.abort()
 
     async def call(
         self,
@@ -284,6 +302,10 @@ class Channel:
                 except NotSentError:
                     if len(started) > 1 or not connection.is_draining:
                         raise
+                except asyncio.CancelledError:  # also how a timeout arrives
+                    if connection.silent_s >= _SILENT_TICKS:
+                        connection.leave()  # other calls keep waiting: the server may be slow
+                    raise
 
     @contextlib.asynccontextmanager
     async def stream(
@@ -362,6 +384,7 @@ class Channel:
         _, connection = await asyncio.get_running_loop().create_connection(
             lambda: ClientConnection(self._limits, self._memory), ssl=self._ssl_context, **place
         )
+        self._connections.add(connection)
         return connection
 
 
