@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 import signal
 import socket
+import subprocess
 import time
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
 
 import pytest
 from dengine_sm_etcd import EtcdLogOptions
@@ -16,6 +19,8 @@ from dengine_sm_etcd._store import EtcdStore
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig
 from dengine_sm.config import LogSection, NodeSection
+from dengine_sm.log._retry import RetryPolicy
+from dengine_sm.log.store import Place
 
 
 @contextmanager
@@ -90,6 +95,91 @@ class Etcd(LocalCluster):
             self.kill(number)
         list(self.start())
         until(self.is_ready)
+
+    def ctl(self, *words):
+        if not shutil.which("etcdctl"):
+            pytest.skip("needs etcdctl; on Debian: apt-get install etcd-client")
+        command = ["etcdctl", f"--endpoints=127.0.0.1:{self.ports[0]}", *map(str, words)]
+        subprocess.run([*command, "--command-timeout=1m"], check=True, capture_output=True)
+
+    def require_users(self):
+        """Turn authentication on; return the options of a user who has only the prefix."""
+        for line in (
+            "user add root:root",
+            "user grant-role root root",
+            "user add shop:secret",
+            "role add log",
+            f"role grant-permission log --prefix=true readwrite {self.prefix}",
+            "user grant-role shop log",
+            "auth enable",
+        ):
+            self.ctl(*line.split())
+        return {"user": "shop", "password": "secret"}
+
+    def restore(self, snapshot, token="etcd-cluster"):
+        """Replace the only member; another token than the default gives a new cluster ID."""
+        self.kill(0)
+        shutil.rmtree(data := self.directory / self.names[0])
+        flags = {
+            "name": self.names[0],
+            "data-dir": data,
+            "initial-cluster": f"{self.names[0]}={self.peer_urls[0]}",
+            "initial-advertise-peer-urls": self.peer_urls[0],
+            "initial-cluster-token": token,
+        }
+        tool = shutil.which("etcdutl") or "etcdctl"  # etcd 3.4 has no etcdutl
+        command = [
+            tool,
+            "snapshot",
+            "restore",
+            snapshot,
+            *map("--{0[0]}={0[1]}".format, flags.items()),
+        ]
+        subprocess.run(command, check=True, capture_output=True)
+        self.start_member(0)
+        until(lambda: accepts(self.ports[0]))
+
+    @contextmanager
+    def grpc_proxy(self):
+        """Yield the address of an `etcd grpc-proxy` for the first member."""
+        port = self.ports[0] - 1
+        flags = f"--endpoints=127.0.0.1:{self.ports[0]}", f"--listen-addr=127.0.0.1:{port}"
+        command = [program(), "grpc-proxy", "start", *flags, f"--data-dir={self.directory}/proxy"]
+        with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
+            try:
+                until(lambda: accepts(port))
+                yield f"127.0.0.1:{port}"
+            finally:
+                process.kill()
+
+
+def accepts(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+async def ask(call, *arguments):
+    """Call a store as a node does, until etcd answers."""
+    return await RetryPolicy(60).call("test", partial(call, *arguments))
+
+
+async def fill(store, keys):
+    """Append as a writer that reads nothing; return the keys by position."""
+    return {await ask(store.append, key, "log", b"%d" % key, Place()): key for key in keys}
+
+
+async def read_to(store, last, after=Place()):  # noqa: B008 - immutable
+    tags = {}
+    while after.position < last:
+        for record in await ask(store.read, after):
+            after = Place(*record[:2])
+            tags[record.position] = record.tag
+    return tags
+
+
+def one_member(directory):
+    """Start a cluster of one, which elects itself at once."""
+    return members(directory, 1, "--heartbeat-interval=20", "--election-timeout=100")
 
 
 @contextmanager

@@ -13,13 +13,12 @@ from functools import partial
 
 import pytest
 from click.testing import CliRunner
-from etcd_machinery import reserved_ports, skip_without_etcd, until
+from etcd_machinery import ask, fill, read_to, reserved_ports, skip_without_etcd, until
 
 from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig
 from dengine_sm.cli import main
 from dengine_sm.config import NodeSection, config_to_toml
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Member, Place
 
@@ -32,24 +31,6 @@ def cli(*arguments, code=0):
 
 def encoded(text):
     return b64encode(text.encode()).decode()
-
-
-async def ask(call, *arguments):
-    return await RetryPolicy(60).call("test", partial(call, *arguments))
-
-
-async def fill(store, keys):
-    """Append as a writer that reads nothing; return the keys by position."""
-    return {await ask(store.append, key, "log", b"%d" % key, Place()): key for key in keys}
-
-
-async def read_to(store, last, after=Place()):  # noqa: B008 - immutable
-    tags = {}
-    while after.position < last:
-        for record in await ask(store.read, after):
-            after = Place(*record[:2])
-            tags[record.position] = record.tag
-    return tags
 
 
 def is_compacted(etcd):
@@ -143,7 +124,8 @@ async def test_a_call_does_not_wait_for_a_frozen_leader(etcd, monkeypatch, uses_
             continue
         async with etcd.opened(prefix=f"{etcd.prefix}{attempt}/") as store:
             link = store._link
-            link._use(link._endpoints[(leader + (not uses_leader)) % 3])
+            endpoints = [*link._endpoints.values()]
+            link._use(endpoints[(leader + (not uses_leader)) % 3])
             await fill(store, [1])
             with etcd.frozen(leader):
                 try:
@@ -153,7 +135,7 @@ async def test_a_call_does_not_wait_for_a_frozen_leader(etcd, monkeypatch, uses_
                     assert re.search("no answer|no leader", str(exc))  # not "timed out"
 
                 assert await fill(store, [2]) == await read_to(store, 2, Place(1)) == {2: 2}
-                assert (await ask(store.describe))["endpoint"] != link._endpoints[leader].address
+                assert (await ask(store.describe))["endpoint"] != endpoints[leader].address
                 return
     pytest.fail("no call has met a frozen leader")
 

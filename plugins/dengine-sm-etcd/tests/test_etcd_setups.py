@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from click.testing import CliRunner
 from dengine_sm_etcd import EtcdLogOptions
-from dengine_sm_etcd._link import NoSpaceError
+from dengine_sm_etcd._endpoint import NoSpaceError
 from dengine_sm_etcd._store import EtcdStore
 from etcd_machinery import members
 

@@ -37,7 +37,8 @@ from dengine_sm.log.store import (
 )
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
-from dengine_sm_etcd._link import Link, NoSpaceError
+from dengine_sm_etcd._endpoint import NoSpaceError
+from dengine_sm_etcd._link import Link
 
 _FORMAT = "etcd-log/1"
 _PAGE = 64
@@ -52,6 +53,9 @@ _TRIMMED_PAGES = 64
 _WAIT_S = 1.0
 _MEMBER_TTL_S = 3
 _COMPACT_S = 300.0
+_CANNOT_COMPACT = "cannot compact etcd, as log.options.compact asks: %s"
+_WATCH_ID = 1 << 40
+"""A member gives a watch the ID that the client asks for; grpc-proxy numbers them itself."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -59,9 +63,15 @@ logger = logging.getLogger("dengine_sm.log")
 class _Watch:
     """Turns the events of a watch into the records after a place."""
 
-    def __init__(self, call: ClientCall, place: Place, head_key: bytes) -> None:
-        self.call, self.place, self._head_key = call, place, head_key
+    def __init__(self, link: Link, call: ClientCall, place: Place, head_key: bytes) -> None:
+        self._link, self.call, self.place, self._head_key = link, call, place, head_key
         self._record: Any = None
+        self.is_direct = False
+        """Whether a member serves it. A proxy keeps its watches open across a restore."""
+
+    def vouches_for(self, place: Place) -> bool:
+        """Tell whether this watch has seen a place, and etcd cannot have been restored since."""
+        return self.is_direct and self.place == place and not self.call.is_closed
 
     async def next(self) -> list[Record]:
         """Wait for records; return none if the watch has ended. Cancelling loses nothing."""
@@ -72,7 +82,10 @@ class _Watch:
                 if response.canceled and not response.compact_revision:
                     self.call.cancel()
                     raise StoreUnavailableError(f"etcd ended the watch: {response.cancel_reason}")
-                if response.canceled or not self._collect(response.events, records):
+                if response.canceled or self._link.is_foreign(response.header):
+                    break
+                self.is_direct = response.watch_id == _WATCH_ID
+                if not self._collect(response.events, records):
                     break
                 if records:
                     return records
@@ -129,8 +142,10 @@ class EtcdStore:
         """Find a member, and there the log; make it for a new node."""
         self._link = Link(self._options, self._head_key)
         self._watch, self._lease, self._compacted_s = None, 0, time.monotonic()
-        found = (await self._range(self._head_key)).kvs
-        if not (found or identity):
+        head = await self._link.open(identity)
+        if self._options.compact:
+            await self._check_right_to_compact(is_new=not (head or identity))
+        if not (head or identity):
             value = f"{_FORMAT} {uuid.uuid4().hex} {int(time.time())}".encode()
             unused = pb.Compare(key=self._root, range_end=_end(self._root), version=0)
             await self._open_link.call(
@@ -141,18 +156,29 @@ class EtcdStore:
                     f"etcd has keys that begin with {self._root.decode()!r}, but no log there; "
                     "they were left unchanged. Choose another log.options.prefix"
                 )
-        if not found:
+            self._open_link.expect(head := found[0].value)
+        if not head:
             raise MissingLogError(
                 f"{self.name} does not exist, but this node has data of it: etcd has lost what "
                 "was acknowledged, or is another cluster"
             )
-        self._head_value: bytes = found[0].value
+        self._head_value: bytes = head
         match self._head_value.decode(errors="replace").split(" "):
             case [format, text, created_s] if format == _FORMAT and created_s.isdecimal():
                 return Identity(text, int(created_s))
             case fields:
                 text = f"{self.name} has the format {fields[0]!r:.80}, expected {_FORMAT!r}"
                 raise CommitLogError(f"{text}; upgrade this plugin")
+
+    async def _check_right_to_compact(self, *, is_new: bool) -> None:
+        """Refuse to create a log that would fill etcd; the nodes of an existing one go on."""
+        try:
+            # This revision always counts as compacted, so the request changes nothing.
+            await self._open_link.call(pb.CompactionRequest(revision=-1))
+        except CommitLogError as exc:
+            if is_new or isinstance(exc, StoreUnavailableError):
+                raise
+            logger.warning(_CANNOT_COMPACT, exc)
 
     async def close(self) -> None:
         """Disconnect."""
@@ -197,9 +223,9 @@ class EtcdStore:
     async def _check(self, after: Place) -> tuple[int, int]:
         """Return what `_head` does, and compare the tag of the place."""
         watch = self._watch
-        is_followed = watch is not None and watch.place == after
+        is_followed = watch is not None and watch.vouches_for(after)
         last, revision = await self._head(after)
-        # A watch that is still open has seen the place, and etcd was not restored since.
+        # The watch may have moved on meanwhile, but it must still be open.
         if after.tag and not (is_followed and watch and not watch.call.is_closed):
             page, index = divmod(after.position - 1, _PAGE)
             entries = await self._listing(page, last, revision)
@@ -271,16 +297,21 @@ class EtcdStore:
                 start_revision=revision + 1,
                 filters=["NODELETE"],
                 fragment=True,
+                watch_id=_WATCH_ID,
             )
             call = await self._open_link.watch(request)
-            self._watch = watch = _Watch(call, after, self._head_key)
-        with suppress(TimeoutError):
+            self._watch = watch = _Watch(self._open_link, call, after, self._head_key)
+        try:
             async with asyncio.timeout(_WAIT_S):
-                return await watch.next()
-        # A member that is cut off is as silent as an idle log.
-        if (await self._head(after))[0] > after.position:
-            self._stop_watching()
-        return []
+                records = await watch.next()
+        except TimeoutError:
+            # A member that is cut off is as silent as an idle log.
+            if (await self._check(after))[0] > after.position:
+                self._stop_watching()
+            return []
+        if records and not watch.is_direct:  # they may continue a restored log
+            await self._check(after)
+        return records
 
     def _stop_watching(self) -> None:
         watch, self._watch = self._watch, None
@@ -327,7 +358,7 @@ class EtcdStore:
             revision = (await self._head(Place()))[1]
             await self._open_link.call(pb.CompactionRequest(revision=revision))
         except CommitLogError as exc:
-            logger.warning("cannot compact etcd, as log.options.compact asks: %s", exc)
+            logger.warning(_CANNOT_COMPACT, exc)
 
     # Snapshots
 

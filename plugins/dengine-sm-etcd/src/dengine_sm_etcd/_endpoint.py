@@ -1,0 +1,155 @@
+"""The connection to one etcd member: its token, and what its errors mean."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from typing import Any
+
+from dengine_sm.errors import CommitLogError, ConfigError
+from dengine_sm.etcd.messages import SERVICES, pb
+from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
+from dengine_sm_etcd import EtcdLogOptions
+
+_LIMITS = Limits(message_bytes=32 << 20, connection_bytes=128 << 20)
+_METHODS = {
+    method.input_type.name: (f"/{service.full_name}/{method.name}", method.output_type.name)
+    for service in SERVICES
+    for method in service.methods
+    if method.name != "RangeStream"  # it takes the request of Range
+}
+_STALE_TOKEN = "invalid auth token", "revision of auth store is old", "user name is empty"
+_TOO_LARGE = "set log.options.max_request_bytes to the members' --max-request-bytes"
+_ADVICE = {
+    "authentication failed": "check log.options.user and password",
+    "user name is empty": "etcd requires authentication; set log.options.user and password",
+    "permission denied": "the user needs a role with readwrite on log.options.prefix",
+    "request is too large": _TOO_LARGE,
+    "larger than max": _TOO_LARGE,
+    "too many operations": "the members need --max-txn-ops of at least 4",
+}
+"""For refusals that are final, and have changed nothing."""
+_ONLY_ROOT = (
+    "this etcd lets only users with the role root compact. Turn off log.options.compact and "
+    "start the members with --auto-compaction-retention=5m, or grant that role"
+)
+LEARNER = "not supported for learner"
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+class NoSpaceError(CommitLogError):
+    """etcd has reached its quota. It may have carried out the call all the same."""
+
+
+class Endpoint:
+    """The connection to one member, or to a proxy."""
+
+    def __init__(self, url: str, options: EtcdLogOptions, context: ssl.SSLContext | None) -> None:
+        self.address = url.rpartition("://")[2].rstrip("/")
+        self.channel = Channel(self.address, context, _LIMITS)
+        self._options = options
+        self.metadata = {"hasleader": "true"}
+        """A member without a leader then refuses at once."""
+        self._needs_token = bool(options.user)
+        self._has_warned = False
+
+    def disconnect(self) -> None:
+        """Drop the connection and its token.
+
+        A token names a Raft index. After a restore, etcd holds each call that has an old token
+        until it reaches that index again.
+        """
+        self.channel.disconnect()
+        self._needs_token = bool(self._options.user)
+
+    async def call(self, request: Any) -> Any:
+        """Return the response; get a token first, or a new one if it has expired."""
+        if not self._needs_token:
+            try:
+                return await self._send(request, self.metadata)
+            except RpcError as exc:
+                if not (self._options.user and any(one in exc.message for one in _STALE_TOKEN)):
+                    raise
+        await self._authenticate()
+        return await self._send(request, self.metadata)
+
+    async def open(self, request: Any) -> ClientCall:
+        """Start a stream with its first request; the caller cancels it."""
+        call = await self.channel.open(_METHODS[request.DESCRIPTOR.name][0], None, self.metadata)
+        try:
+            await call.send(request.SerializeToString())
+        except BaseException:
+            call.cancel()
+            raise
+        return call
+
+    async def _send(self, request: Any, metadata: dict[str, str]) -> Any:
+        path, response = _METHODS[request.DESCRIPTOR.name]
+        if isinstance(request, pb.LeaseKeepAliveRequest):
+            answer = await self._first_answer(request)
+        else:
+            answer = await self.channel.call(path, request.SerializeToString(), None, metadata)
+        return getattr(pb, response).FromString(answer)
+
+    async def _first_answer(self, request: Any) -> bytes:
+        """Keep a stream open until it answers: grpc-proxy drops one that the client has ended."""
+        call = await self.open(request)
+        try:
+            async for answer in call:
+                return answer
+        finally:
+            call.cancel()
+        raise RpcError(Status.UNAVAILABLE, "the stream ended without an answer")
+
+    async def _authenticate(self) -> None:
+        metadata, user = {"hasleader": "true"}, self._options.user
+        try:
+            request = pb.AuthenticateRequest(name=user, password=self._options.password)
+            metadata["token"] = (await self._send(request, metadata)).token
+        except RpcError as exc:
+            if "authentication is not enabled" not in exc.message:
+                raise
+            # No error: nodes need their credentials before authentication is turned on.
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning(
+                    "etcd at %s has authentication off; %r is unused", self.address, user
+                )
+        self.metadata, self._needs_token = metadata, False
+
+    def error(self, cause: RpcError, request: Any = None) -> CommitLogError:
+        """Return what a failed call means to the log."""
+        text = f"etcd at {self.address}: {cause.message.removeprefix('etcdserver: ')}"
+        if "database space exceeded" in text:
+            return NoSpaceError(
+                f"{text} (NOSPACE). Run 'etcdctl compact', 'defrag' and 'alarm disarm'; then turn "
+                "on the members' --auto-compaction-retention, or raise --quota-backend-bytes"
+            )
+        if self._options.user and any(one in text for one in _STALE_TOKEN):
+            return StoreUnavailableError(text, is_in_doubt=False)
+        if "permission denied" in text and isinstance(request, pb.CompactionRequest):
+            return CommitLogError(f"{text}; {_ONLY_ROOT}")
+        for sign, advice in _ADVICE.items():
+            if sign in text:
+                return CommitLogError(f"{text}; {advice}")
+        is_unsent = isinstance(cause, NotSentError) or cause.status == Status.UNIMPLEMENTED
+        return StoreUnavailableError(text, is_in_doubt=not (is_unsent or LEARNER in text))
+
+
+def tls_context(options: EtcdLogOptions) -> ssl.SSLContext:
+    """Load the certificates, or raise `ConfigError`."""
+
+    def refuse_passphrase() -> str:  # else OpenSSL asks at the terminal
+        raise OSError("the key is encrypted")
+
+    what = f"tls_ca {str(options.tls_ca)!r}"
+    try:
+        context = ssl.create_default_context(cafile=options.tls_ca)
+        if options.tls_cert:
+            what = f"tls_cert {str(options.tls_cert)!r} or its key"
+            context.load_cert_chain(options.tls_cert, options.tls_key, refuse_passphrase)
+    except OSError as exc:
+        raise ConfigError(f"log.options: cannot load {what}: {exc}") from exc
+    return context

@@ -1,0 +1,113 @@
+"""Decides which endpoints belong to the cluster that holds the log.
+
+An endpoint may lead to another cluster: a member that came back empty, or a copy that was restored
+from a snapshot. A restore of the whole cluster also changes its ID, so a new ID alone is no fault.
+The log has moved when most endpoints show it under the same new ID.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from dengine_sm.errors import CommitLogError, DataLossError
+from dengine_sm.log.store import StoreUnavailableError
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+class Home(NamedTuple):
+    """A cluster, and the log that it has under the prefix."""
+
+    cluster_id: int
+    head: bytes
+    """The value of the head key, which has the log's identity; empty if there is no log."""
+
+
+class Answer(NamedTuple):
+    """What an endpoint has told in a linearizable read."""
+
+    home: Home
+    member_id: int
+    term: int
+
+
+class Survey:
+    """The latest answer or error of each endpoint, by its address."""
+
+    def __init__(self, addresses: list[str]) -> None:
+        self.outcomes: dict[str, Answer | CommitLogError] = {
+            one: StoreUnavailableError(f"etcd at {one}: no answer") for one in addresses
+        }
+
+    @property
+    def answers(self) -> Mapping[str, Answer]:
+        """The outcomes that are no errors."""
+        return {name: one for name, one in self.outcomes.items() if isinstance(one, Answer)}
+
+    def is_majority(self, count: int) -> bool:
+        """Tell whether so many endpoints are more than half of all."""
+        return 2 * count > len(self.outcomes)
+
+    def majority(self) -> Home | None:
+        """Return the log that most endpoints show, if there is one."""
+        homes = Counter(one.home for one in self.answers.values() if one.home.head)
+        return next((home for home, count in homes.items() if self.is_majority(count)), None)
+
+    def first_home(self, identity: str) -> Home:
+        """Return where a starting node finds its log, or else where the log would be created.
+
+        Args:
+            identity: of the log that the node has data of; may be empty.
+        """
+        homes = {one.home for one in self.answers.values()}
+        logs = {one for one in homes if one.head}
+        candidates = {one for one in logs if identity.encode() in one.head} or logs or homes
+        if not candidates:
+            raise next(iter(self._refusals()), self.unavailable())
+        home = candidates.pop() if len(candidates) == 1 else self.majority()
+        if home is None:
+            raise CommitLogError(f"the endpoints belong to different etcd clusters: {self}")
+        if len(homes) > 1:
+            logger.warning("this node uses only the etcd cluster %x: %s", home.cluster_id, self)
+        return home
+
+    def next_home(self, home: Home) -> Home:
+        """Return where the log has moved, now that no endpoint shows it in its cluster."""
+        moved = self.majority()
+        if moved is not None and moved.head == home.head:
+            text = "the log has moved from the etcd cluster %x to %x, as after a restore"
+            logger.warning(text, home.cluster_id, moved.cluster_id)
+            return moved
+        others = [one for one in self.answers.values() if one.home.head != home.head]
+        if home.head and self.is_majority(len(others)):
+            raise DataLossError(f"the log was deleted or replaced: {self}")
+        # One endpoint's refusal is not final, because it may come from another cluster.
+        if self.is_majority(len(self._refusals())):
+            raise self._refusals()[0]
+        if self.answers:
+            raise self.unavailable(f"no member of the cluster {home.cluster_id:x} has the log: ")
+        raise self.unavailable()
+
+    def unavailable(self, reason: str = "") -> StoreUnavailableError:
+        """Return an error that describes every endpoint."""
+        return StoreUnavailableError(f"{reason}{self}", is_in_doubt=False)
+
+    def _refusals(self) -> list[CommitLogError]:
+        errors = [one for one in self.outcomes.values() if not isinstance(one, Answer)]
+        return [one for one in errors if not isinstance(one, StoreUnavailableError)]
+
+    def __str__(self) -> str:
+        return "; ".join(
+            f"etcd at {name} is in the cluster {one.home.cluster_id:x}, and has "
+            + (
+                f"the log {one.home.head.decode(errors='replace')!r:.80}"
+                if one.home.head
+                else "no log"
+            )
+            if isinstance(one, Answer)
+            else str(one)
+            for name, one in self.outcomes.items()
+        )
