@@ -34,6 +34,11 @@ def short_searches(monkeypatch):
     monkeypatch.setattr("dengine_sm_etcd._link._SEARCH_S", 0.6)
 
 
+@pytest.fixture
+def short_probes(monkeypatch):
+    monkeypatch.setattr("dengine_sm_etcd._link._PROBE_S", 1)
+
+
 def endpoints(*clusters):
     return [f"127.0.0.1:{one.ports[0]}" for one in clusters]
 
@@ -135,6 +140,7 @@ async def test_a_learner_is_not_used(real, other):
             assert await store.append(key, "log", b"", Place()) == key
 
 
+@pytest.mark.usefixtures("short_probes")
 @pytest.mark.parametrize(
     ("has_users", "token", "has_proxy"),
     [
@@ -187,13 +193,15 @@ async def test_grpc_proxy_serves_a_current_log(real, has_users):
                 assert await one.tail(Place()) == await two.tail(Place()) == key
             assert await readers == [{key: key for key in range(1, 6)}] * 2
 
-            await one.announce(Member("one", "", 0, 0))
-            lease = one._lease
-            await one.announce(Member("one", "", 5, 0))
-            assert one._lease == lease
-            assert [member.position for member in await two.members()] == [5]
-            assert (await follow(direct, Place(5, 5))).position == 6
-            assert direct._watch.is_direct
+            place = Place(5, 5)
+            for store, renews in (direct, True), (one, False):
+                store._stop_watching()
+                place = await follow(store, place)
+                await store.announce(Member("node", "", 0, 0))
+                lease = store._lease
+                await store.announce(Member("node", "", place.position, 0))
+                assert (store._lease == lease) == renews
+                assert [member.position for member in await two.members()] == [place.position]
 
 
 async def test_a_user_who_may_not_compact_is_told(real, caplog):

@@ -87,21 +87,8 @@ class Endpoint:
 
     async def _send(self, request: Any, metadata: dict[str, str]) -> Any:
         path, response = _METHODS[request.DESCRIPTOR.name]
-        if isinstance(request, pb.LeaseKeepAliveRequest):
-            answer = await self._first_answer(request)
-        else:
-            answer = await self.channel.call(path, request.SerializeToString(), None, metadata)
+        answer = await self.channel.call(path, request.SerializeToString(), None, metadata)
         return getattr(pb, response).FromString(answer)
-
-    async def _first_answer(self, request: Any) -> bytes:
-        """Keep a stream open until it answers: grpc-proxy drops one that the client has ended."""
-        call = await self.open(request)
-        try:
-            async for answer in call:
-                return answer
-        finally:
-            call.cancel()
-        raise RpcError(Status.UNAVAILABLE, "the stream ended without an answer")
 
     async def _authenticate(self) -> None:
         metadata, user = {"hasleader": "true"}, self._options.user

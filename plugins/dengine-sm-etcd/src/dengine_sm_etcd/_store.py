@@ -66,12 +66,12 @@ class _Watch:
     def __init__(self, link: Link, call: ClientCall, place: Place, head_key: bytes) -> None:
         self._link, self.call, self.place, self._head_key = link, call, place, head_key
         self._record: Any = None
-        self.is_direct = False
-        """Whether a member serves it. A proxy keeps its watches open across a restore."""
+        self._has_own_id = False
 
-    def vouches_for(self, place: Place) -> bool:
-        """Tell whether this watch has seen a place, and etcd cannot have been restored since."""
-        return self.is_direct and self.place == place and not self.call.is_closed
+    @property
+    def is_direct(self) -> bool:
+        """Whether it is open and served by a member. A proxy's watch outlives a restore."""
+        return self._has_own_id and not self.call.is_closed
 
     async def next(self) -> list[Record]:
         """Wait for records; return none if the watch has ended. Cancelling loses nothing."""
@@ -84,7 +84,7 @@ class _Watch:
                     raise StoreUnavailableError(f"etcd ended the watch: {response.cancel_reason}")
                 if response.canceled or self._link.is_foreign(response.header):
                     break
-                self.is_direct = response.watch_id == _WATCH_ID
+                self._has_own_id = response.watch_id == _WATCH_ID
                 if not self._collect(response.events, records):
                     break
                 if records:
@@ -223,10 +223,10 @@ class EtcdStore:
     async def _check(self, after: Place) -> tuple[int, int]:
         """Return what `_head` does, and compare the tag of the place."""
         watch = self._watch
-        is_followed = watch is not None and watch.vouches_for(after)
+        is_followed = watch is not None and watch.place == after
         last, revision = await self._head(after)
-        # The watch may have moved on meanwhile, but it must still be open.
-        if after.tag and not (is_followed and watch and not watch.call.is_closed):
+        # A member's watch has seen the place, and would have ended with a restore.
+        if after.tag and not (is_followed and watch and watch.is_direct):
             page, index = divmod(after.position - 1, _PAGE)
             entries = await self._listing(page, last, revision)
             if entries and _tag_and_size(entries[index])[0] != after.tag:
@@ -402,7 +402,9 @@ class EtcdStore:
     async def announce(self, member: Member) -> None:
         """Renew the lease of this node, and write its key."""
         call = self._open_link.call
-        if not self._lease or (await call(pb.LeaseKeepAliveRequest(ID=self._lease))).TTL <= 0:
+        # grpc-proxy drops or stalls a single renewal, so the key then moves to a new lease.
+        can_renew = self._lease and self._watch is not None and self._watch.is_direct
+        if not can_renew or (await call(pb.LeaseKeepAliveRequest(ID=self._lease))).TTL <= 0:
             self._lease = (await call(pb.LeaseGrantRequest(TTL=_MEMBER_TTL_S))).ID
         key = self._root + b"members/" + member.name.encode()
         await self._change(_put(key, json.dumps(member).encode(), lease=self._lease))
