@@ -6,12 +6,14 @@ import asyncio
 import shutil
 
 import pytest
+from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._dsn import servers_of
 from dengine_sm_postgres._primary import Primary
+from dengine_sm_postgres._store import PostgresStore
 
 from dengine_sm import CommitLogError, ConfigError, DataLossError
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
-from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.log.store import Place, StoreUnavailableError
 
 
 def put(key, value=b"v"):
@@ -73,6 +75,26 @@ async def test_an_append_whose_answer_was_lost_is_stored_once(database, tmp_path
         await node.propose(b"")
 
         assert (len(lost), node.last_applied.index) == (1, before + 2)
+
+
+async def test_an_append_brings_its_record_and_leaves_a_large_one_to_read(database, monkeypatch):
+    one, two = (PostgresStore(PostgresLogOptions(**database.options())) for _ in range(2))
+    fetch, statements, large = Primary.fetch, [], bytes(1 << 19)
+    try:
+        await one.open(""), await two.open("")
+        monkeypatch.setattr(Primary, "fetch", lambda *a: statements.append(a[1]) or fetch(*a))
+
+        await one.append(7, "log", b"own", Place())
+        [own] = await one.read(Place())
+        assert len(statements) == 1
+        assert [own] == await two.read(Place())
+
+        await two.append(8, "log", large, Place(1, 7))
+        assert await one.append(9, "log", b"last", Place(1, 7)) == 3
+        assert [record.data for record in await one.read(Place(1, 7))] == [large, b"last"]
+        assert len(statements) == 5
+    finally:
+        await one.close(), await two.close()
 
 
 @pytest.mark.parametrize(("name", "value"), [("fsync", "off"), ("synchronous_commit", "off")])

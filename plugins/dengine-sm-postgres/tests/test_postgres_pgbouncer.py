@@ -37,9 +37,10 @@ def pooler(one_database):
     (server.directory / "pgbouncer.ini").write_text(
         f"[databases]\nsession = {target} pool_mode=session\n"
         f"transaction = {target} pool_mode=transaction pool_size=2\n"
+        f"rotating = {target} pool_mode=transaction pool_size=3\n"
         f"awkward = {target} pool_mode=transaction pool_size=3\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
-        "auth_type = plain\nauth_file = users\n"
+        "auth_type = plain\nauth_file = users\nserver_round_robin = 1\n"
     )
     with subprocess.Popen(
         [PROGRAM, "--quiet", "pgbouncer.ini"],
@@ -76,6 +77,21 @@ async def test_nodes_work_through_a_pooler(database, pooler, tmp_path, caplog, m
             for node in (one, two, three):
                 assert keys == [key for key, _ in (await node.scan()).entries]
     assert ("set pgbouncer = true" in caplog.text) == (mode == "transaction" and not is_set)
+
+
+@pytest.mark.slow
+async def test_transaction_pooling_is_found_when_clients_get_different_sessions(
+    database, pooler, tmp_path, caplog
+):
+    others = [await asyncpg.connect(pooler + "rotating") for _ in range(3)]
+    await asyncio.gather(*(one.execute("SELECT pg_sleep(0.1)") for one in others))
+    await asyncio.gather(*(one.close() for one in others))
+
+    async with database.node(tmp_path, dsn=pooler + "rotating") as node:
+        await node.propose(encode_command(Put(b"k", b"v")))
+
+        assert await node.read(b"k") == b"v"
+    assert "pools transactions" in caplog.text
 
 
 @pytest.mark.slow

@@ -107,7 +107,7 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
     known = {one.keyword.decode() for one in pq.Conninfo.get_defaults()} | {"requiressl"}
     given, settings = {}, []
     for key, value in pairs.items():
-        if not value and key not in _MAY_BE_EMPTY:
+        if (not value and key not in _MAY_BE_EMPTY) or (key, value) == ("requiressl", "0"):
             continue
         if key in _OWN:
             raise _refusal(f"{key} is no parameter of libpq; set it in [log.options] or log.url")
