@@ -15,6 +15,7 @@ from dengine_sm._connect.connection import (
 )
 from dengine_sm.application import (
     CommandFailed,
+    DeployPending,
     IdempotencyKeyReused,
     Machine,
     Page,
@@ -90,6 +91,7 @@ __all__ = [
     "CorruptionError",
     "DEngineError",
     "DataLossError",
+    "DeployPending",
     "Entry",
     "IdempotencyKeyReused",
     "Keyed",

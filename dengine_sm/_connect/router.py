@@ -27,7 +27,7 @@ from dengine_sm.client.watch import watch_query
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
-from dengine_sm.node._session import PURGED_IN_FLIGHT, is_purged_key
+from dengine_sm.node._session import PURGED_IN_FLIGHT, is_purged_key, until_deployed
 from dengine_sm.server._calls import InvalidRequestError, run_query
 from dengine_sm.server._server import refusal_for
 
@@ -108,7 +108,7 @@ class Router:
     async def execute(
         self, fields: list[Any], key: str, suffix: bytes, is_task: bool
     ) -> ApplyResult:
-        """Run a command once.
+        """Run a command once; wait within the timeout for a deploy that it needs.
 
         Args:
             fields: the call, ready for CBOR.
@@ -140,7 +140,9 @@ class Router:
             except ProposalOutcomeUnknown as exc:  # no session was opened, so nothing was sent
                 raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
 
-        return await self._retry(send, may_repeat=bool(key))
+        return await until_deployed(
+            partial(self._retry, send, may_repeat=bool(key)), self.timeout_s
+        )
 
     async def query(
         self, query: bytes, decode: Decode, schema_error: Exception | None

@@ -41,12 +41,19 @@ from dengine_sm.application._runtime.idempotency import IdempotencyKeyReused
 from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.application._types.hints import StoredAs
 from dengine_sm.application._types.secret import Secret
-from dengine_sm.application.failures import CommandFailed, Rejected, SchemaError, UnreadableResult
+from dengine_sm.application.failures import (
+    CommandFailed,
+    DeployPending,
+    Rejected,
+    SchemaError,
+    UnreadableResult,
+)
 
 __all__ = [
     "Application",
     "Command",
     "CommandFailed",
+    "DeployPending",
     "IdempotencyKeyReused",
     "Index",
     "IndexNotReady",

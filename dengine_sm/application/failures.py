@@ -135,6 +135,13 @@ class Rejected(_FieldsError):  # noqa: N818 - says what happened
 attrs.define(Rejected, slots=False, eq=False, repr=False)
 
 
+class DeployPending(Rejected):
+    """The call needs a schema change that waits for nodes with other code; try again later.
+
+    Nothing has changed, and an idempotency key stays unused. Answer it with HTTP 503.
+    """
+
+
 def _rejection_class(kind: str, module: str, names: Mapping[str, Any]) -> type[Rejected] | None:
     seen = names.get(kind.rpartition(".")[2])
     if not (isinstance(seen, type) and issubclass(seen, Rejected) and seen.__qualname__ == kind):
@@ -280,6 +287,15 @@ def decode_answer(type_: Type, data: Any) -> Any:
 def refusal(text: str) -> bytes:
     """Return the answer to a call that was not run."""
     return encode(["Rejected", {"message": text}])
+
+
+def is_deploy_pending(answer: bytes | None) -> bool:
+    """Tell whether a rejected call's answer is a `DeployPending`, or one of a subclass."""
+    if not answer or b"DeployPending" not in answer:
+        return False
+    (kind, _), origin = decode_pair(answer)
+    classes = [[kind, origin[0]], *origin[1:]] if kind and origin else []
+    return [DeployPending.__name__, __name__] in classes
 
 
 def answer_of(

@@ -131,6 +131,7 @@ def _facts(found: Plan) -> dict[str, Any]:
         "can_deploy": not found.problems,
         "can_roll_back": found.can_roll_back,
         "changes": [*map(attrs.asdict, found.changes)],
+        "waiting": [*map(attrs.asdict, found.waiting)],
         "problems": found.problems,
         "warnings": found.warnings,
         "newer_data": found.unknown,
@@ -143,6 +144,7 @@ def _lines(found: Plan) -> list[str]:
         problems.append("more; --json lists them")
     sections = {
         "Changes:": [*map(str, found.changes)],
+        "These wait until the nodes with other code have stopped:": [*map(str, found.waiting)],
         "This is earlier code. It keeps what newer code has stored in:": found.unknown,
         "Warnings:": found.warnings,
         "Problems:": problems,

@@ -49,7 +49,14 @@ from dengine_sm.kv import (
 )
 from dengine_sm.kv._commands import Operation
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.node._session import IS_CUSTOM, Once, Session, SessionPool, session_for
+from dengine_sm.node._session import (
+    IS_CUSTOM,
+    Once,
+    Session,
+    SessionPool,
+    session_for,
+    until_deployed,
+)
 from dengine_sm.node._session_table import Refusal
 from dengine_sm.rpc._unix import path_in
 
@@ -366,8 +373,8 @@ class Client:
         """
         require(Command, call)
         self.servers.check_loop()
-        result = await self._sessions.execute(partial(call.to_bytes, args, kwargs))
-        return cast("R", result_of(call, result))
+        send = partial(self._sessions.execute, partial(call.to_bytes, args, kwargs))
+        return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
 
     def once(self, key: str) -> Once:
         """Return what runs a command under an idempotency key: `once(key).execute(...)`."""

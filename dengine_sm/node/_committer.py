@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import attrs
 
@@ -48,8 +48,17 @@ class NodeContext:
     repair: Callable[[CorruptionError, Any], Any]
     processes: Any = None
     """The processes that share the node through `connect`."""
+    members: Callable[[], Awaitable[set[str]]] | None = None
+    """Returns the names of the nodes that follow a shared log."""
     is_visitor: bool = False
     """See `NodeCore.is_visitor`."""
+
+
+class SupportsWithdrawal(Protocol):
+    """An `Evaluator` that has something to tell the other nodes when its node stops."""
+
+    async def withdraw(self) -> None:
+        """Commit it; the `Committer` no longer runs."""
 
 
 class Committer:

@@ -46,6 +46,7 @@ from dengine_sm.log._optional import (
     SupportsFormatName,
     SupportsIdentity,
     SupportsLocalFiles,
+    SupportsLogStore,
     SupportsRollCall,
 )
 from dengine_sm.log.contract import (
@@ -59,7 +60,7 @@ from dengine_sm.log.contract import (
 from dengine_sm.node import _timer
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._capabilities import Capabilities, is_reproducible
-from dengine_sm.node._committer import Committer, NodeContext
+from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
 from dengine_sm.node._log_identity import check_log_identity
@@ -73,6 +74,8 @@ from dengine_sm.snapshots import SnapshotStore
 _FINISH_S = 15.0
 """Servers that are gone keep a node no longer from stopping; an election takes up to 10."""
 _SETTINGS_S = 60.0
+_ANSWER_S = 3.0
+"""How long a node waits for the log where an answer is only a convenience."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -147,6 +150,7 @@ class NodeCore:
         )
         self._tasks: set[asyncio.Task[Any]] = set()
         self._applying: asyncio.Task[None] | None = None
+        self._committing: asyncio.Task[None] | None = None
         self.failure: BaseException | None = None
         self._stopping: asyncio.Task[None] | None = None
         self.stopped = asyncio.Event()
@@ -254,12 +258,13 @@ class NodeCore:
             wait_applied=self._wait_for_others,
             repair=self.applier.repair,
             processes=self._processes,
+            members=self._members,
             is_visitor=self.is_visitor,
         )
         self.front = self.committer = Committer(open_evaluator(context))
         index = await self.committer.evaluator.start()
         self.applier.at_mark = self.snapshotter.at_mark
-        self._spawn(self.committer.run())
+        self._committing = self._spawn(self.committer.run())
         if self.is_visitor:
             return
         covering = self._spawn(self.snapshotter.cover(index))
@@ -277,6 +282,25 @@ class NodeCore:
         ):
             self._runner = evaluator.open_tasks(self.committer.enqueue)
             self._spawn(self._runner.run())
+
+    async def _members(self) -> set[str]:
+        """Return the names of the nodes that follow the log; none if that is not known."""
+        log = offered(self.shared, SupportsLogStore)
+        if log is not None and log.has_log_store and not self.outage:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_ANSWER_S):
+                    return {one.name for one in await log.store.members()}
+        return set()
+
+    async def _withdraw(self) -> None:
+        """Withdraw this node's offer. If that fails, the others notice that the node is gone."""
+        evaluator = offered(self.committer and self.committer.evaluator, SupportsWithdrawal)
+        if evaluator is None or self._committing is None or self.manager.is_rebuilding:
+            return
+        await cancel_all({self._committing})
+        with suppress(DEngineError):
+            async with asyncio.timeout(_ANSWER_S):
+                await evaluator.withdraw()
 
     async def _wait_for_others(self, index: int) -> None:
         if self._polling is not None and index > self.applier.applied.index:
@@ -354,6 +378,8 @@ class NodeCore:
             if has_deadline and not (self.manager.is_rebuilding or self.is_visitor):
                 with suppress(DEngineError):
                     await self.proposer.propose(b"")
+            if self.shared is not None and not self.outage:
+                await self._withdraw()
             self.proposer.refuse(self.refusal())
             await self.proposer.drain()
 

@@ -9,6 +9,7 @@ Source: Ongaro's dissertation §6.3.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import ParamSpec, TypeAlias, TypeVar, cast
@@ -16,6 +17,7 @@ from typing import ParamSpec, TypeAlias, TypeVar, cast
 from dengine_sm._base.retries import Backoff
 from dengine_sm.application import Command, Part, require, result_of
 from dengine_sm.application._internal import check_key
+from dengine_sm.application.failures import is_deploy_pending
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import (
     ClientError,
@@ -47,6 +49,7 @@ IS_CUSTOM = Envelope.of(0, 1)
 
 PURGED_IN_FLIGHT = "the answer was lost, and a purge has erased it; the command may have committed"
 _SESSION_REFUSALS = (SESSION_UNKNOWN, SEQUENCE_PASSED)
+_DEPLOY_PAUSE_S, _LAST_ATTEMPT_S = 0.5, 1.0
 _FIRST_PAUSE_S = 0.01
 _LONGEST_PAUSE_S = 0.2
 """Adds to the time of a failover."""
@@ -320,10 +323,36 @@ class Once:
         """
         require(Command, call)
         command = call.to_bytes(args, kwargs, self._key)
-        result, was_repeated = await _send_until_known(self._propose, command, self._timeout_s)
-        if was_repeated and is_purged_key(result):
-            raise ProposalOutcomeUnknown(PURGED_IN_FLIGHT)
-        return cast("R", result_of(call, result))
+
+        async def send() -> ApplyResult:
+            result, was_repeated = await _send_until_known(self._propose, command, self._timeout_s)
+            if was_repeated and is_purged_key(result):
+                raise ProposalOutcomeUnknown(PURGED_IN_FLIGHT)
+            return result
+
+        return cast("R", result_of(call, await until_deployed(send, self._timeout_s)))
+
+
+async def until_deployed(
+    send: Callable[[], Awaitable[ApplyResult]], timeout_s: float
+) -> ApplyResult:
+    """Repeat a command while it is rejected with `DeployPending`; return the last result."""
+    began_s = time.monotonic()
+    result = await send()
+    if not awaits_deploy(result):
+        return result
+    # The last attempt needs time to end, or the caller would not learn that nothing has run.
+    left_s = timeout_s - min(_LAST_ATTEMPT_S, timeout_s / 2) - (time.monotonic() - began_s)
+    backoff = Backoff(_FIRST_PAUSE_S, _DEPLOY_PAUSE_S, timeout_s=left_s)
+    while awaits_deploy(result) and backoff.next_s() < backoff.left_s():
+        await backoff.pause()
+        result = await send()
+    return result
+
+
+def awaits_deploy(result: ApplyResult) -> bool:
+    """Tell whether a command was rejected only because a deploy is unfinished."""
+    return not result.succeeded and is_deploy_pending(result.value)
 
 
 def is_purged_key(result: ApplyResult) -> bool:

@@ -22,8 +22,8 @@ from urllib.parse import parse_qsl, unquote
 from dengine_sm.application import (
     Application,
     CommandFailed,
+    DeployPending,
     IdempotencyKeyReused,
-    IndexNotReady,
     Machine,
     Operation,
     Rejected,
@@ -331,7 +331,9 @@ def _http_error(error: Exception) -> _HttpError:
 
 def _rejection(error: Rejected) -> _HttpError:
     kind = type(error)
-    status = {IdempotencyKeyReused: 422, IndexNotReady: 503}.get(kind, 409)
+    status = (
+        503 if isinstance(error, DeployPending) else 422 if kind is IdempotencyKeyReused else 409
+    )
     try:
         found = _HttpError(status, kind.__name__, message_of(error))
         fields = shown_fields(error).items()

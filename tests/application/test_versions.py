@@ -313,7 +313,7 @@ def test_only_a_node_that_is_silent_while_others_speak_is_passed_over() -> None:
         *((minute, "a", NewStock) for minute in range(31, 36)),
     ]:
         schema_agreement.announce(
-            rows, schema_agreement.offer_of(machine), node, minute * 60_000, {}
+            rows, schema_agreement.Offer(schema_agreement.offer_of(machine)), node, minute * 60_000
         )
         versions.append(schema_agreement.agreed(rows, schema_agreement.offer_of(machine)))
 

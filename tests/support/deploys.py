@@ -64,7 +64,7 @@ class Model:
 
     def admits(self, code: Code) -> bool:
         """Tell whether the types of some code fit the stored ones."""
-        is_earlier, changes = code.types in self.earlier, self._changes(code)
+        is_earlier, changes = code.types in self.earlier, self.changes(code)
         if self.is_older(code):
             return is_earlier and not changes and code.version == self.stored.version
         is_ended = changes and code.types in self.ended and not is_earlier
@@ -85,7 +85,7 @@ class Model:
         stored, drops = self.stored.types.items(), self._drops(code)
         return any(code.types.get(key, -1) < n for key, n in stored if key not in drops)
 
-    def _changes(self, code: Code) -> bool:
+    def changes(self, code: Code) -> bool:
         grows = any(self.stored.types.get(key, -1) < n for key, n in code.types.items())
         return grows or bool(self._drops(code))
 
@@ -351,6 +351,7 @@ class History:
         *,
         took_force: bool = True,
         died: bool = False,
+        live: list[Code] | None = None,
     ) -> list[Model]:
         """Replay the calls since the last time, in the order of the machine's journal.
 
@@ -360,6 +361,7 @@ class History:
             new: that of one that has started.
             took_force: if so, there must be a moment for that which explains every outcome.
             died: whether the new process was killed, so that its indexes may have gone again.
+            live: the code whose indexes stay, if that is not `old`.
 
         Returns:
             The states on the way.
@@ -380,7 +382,7 @@ class History:
         problems, codes = [], [*old, new]
         for moment in range(min([*firsts, len(commits)]) + 1) if took_force else [math.inf]:
             try:
-                states = [*self._replay(commits, old, new, moment, died)][not old :]
+                states = [*self._replay(commits, old, new, moment, died, live)][not old :]
                 for call in failed:
                     assert any(call.outcome in one.failures(call, codes) for one in states), call
             except AssertionError as exc:
@@ -398,12 +400,13 @@ class History:
         new: Code,
         moment: float,
         died: bool,
+        live: list[Code] | None,
     ) -> Iterator[Model]:
         yield (model := self.model)
         for at in range(len(commits) + 1):
             if at == moment:
                 assert not model.refusals(new), "the deploy should have failed"
-                yield (model := model.deployed(new, [] if self.is_cluster else old))
+                yield (model := model.deployed(new, old if live is None else live))
             for call, code in commits[at : at + 1]:
                 if died and at >= moment and code != new:
                     yield (model := model.left_to(old))

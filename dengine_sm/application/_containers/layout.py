@@ -53,6 +53,7 @@ FAILING_TASKS = b"\x01failing tasks"
 TASK_SIGNATURES = b"\x01task signatures"
 TASK_COUNT = b"\x01task count"
 TASK_RUNNER = b"\x01task runner"
+TASK_DEATHS = b"\x01task deaths"
 TASK_RETRY = b"\x01task retry"
 ITEMS = b"\x03"
 

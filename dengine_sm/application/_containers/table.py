@@ -34,7 +34,7 @@ from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.selection import END, Index, Selection
 from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
-from dengine_sm.application.failures import Rejected
+from dengine_sm.application.failures import DeployPending, Rejected
 from dengine_sm.storage._overlay import Overlay
 
 K = TypeVar("K")
@@ -57,8 +57,8 @@ class UniqueViolation(Rejected):
         return f"another row has the same {self.index}"
 
 
-class IndexNotReady(Rejected):
-    """An index that was added to a cluster is not in force yet; try again later."""
+class IndexNotReady(DeployPending):
+    """A new index has not taken effect yet; try again later."""
 
 
 def table(*, indexes: Iterable[Fields] = (), unique: Iterable[Fields] = ()) -> Table[Any, Any]:
@@ -222,7 +222,7 @@ class Table(MappingContainer[K, V]):
 
         Raises:
             LookupError: no such index is declared.
-            IndexNotReady: it was added, and not all nodes of the cluster have it yet.
+            IndexNotReady: it is new, and its deploy waits for nodes with other code.
         """
         name = ",".join([field, *more])
         if not name or name not in self._orders:

@@ -1,10 +1,10 @@
 """Decides when this program's schema and schedules take effect, and commits them.
 
-    a cluster                  when all live nodes offer it
-    a node that is alone       at its start; mere additions, and removed indexes, with a command
+    a `Node`                   at its start; mere additions, and removed indexes, with a command
     a node of `connect`        with the first command of a process that has this code; if that
                                can be rolled back, also when a timer is due or a schedule is new
 
+In a cluster, what `schema_agreement.allows` refuses waits until the other code has stopped.
 Every start checks the rows, so code that could not be deployed does not start.
 """
 
@@ -18,13 +18,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Literal, Protocol, TypeAlias, runtime_checkable
 
+import attrs
+
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_daemon
+from dengine_sm.application._deploy.peers import POLL_S, Peers
 from dengine_sm.application._model import migration, periodic, schema_agreement
 from dengine_sm.application._model.migration import Declarations, Outline, Target
-from dengine_sm.application._model.schema_agreement import ANNOUNCE_MS
-from dengine_sm.application._model.timers import Timers
+from dengine_sm.application._model.schema_agreement import ANNOUNCE_MS, Offer
+from dengine_sm.application._model.timers import Timers, signature_ids
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.executor import Evaluation
 from dengine_sm.application._runtime.state import ApplicationState, Chore
@@ -32,8 +35,10 @@ from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.contract import EvaluationContext
 from dengine_sm.errors import DEngineError, NotRunningError
 from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 
 _CHECKING_S, _LOOK_S = 0.1, 0.5
+_SHORT_CHECK_S = 1.0
 _CHECKED = ("version", "build")
 _AT_START = (*_CHECKED, "drop")
 _NEW_SCHEDULES = (
@@ -91,7 +96,6 @@ class Deployer:
     ) -> None:
         self._context, self._commit = context, commit
         self._processes = context.processes if isinstance(context, SupportsProcesses) else None
-        self._offer = self._state().offer
         self._announce_s = math.inf
         self._settled: bytes | None = None
         """A row of the schema that this program would not change."""
@@ -99,6 +103,9 @@ class Deployer:
         self._checking: tuple[Target, asyncio.Task[None]] | None = None
         self._has_failed = self._has_warned = False
         self._schedules = periodic.declared_by(self._state().newest)
+        commands = frozenset(signature_ids(self._state().newest))
+        self._offer = Offer(self._state().offer, self._schedules, commands=commands)
+        self.peers = Peers(context, self._offer)
         self._is_commanded = self._processes is None
         """False while the host of `connect` may be a script that only reads."""
         self._look_s = math.inf
@@ -119,7 +126,8 @@ class Deployer:
         if state.schema_row is not None:
             await self._check(self._target(state.newest.version))
         await self._commit(partial(self._announce, begin=begin))
-        target = self._agreed()
+        self.peers.update(self._state())
+        target = self._allowed()
         if target is None:
             self._state().rehearsal = None
         elif self._is_due_without_command(target):
@@ -133,9 +141,12 @@ class Deployer:
 
     def _announce(self, evaluation: Evaluation, begin: Chore = None) -> None:
         evaluation.create(evaluation.newest.version)
-        schema_agreement.announce(
-            evaluation.rows, self._offer, self._context.node, evaluation.elapsed_ms, self._schedules
+        indexes = self._local_indexes().union(
+            *map(migration.declarations_of, (evaluation.scope.binding.cls, evaluation.newest))
         )
+        offer = attrs.evolve(self._offer, indexes=indexes)
+        schema_agreement.announce(evaluation.rows, offer, self._context.node, evaluation.elapsed_ms)
+        schema_agreement.withdraw(evaluation.rows, self.peers.gone)
         if begin is not None:
             begin(evaluation)
         # This happens with every offer, because a node with other code may have come or gone.
@@ -148,35 +159,43 @@ class Deployer:
 
     def _adopt_schedules(self, evaluation: Evaluation) -> None:
         rows, processes = evaluation.rows, self._processes
-        if schema_agreement.all_declare(rows, self._schedules):
-            kept = processes.kept_schedules(periodic.stored_in(rows)) if processes else set()
+        others = schema_agreement.offers(rows, self._context.node).values()
+        # A node of 0.3.0 would run a periodic command once, and not set its timer again.
+        if not any(one.is_earlier_release for one in others):
+            stored = periodic.stored_in(rows)
+            kept = schema_agreement.kept_schedules(others, stored)
+            kept |= processes.kept_schedules(stored) if processes else set()
             cls = evaluation.scope.binding.cls
             periodic.adopt(rows, cls, evaluation.time_ms, kept, not self._is_commanded)
 
     def idle_s(self) -> float:
         """Return the time after which `before` has work."""
         due_s = min(self._announce_s, self._look_s)
-        return _CHECKING_S if self._checking else due_s - time.monotonic()
+        idle_s = _CHECKING_S if self._checking else due_s - time.monotonic()
+        return min(idle_s, POLL_S) if self.peers.other_code else idle_s
+
+    async def withdraw(self) -> None:
+        """Remove this node's offer, so that no deploy waits for it."""
+        await self._commit(lambda new: schema_agreement.withdraw(new.rows, [self._context.node]))
 
     def close(self) -> None:
         """Abandon a check."""
+        self.peers.close()
         if self._checking is not None and not self._checking[1].cancel():
             self._checking[1].exception()  # or asyncio logs it
 
     async def before(self, requests: Sequence[Call | bytes]) -> None:
         """Renew the offer, and deploy if that is due before some requests."""
-        if self._checking is not None:
-            if self._checking[1].done():
-                checked, self._checking = self._checking, None
-                await self._attempt(*checked)
-        elif time.monotonic() >= self._announce_s:
+        if self._context.node and self._must_offer():
             await self._renew_offer()
+        if self._checking is not None:
+            await self._finish_check(0)
         if self._checking is None and (state := self._state()).schema_row is not self._settled:
             calls = [one for one in requests if not isinstance(one, bytes)]
-            if calls and (target := self._due_when_alone()):
+            if calls and (target := self._due()):
                 is_newer = any(state.version < one.version <= target.version for one in calls)
                 if is_newer or self._may_deploy(is_needed=self._drops()):
-                    await self._attempt(target)
+                    await self._deploy_for_command(target)
         has_calls = not (self._is_commanded or all(isinstance(one, bytes) for one in requests))
         if has_calls and self._may_deploy(is_needed=False):
             self._is_commanded = True
@@ -184,17 +203,44 @@ class Deployer:
         if self._look_s < math.inf and self._processes and self._checking is None:
             await self._deploy_for_timers(self._processes)
 
+    def _must_offer(self) -> bool:
+        peers = self.peers
+        if peers.update(self._state()) or peers.gone & peers.other_code.keys():
+            self._announce_s = 0.0
+        return time.monotonic() >= self._announce_s
+
+    async def _deploy_for_command(self, target: Target) -> None:
+        if self._context.node and self._state().rehearsal is None:
+            await self._begin_check(target)  # the deploy has waited, so the last check is old
+        else:
+            await self._attempt(target)
+
+    async def _begin_check(self, target: Target) -> None:
+        """Check the rows beside the commands, because that may take minutes; then deploy."""
+        self._checking = target, asyncio.create_task(self._check(target))
+        await self._finish_check(_SHORT_CHECK_S)
+
+    async def _finish_check(self, timeout_s: float) -> None:
+        assert self._checking is not None
+        if timeout_s:
+            await asyncio.wait([self._checking[1]], timeout=timeout_s)
+        if self._checking[1].done():
+            checked, self._checking = self._checking, None
+            await self._attempt(*checked)
+
     async def _deploy_for_timers(self, processes: Processes) -> None:
         """Deploy without a command, if a timer is due or a schedule is new, and that is allowed."""
         rows = Overlay(self._state().rows)
         is_due = Timers(rows).first_due(*self._context.stamp()) is not None
         if not is_due and time.monotonic() < self._look_s:
             return
-        target, stored = self._due_when_alone(), periodic.stored_in(rows)
+        target, stored = self._due(), periodic.stored_in(rows)
         is_pending = target is not None or stored != self._schedules
         self._look_s = time.monotonic() + _LOOK_S if is_pending else math.inf
         is_new = not self._schedules.items() <= stored.items()
         if not (is_pending and (is_due or is_new) and processes.deploys_on("timer_due")):
+            return
+        if self._yields_to_peers():
             return
         self._is_commanded |= (may_lose := processes.deploys_on("loss_possible"))
         if not may_lose and (new := self._schedules.keys() - stored.keys()):
@@ -213,20 +259,28 @@ class Deployer:
     def _may_deploy(self, *, is_needed: bool) -> bool:
         """Ask the election of `connect`; refuse a request that needs a deploy which is not due."""
         event: DeployEvent = "deploy_needed" if is_needed else "deploy_possible"
+        if not is_needed and self._yields_to_peers():
+            return False
         if self._processes is None or self._processes.deploys_on(event):
-            return True
+            return not self._yields_to_peers()
         if is_needed:
             text = "the host has only read so far, and hands the node over to other code"
             raise NotRunningError(text)
         return False
 
+    def _yields_to_peers(self) -> bool:
+        """Tell whether this may be a script that only reads, while other nodes run the service."""
+        if self._processes is None or not self.peers.have_other_schema():
+            return False
+        return not self._processes.deploys_on("loss_possible")  # no process has sent a command
+
     async def _renew_offer(self) -> None:
         self._announce_s, self._has_failed = time.monotonic() + ANNOUNCE_MS / 1000, False
         await self._commit(self._announce)
-        target = self._agreed()
+        self.peers.update(self._state())
+        target = None if self._checking else self._allowed()
         if target and self._is_due_without_command(target):
-            # The check runs beside the commands, because it may take minutes.
-            self._checking = target, asyncio.create_task(self._check(target))
+            await self._begin_check(target)
 
     async def meet_need(self) -> bool:
         """Deploy the edits of the version in effect, because a command or a timer needs them.
@@ -234,7 +288,7 @@ class Deployer:
         Returns:
             Whether it is worth evaluating again.
         """
-        if self._checking is not None or not self._due_when_alone():
+        if self._checking is not None or not self._due():
             return False
         if self._outline(target := self._target(self._state().version)).is_empty:
             return False
@@ -245,7 +299,15 @@ class Deployer:
     # What there is to do
 
     def _target(self, version: int) -> Target:
-        return Target(version, self._processes.declarations() if self._processes else frozenset())
+        return Target(version, self._local_indexes() | self._indexes_of_peers(self._state().rows))
+
+    def _local_indexes(self) -> Declarations:
+        return self._processes.declarations() if self._processes else frozenset()
+
+    def _indexes_of_peers(self, rows: Rows) -> Declarations:
+        return schema_agreement.indexes_of(
+            schema_agreement.offers(rows, self._context.node).values()
+        )
 
     def _outline(self, target: Target) -> Outline:
         state = self._state()
@@ -270,24 +332,23 @@ class Deployer:
     def _has_peers(self) -> bool:
         return bool(self._context.node) and len(schema_agreement.live(self._state().rows)) > 1
 
-    def _agreed(self) -> Target | None:
-        """Return what all live nodes would deploy, if there is anything."""
+    def _allowed(self) -> Target | None:
+        """Return what the live nodes allow this one to deploy, if there is anything."""
         state = self._state()
         if self._outline(Target(state.newest.version)).is_empty and not self._has_unready():
             self._settled, state.rehearsal, state.deploy_error = state.schema_row, None, ""
             state.is_deployed = True
             return None
-        if (version := schema_agreement.agreed(state.rows, self._offer)) is None:
+        target = self._target(schema_agreement.next_version(state.rows, state.offer))
+        if (outline := self._outline(target)).is_empty and not self._has_unready():
             return None
-        target = self._target(version)
-        return target if not self._outline(target).is_empty or self._has_unready() else None
+        return target if schema_agreement.allows(state.rows, state.offer, outline) else None
 
     def _is_due_without_command(self, target: Target) -> bool:
-        return self._has_peers() or (self._processes is None and self._does(target, _AT_START))
+        return self._processes is None and self._does(target, _AT_START)
 
-    def _due_when_alone(self) -> Target | None:
-        target = None if self._has_failed else self._agreed()
-        return None if target is None or self._has_peers() else target
+    def _due(self) -> Target | None:
+        return None if self._has_failed else self._allowed()
 
     # Doing it
 
@@ -324,8 +385,9 @@ class Deployer:
 
         def switch(evaluation: Evaluation) -> None:
             # Ask again, because a node with other code may have started during the check.
-            version = schema_agreement.agreed(evaluation.rows, self._offer)
-            if version is not None and version >= target.version:
+            rows, outline = evaluation.rows, Outline(evaluation.scope.binding, target)
+            keeps_indexes = self._indexes_of_peers(rows) <= target.elsewhere
+            if keeps_indexes and schema_agreement.allows(rows, self._offer.versions, outline):
                 evaluation.deploy(self._state().rehearsed, target)
                 self._adopt_schedules(evaluation)
 

@@ -6,7 +6,7 @@ import attrs
 
 from dengine_sm.application._containers.layout import SCHEMA
 from dengine_sm.application._deploy.dry_run import Rehearsal, Report
-from dengine_sm.application._model import periodic
+from dengine_sm.application._model import periodic, schema_agreement
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Outline, Target
@@ -30,6 +30,8 @@ class Plan:
     warnings: list[str] = attrs.field(factory=list)
     can_roll_back: bool = True
     """Whether the code in force would still run afterwards."""
+    waiting: list[Change] = attrs.field(factory=list)
+    """The changes that wait until the nodes of a cluster that have other code have stopped."""
 
 
 def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) -> Plan:
@@ -47,6 +49,7 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
             if change.text.startswith("removes the unique") and not outline.ends_way_back
         ]
         plan.unknown, plan.can_roll_back = binding.extended_places(), not outline.ends_way_back
+        plan.waiting = _waiting_changes(binding, rows, outline.changes)
         Rehearsal(newest, limits).changes(rows, target, report)
     except (SchemaError, ConversionFailed) as exc:
         plan.problems += exc.problems or [str(exc)]
@@ -57,10 +60,23 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
         plan.problems += exc.problems
     plan.warnings += _waiting_tasks(newest, rows)
     old, new = periodic.stored_in(rows), periodic.declared_by(newest)
+    nodes = schema_agreement.offers(rows).values()
+    kept = schema_agreement.kept_schedules(nodes, old)
     for name in sorted({name for name, _ in old.items() ^ new.items()}):
         text = f"changes its schedule from {old.get(name, 'none')} to {new.get(name, 'none')}"
         plan.changes.append(Change("schedule", name, text))
+        if name in kept or any(one.is_earlier_release for one in nodes):
+            plan.waiting.append(plan.changes[-1])
     return plan
+
+
+def _waiting_changes(binding: Binding, rows: Rows, changes: list[Change]) -> list[Change]:
+    """Return the changes that the first node with the new code could not deploy."""
+    own, nodes = schema_agreement.offer_of(binding.newest), schema_agreement.offers(rows).values()
+    version = schema_agreement.next_version(rows, own)
+    first = Outline(binding, Target(version, schema_agreement.indexes_of(nodes)))
+    at_once = first.changes if schema_agreement.allows(rows, own, first) else []
+    return [one for one in changes if one not in at_once]
 
 
 def _waiting_tasks(newest: MachineClass, rows: Rows) -> list[str]:

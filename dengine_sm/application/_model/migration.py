@@ -78,6 +78,8 @@ class Outline:
             self.extended = schema.sorted_as(cls, binding.stored, binding.merge)
         self.changes = [*binding.changes, *self._of_versions(binding.cls)]
         self.ends_way_back = any(one.kind in ("drop", "version") for one in self.changes)
+        self.adds = bool(binding.changes)
+        """Whether the version in effect gains a field, a wider type or an index."""
         self.indexes: dict[str, dict[str, bool]] = {}
         """Of each stored table, by the name of its field."""
         self.kept: dict[str, set[str]] = {}
@@ -121,6 +123,7 @@ class Outline:
             self.changes.append(Change("build", name, "stores each row under its new sort key"))
         self.indexes[name], self.kept[name] = dict(sorted(wanted.items())), set()
         for index, is_unique in self.indexes[name].items():
+            self.adds |= index not in had or had[index] < is_unique
             is_stale = is_converted or name in self.rekeyed
             is_stale = is_stale or _sorts_otherwise(old, new, index)
             if index in had and had[index] >= is_unique and not is_stale:

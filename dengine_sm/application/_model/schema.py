@@ -24,7 +24,7 @@ import attrs
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
-from dengine_sm.application._containers.layout import EARLIER_SCHEMAS, FINISHED_DROPS
+from dengine_sm.application._containers.layout import EARLIER_SCHEMAS, FINISHED_DROPS, NODES
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._types import enums
@@ -195,7 +195,7 @@ def _merged_field(
 
 
 def require_usable(newest: MachineClass, cls: MachineClass, merge: Merge, rows: Rows) -> None:
-    """Refuse a class that lacks something stored, unless it was in force; or that a drop ended.
+    """Refuse a class that lacks something stored, unless it has run here; or that a drop ended.
 
     Args:
         newest: of the program.
@@ -207,6 +207,8 @@ def require_usable(newest: MachineClass, cls: MachineClass, merge: Merge, rows: 
     if not merge.problems and (merge.unknown or merge.changes):
         ends = [end for one, end in layout.read(rows, EARLIER_SCHEMAS, []) if _fits(newest, one)]
         end = min(ends, default=None)
+        if end is None and _is_offered(newest, cls, rows):
+            end = ""  # newer code has overtaken a live node before that node's own deploy
     if end:
         refuse(
             cls,
@@ -216,6 +218,11 @@ def require_usable(newest: MachineClass, cls: MachineClass, merge: Merge, rows: 
     if end is None or (merge.unknown and merge.changes):
         advice = "Undo the edit, or make it in a new version of the class, with a converter"
         refuse(cls, [*dict.fromkeys(problems)], advice)
+
+
+def _is_offered(newest: MachineClass, cls: MachineClass, rows: Rows) -> bool:
+    offered = {one[1].get(cls.version) for one in layout.read(rows, NODES, {}).values()}
+    return bool(offered) and fingerprint(newest, cls) in offered
 
 
 def _fits(newest: MachineClass, earlier: Schema) -> bool:

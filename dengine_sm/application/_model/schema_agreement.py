@@ -1,13 +1,21 @@
-"""Which schema each node of a cluster offers: the row `NODES`. A deploy waits until they agree."""
+"""Which code each node of a cluster offers, and which deploys that allows.
+
+The row `NODES` has `{node: [time, versions, schedules, indexes, commands]}`; see `Offer`. Nodes up
+to 0.3.0 write only the time and the versions, and keep the rest of the others' offers.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
+
+import attrs
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import NODES
 from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.migration import Declarations, Outline
 from dengine_sm.application._model.schema import fingerprint
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
@@ -15,6 +23,26 @@ from dengine_sm.storage._rows import Rows
 ANNOUNCE_MS = 60_000
 _SILENT_MS = 3 * ANNOUNCE_MS
 """After this time, a silent node no longer holds up a new schema."""
+
+
+@attrs.frozen
+class Offer:
+    """The code of one node."""
+
+    versions: dict[int, bytes]
+    """The fingerprint of each."""
+    schedules: dict[str, str] = attrs.field(factory=dict)
+    indexes: Declarations = frozenset()
+    """Those of all processes that share the node."""
+    commands: frozenset[bytes] = frozenset()
+    """The ids of their signatures."""
+    is_earlier_release: bool = False
+    """Whether the node runs 0.3.0 or earlier, which expects to agree to every deploy."""
+
+    def has_other_schema(self, other: Offer) -> bool:
+        """Tell whether another offer has, or may have, another schema or other schedules."""
+        is_same = self.versions == other.versions and self.schedules == other.schedules
+        return other.is_earlier_release or not is_same
 
 
 def record_heartbeat(
@@ -44,26 +72,48 @@ def offer_of(newest: MachineClass) -> dict[int, bytes]:
     return {number: fingerprint(newest, cls) for number, cls in newest.versions.items()}
 
 
-def announce(
-    rows: Overlay, own: dict[int, bytes], node: str, elapsed_ms: int, schedules: dict[str, str]
-) -> None:
-    """Offer a program's schema and schedules; a node without a name is alone."""
+def announce(rows: Overlay, own: Offer, node: str, elapsed_ms: int) -> None:
+    """Offer a program's code; a node without a name is alone."""
     if node:
-        record_heartbeat(rows, node, elapsed_ms, own, schedules)
+        declared = own.versions, own.schedules, sorted(own.indexes), sorted(own.commands)
+        record_heartbeat(rows, node, elapsed_ms, *declared)
     elif rows.get(NODES):
         rows.update({NODES: None})  # of the cluster that a backup came from
 
 
+def withdraw(rows: Overlay, names: Collection[str]) -> None:
+    """Remove the offers of nodes that have stopped."""
+    nodes = layout.read(rows, NODES, {})
+    if any(name in nodes for name in names):
+        rows.update({NODES: encode({k: one for k, one in nodes.items() if k not in names})})
+
+
+def offers(rows: Rows, but: str = "") -> dict[str, Offer]:
+    """Return the offer of each live node, except for one."""
+    nodes = layout.read(rows, NODES, {})
+    return {name: _offer_in(*one[1:]) for name, one in nodes.items() if name not in ("", but)}
+
+
+def _offer_in(versions: dict[int, bytes], *declared: Any) -> Offer:
+    if len(declared) < 3:
+        return Offer(versions, is_earlier_release=True)
+    schedules, indexes, commands = declared[:3]
+    return Offer(versions, schedules, frozenset(map(tuple, indexes)), frozenset(commands))
+
+
 def live(rows: Rows) -> dict[str, dict[int, bytes]]:
-    """Return the offer of each live node."""
+    """Return the versions of each live node."""
     return {name: one[1] for name, one in layout.read(rows, NODES, {}).items() if name}
 
 
-def all_declare(rows: Rows, schedules: dict[str, str]) -> bool:
-    """Tell whether all live nodes offer these schedules; nodes up to 0.3.0 offer none."""
-    return all(
-        one[2:3] == [schedules] for name, one in layout.read(rows, NODES, {}).items() if name
-    )
+def indexes_of(others: Collection[Offer]) -> Declarations:
+    """Return the indexes that any of some nodes declares."""
+    return frozenset(index for one in others for index in one.indexes)
+
+
+def kept_schedules(others: Collection[Offer], stored: dict[str, str]) -> set[str]:
+    """Name the stored schedules that other nodes declare; they are neither ended nor edited."""
+    return {name for one in others for name, _ in stored.items() & one.schedules.items()}
 
 
 def agreed(rows: Rows, own: dict[int, bytes]) -> int | None:
@@ -71,3 +121,22 @@ def agreed(rows: Rows, own: dict[int, bytes]) -> int | None:
     offers = [own, *live(rows).values()]
     version = min(map(max, offers))
     return version if all(one.get(version) == own.get(version, b"") for one in offers) else None
+
+
+def allows(rows: Rows, own: dict[int, bytes], outline: Outline) -> bool:
+    """Tell whether the live nodes allow a deploy now.
+
+    Nodes with other code can run on a schema that has gained something, and never take that back
+    while a live node declares it. Every other change needs their agreement: it would either stop
+    them, or they would undo it with their next command.
+    """
+    if (version := agreed(rows, own)) is not None and version >= outline.cls.version:
+        return True
+    is_harmless = outline.adds and not outline.ends_way_back
+    return is_harmless and not any(one.is_earlier_release for one in offers(rows).values())
+
+
+def next_version(rows: Rows, own: dict[int, bytes]) -> int:
+    """Return the newest version that all live nodes have, or else the one in effect."""
+    in_effect: int = layout.read(rows, layout.SCHEMA, {}).get("version", min(own))
+    return max(agreed(rows, own) or 0, in_effect)

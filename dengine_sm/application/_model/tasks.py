@@ -29,13 +29,14 @@ from uuid import UUID
 
 import attrs
 
-from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import (
     FAILING_TASKS,
     NEW_TASKS,
     TASK_COUNT,
+    TASK_DEATHS,
     TASK_RETRY,
     TASK_RUNNER,
     TASK_SIGNATURES,
@@ -54,7 +55,13 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 TASK_REPORT = b"\xffT1"
-"""Begins the request of a task runner: `[node, [[key, error or null, FAILED, PARKED or 0]]]`."""
+"""Begins the request of a task runner: `[node, [[key, error or null, verdict]]]`.
+
+A verdict is `FAILED`, `PARKED`, `DEFERRED` or 0. In a cluster a second item follows:
+`[the row TASK_DEATHS, whether the node gives up its lease]`; see `crash_loop.py`.
+"""
+DEFERRED = 1
+"""The attempt has met an unfinished deploy, and does not count as a failure."""
 FAILED, PARKED = 1 << 60, 1 << 61
 """In place of the time of the next attempt; `code_in` of the task is added to `PARKED`."""
 LEASE_MS = 5000
@@ -393,12 +400,20 @@ class Tasks:
         node, until_ms = layout.read(self._rows, TASK_RUNNER, ["", 0])
         return node, until_ms
 
+    def deaths(self) -> list[list[Any]]:
+        """Return what the runners of a cluster have noted of their tasks; see `TaskNote`."""
+        noted: list[list[Any]] = layout.read(self._rows, TASK_DEATHS, [])
+        return noted
+
     def report(self, request: bytes, now_ms: int) -> None:
         """Delete the tasks that have succeeded, postpone the others, and take the lease."""
-        node, outcomes = decode_prefix(request[len(TASK_REPORT) :])
+        (node, outcomes), of_runner = decode_pair(request[len(TASK_REPORT) :])
         holder, until_ms = self.runner()
         if node and (holder == node or until_ms <= now_ms):
-            self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS])})
+            deaths, gives_up = of_runner or ([], False)
+            self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS * (not gives_up)])})
+            if deaths != self.deaths():
+                self._rows.update({TASK_DEATHS: encode(deaths) if deaths else None})
         for key, error, *never in outcomes:
             number, key = (key, key) if type(key) is int else (key[1], tuple(key))
             was_parked, is_parked = state_of(key) == "parked", max(never, default=0) >= PARKED
@@ -411,7 +426,7 @@ class Tasks:
                 pause_ms = min(_FIRST_PAUSE_MS << min(stored[4], 20), _LONGEST_PAUSE_MS)
                 self.failing[max([now_ms + pause_ms, *never]), number] = [
                     *stored[:4],
-                    stored[4] + 1,
+                    stored[4] + (never != [DEFERRED]),
                     error,
                 ]
 

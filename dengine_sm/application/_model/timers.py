@@ -70,6 +70,11 @@ def _signature(operation: Operation[Any, Any, Any]) -> tuple[bytes, list[Any]]:
     return sha256(encode(described)).digest()[:8], described
 
 
+def signature_ids(machine: MachineClass) -> list[bytes]:
+    """Return the id of each command's signature, in order."""
+    return sorted(_signature(one)[0] for one in machine.operations.values() if not one.is_read_only)
+
+
 def code_of(*operations: Any) -> bytes:
     """Return what changes when a command or task is edited; its file may have changed since."""
     codes = [inspect.unwrap(one.function).__code__ for one in operations if one is not None]
@@ -290,8 +295,7 @@ class Timers(StateDict[int, Scheduled]):
 
     def _has_run(self, machine: MachineClass) -> bool:
         """Tell whether a class with these commands has started before, and remember this one."""
-        commands = [one for one in machine.operations.values() if not one.is_read_only]
-        digest = sha256(b"".join(sorted(_signature(one)[0] for one in commands))).digest()[:8]
+        digest = sha256(b"".join(signature_ids(machine))).digest()[:8]
         earlier = layout.read(self._rows, EARLIER_COMMANDS, [])
         if digest not in earlier:
             self._rows.update({EARLIER_COMMANDS: encode([digest, *earlier[: schema.REMEMBERED]])})

@@ -40,6 +40,8 @@ _SILENT_LEASE_S = 1.0
 _RENEW_S = 0.25
 _LONGEST_LEASE_S = 30.0
 _MAINTENANCE_S = 0.005
+_PASS_S, _MOST_PASSES = 0.5, 3
+"""How long, and how often in one commit, a node waits for another to run a timer."""
 _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
 
 logger = logging.getLogger("dengine_sm.application")
@@ -126,6 +128,13 @@ class Evaluator:
             return _MAINTENANCE_S
         return self._deployer.idle_s()
 
+    async def withdraw(self) -> None:
+        """Tell the other nodes that this one stops; no commit may be under way or follow."""
+        if not self._is_visitor:
+            # The thread of a commit that was cancelled may still use the old evaluation.
+            self._evaluation = self._state().new_evaluation()
+            await self._deployer.withdraw()
+
     def close(self) -> None:
         """Release the note of timers, and abandon the check of a deploy."""
         self._deployer.close()
@@ -148,7 +157,7 @@ class Evaluator:
 
     async def _commit(self, requests: Sequence[Call | bytes], chore: Chore = None) -> Sequence[Any]:
         # The first attempt asks for no write lease: without contention, a commit is one append.
-        wants_lease = False
+        wants_lease, passes = False, 0
         damage: CorruptionError | None = None
         backlog: Backlog | None = None
         while True:
@@ -172,6 +181,10 @@ class Evaluator:
                 continue
             needs_deploy = self._evaluation.needs_deploy and not self._is_visitor
             if requests and needs_deploy and await self._deployer.meet_need():
+                continue
+            postponed = self._evaluation.timers.postponed
+            if postponed and passes < _MOST_PASSES and self._deployer.peers.could_run(postponed):
+                passes += 1 if await self._pass_lease(effect.base) else _MOST_PASSES
                 continue
             if requests and not answers:
                 wants_lease = True  # a timer is due, or was parked
@@ -286,6 +299,19 @@ class Evaluator:
                         await self._context.wait_applied(latest.index + 1)
             except TimeoutError:
                 await self._append(effects.end_entry(progress.turn))
+
+    async def _pass_lease(self, base: bytes) -> bool:
+        """Leave the due timers to another node; return whether one has committed in time.
+
+        Postponing them instead would starve them, because a busy node always comes first.
+        """
+        if (progress := self._state().progress).turns[:1] == (self._node,):
+            await self._append(effects.end_entry(progress.turn))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PASS_S):
+                while (latest := self._state().progress).base == base:
+                    await self._context.wait_applied(latest.index + 1)
+        return self._state().progress.base != base
 
     async def _append(self, entry: bytes) -> ApplyResult:
         """Append an entry that commits no command."""

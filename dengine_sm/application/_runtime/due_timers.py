@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 from dengine_sm._base.codec import decode_prefix
 from dengine_sm.application._containers.layout import NEXT_DUE
-from dengine_sm.application._containers.table import IndexNotReady
 from dengine_sm.application._model import periodic
 from dengine_sm.application._model.timers import ArgumentReader, Backlog, Scheduled
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
+from dengine_sm.application.failures import DeployPending
 
 if TYPE_CHECKING:
     from dengine_sm.application._runtime.executor import Evaluation
 
-_NEEDS_OTHER_CODE = NotInForceError, IndexNotReady, NewerDataError
+_NEEDS_OTHER_CODE = NotInForceError, DeployPending, NewerDataError
 _RETRY_MS, _LONGEST_RETRY_MS = 1000, 60_000
 _QUARANTINED = (
     "timer %d is quarantined, because older code has scheduled %s: %s. It runs again when a node "
@@ -42,7 +42,9 @@ class DueTimers:
         """By signature, for the present schema."""
         self.without_due: bytes | None = None
         """The row `NEXT_DUE` as it was when no timer was due, at the present time."""
-        self._postponed: set[str] = set()
+        self.postponed: set[bytes] = set()
+        """The signatures of the timers that this batch could not run."""
+        self._warned: set[str] = set()
 
     def run_due(self, *seed: int, is_full: Callable[[], bool] = lambda: False) -> bool:
         """Run the timers that are due; return False if this node may not, or the batch is full."""
@@ -111,8 +113,9 @@ class DueTimers:
             logger.warning("the scheduled command %s failed: %s", name, operation.error_in(answer))
 
     def _postpone(self, number: int, timer: Scheduled, name: str, reason: object) -> None:
-        if name not in self._postponed:
-            self._postponed.add(name)
+        self.postponed.add(decode_prefix(timer[2])[3])
+        if name not in self._warned:
+            self._warned.add(name)
             logger.warning("the scheduled command %s waits for a deploy: %s", name, reason)
         timers = self._evaluation.scope.timers
         pause_ms = min(_RETRY_MS + 5 * len(timers), _LONGEST_RETRY_MS)  # many may be waiting

@@ -38,7 +38,7 @@ from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin
 from dengine_sm.application._types.record_origins import OlderArguments, Origins, arguments_in
 from dengine_sm.application._types.values import NotInForceError
-from dengine_sm.application.failures import refusal
+from dengine_sm.application.failures import DeployPending, answer_of, refusal
 from dengine_sm.kv._commands import OpenSession, encode_command
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
@@ -85,6 +85,7 @@ class Evaluation:
         """Set the times for what follows; raise `SchemaError` if the class cannot read the rows."""
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
         self.timers.backlog = self.timers.without_due = None
+        self.timers.postponed.clear()
         self.runs: list[Run] = []
         self.follow_schema()
 
@@ -187,7 +188,7 @@ class Evaluation:
         except NotInForceError as exc:
             self.needs_deploy = True
             text = f"{call.name} writes {exc}, which takes force when all nodes have it"
-            return False, refusal(text)
+            return False, self._pending(text)
         if call.key:
             self.keys.remember(call, self.elapsed_ms, *answer)
         return answer
@@ -195,7 +196,12 @@ class Evaluation:
     def not_in_force(self, call: Call) -> bytes:
         """Return the answer to a call that the class in force cannot run."""
         version = self.scope.binding.cls.version
-        return refusal(f"no command {call.name!r} of version {call.version}: {version} is in force")
+        text = f"no command {call.name!r} of version {call.version}: {version} is in force"
+        return self._pending(text) if call.version > version else refusal(text)
+
+    def _pending(self, text: str) -> bytes:
+        """Return a `DeployPending`; a replayed call keeps the answer that it had."""
+        return refusal(text) if self.rows.is_replaying else answer_of(DeployPending(text), None)
 
     def arguments_of(self, call: Call) -> Sequence[Any]:
         """Decode the arguments, by the version that encoded them."""

@@ -11,11 +11,10 @@ import attrs
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import IDEMPOTENCY_KEYS
-from dengine_sm.application._containers.table import IndexNotReady
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._runtime.calls import Call, caller_of
 from dengine_sm.application._types.wire_compat import canonical, without_zones
-from dengine_sm.application.failures import Rejected, answer_of
+from dengine_sm.application.failures import Rejected, answer_of, is_deploy_pending
 from dengine_sm.storage._overlay import Overlay
 
 _SWEPT_KEYS = 250
@@ -54,7 +53,7 @@ class IdempotencyKeys:
 
     def remember(self, call: Call, now_ms: int, succeeded: bool, answer: Any) -> None:
         """Store the answer of a command that has run, unless a retry may do better."""
-        if succeeded or decode_prefix(answer)[0] not in (None, IndexNotReady.__name__):
+        if succeeded or not (decode_prefix(answer)[0] is None or is_deploy_pending(answer)):
             self._used.pop(call.key, None)
             self._used[call.key] = [
                 now_ms,

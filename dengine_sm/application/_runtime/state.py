@@ -17,6 +17,7 @@ from dengine_sm.application._containers.layout import (
     GARBAGE,
     NEW_TASKS,
     NEXT_DUE,
+    NODES,
     PART,
     SCHEMA,
     USERS,
@@ -42,7 +43,7 @@ from dengine_sm.storage.engine import View
 Chore: TypeAlias = Callable[[Evaluation], None] | None
 """Work of the node's own, evaluated in place of requests."""
 
-_WATCHED = (NEXT_DUE, CLOCK, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS)
+_WATCHED = (NEXT_DUE, CLOCK, USERS, GARBAGE, CONVERTING, NEW_TASKS, FAILING_TASKS, NODES)
 _AT_ONCE = 1024
 
 

@@ -1,8 +1,17 @@
-"""Finds the task that kills its process, among those that run beside it."""
+"""Finds the task that kills its process, among those that run beside it.
+
+A task that runs counts as a death in advance, and its outcome takes that back. A lone node notes
+this in a file. A node of a cluster may lose its disk, so it commits the note with its reports.
+
+A commit before every task would cost too much. But a crash makes the next runner take the lease,
+which is a commit anyway. So a runner announces only the tasks that it finds when it takes the
+lease, and those that have a death. The first crash of a task may therefore go uncounted.
+"""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -14,24 +23,40 @@ ALONE_AFTER, PARKED_AFTER = 2, 3
 
 
 class TaskNote:
-    """A file with `[key, deaths, code]` of each task; one that runs counts as a death in advance.
+    """The list of `[key, deaths, code]` of each task.
 
-    It is not synced: it has to outlive only a killed process, and losing it costs more attempts.
-    The caller lets one thread at a time change it.
+    The file is not synced: it has to outlive only a killed process, and losing it costs more
+    attempts. The caller lets one thread at a time change the note.
+
+    Args:
+        path: of the file; None if the note is kept in the log.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path | None) -> None:
         self._path, self._fd = path, -1
         self.deaths: dict[Any, tuple[int, int]] = {}
         """How often the process has died during each unfinished task, and with which code."""
-        self._running: dict[Any, tuple[int, int]] = {}
-        with suppress(OSError, ValueError, TypeError):
-            for key, count, code in split_first(path.read_bytes())[0]:
-                self.deaths[key if type(key) is int else tuple(key)] = int(count), int(code)
+        self._running: dict[Any, int] = {}
+        """The code of each task that has begun."""
+        if path is not None:
+            with suppress(OSError, ValueError, TypeError):
+                self.load(split_first(path.read_bytes())[0])
+
+    def load(self, noted: Iterable[Sequence[Any]]) -> None:
+        """Continue from an earlier runner's note."""
+        self.deaths = {
+            key if type(key) is int else tuple(key): (int(count), int(code))
+            for key, count, code in noted
+        }
+
+    def listed(self, running: Mapping[Any, int]) -> list[list[Any]]:
+        """Return the note, given the code of each task that counts as running."""
+        counted = {k: (self.deaths.get(k, (0, 0))[0] + 1, code) for k, code in running.items()}
+        return [[k if type(k) is int else [*k], *one] for k, one in (self.deaths | counted).items()]
 
     def begin(self, key: Any, code: int) -> None:
         """Note that a task begins."""
-        self._running[key] = self.deaths.get(key, (0, 0))[0] + 1, code
+        self._running[key] = code
         self._write()
 
     def forget(self, key: Any) -> None:
@@ -46,10 +71,12 @@ class TaskNote:
             self._running.clear()
             self._write()
             os.close(self._fd)
-        self._fd, self._path = -1, Path()
+        self._fd, self._path = -1, None
 
     def _write(self) -> None:
-        data = encode([[key, *one] for key, one in (self.deaths | self._running).items()])
+        if self._path is None:
+            return
+        data = encode(self.listed(self._running))
         with suppress(OSError):
             if self._fd < 0:
                 self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Any
+from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
+from dengine_sm.application._model import schema_agreement
 from dengine_sm.application._model.tasks import (
     LEASE_MS,
     TASK_REPORT,
     Tasks,
+    code_in,
     defined_tasks,
     state_of,
 )
@@ -23,11 +27,16 @@ from dengine_sm.application._tasks.workers import AT_ONCE, Attempts
 from dengine_sm.contract import EvaluationContext
 from dengine_sm.errors import DEngineError
 from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._rows import Rows
 from dengine_sm.storage._store import engine_errors
+
+_Due: TypeAlias = list[tuple[Any, list[Any]]]
 
 _READ_AHEAD = 256
 _POLL_S = 0.5
 _FINISH_S = 2.0
+_DRAIN_S, _ABSTAIN_S, _HAND_OVER_S = 2.0, 3 * _POLL_S, 20.0
+"""To hand the lease over, a node lets its attempts end, then leaves it alone; and repeats that."""
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -45,9 +54,8 @@ class TaskRunner:
     ) -> None:
         self._context, self._commit = context, commit
         self._wake, self._is_idle = asyncio.Event(), asyncio.Event()
-        self._attempts = Attempts(
-            context.machine().state.newest, self._wake.set, context.directory / "TASKS"
-        )
+        note = None if context.node else context.directory / "TASKS"
+        self._attempts = Attempts(context.machine().state.newest, self._wake.set, note)
         self._waiting: dict[Any, str] = {}
         """The names of the tasks that wait for other code, by their keys."""
         self._signatures: bytes | None = None
@@ -57,6 +65,15 @@ class TaskRunner:
         self._retries: list[tuple[Any, list[Any]]] = []
         """The quarantined task that the next report announces, if any."""
         self._is_finishing = False
+        self._has_lease = False
+        """Whether this run took the lease last; an earlier run may have had the same name."""
+        self._inherited: set[Any] = set()
+        """The tasks that were due when this node took the lease; one may have ended its holder."""
+        self._announced: dict[Any, int] = {}
+        """The code of each task that the log counts as running, or will after the next report."""
+        self._gives_up = False
+        self._hand_over_s, self._abstain_s = math.inf, 0.0
+        """From when this node tries to hand the lease over, and until when it takes none."""
 
     async def run(self) -> None:
         """Start tasks as they become due, until it is cancelled."""
@@ -88,6 +105,12 @@ class TaskRunner:
         with suppress(TimeoutError):
             async with asyncio.timeout(_FINISH_S):
                 await self._is_idle.wait()
+        if self._has_lease and (self._announced or self._lease()[1] > self._context.stamp()[1]):
+            # An orderly stop is no death. The lease stays while a task may still be running.
+            self._announced.clear()
+            self._gives_up = not self._attempts.keys
+            with suppress(DEngineError):
+                await self._commit(self._request([]))
 
     def _set_missing_aside(self) -> None:
         """Skip the tasks that this program lacks, until it imports more. They hold no lease."""
@@ -95,6 +118,8 @@ class TaskRunner:
         for key in [*attempts.missing]:
             self._waiting[key], reason = attempts.missing.pop(key)
             attempts.keys.remove(key)
+            self._announced.pop(key, None)
+            self._hand_over_s = min(self._hand_over_s, time.monotonic())
             if self._waiting[key] not in self._warned:
                 self._warned.add(self._waiting[key])
                 logger.warning("a task waits for code that can run it: %s", reason)
@@ -111,26 +136,78 @@ class TaskRunner:
         now_ms = max(self._context.stamp()[1], state.progress.elapsed_ms)
         with state.pinned() as view, engine_errors(state.directory, "read"):
             tasks = Tasks(Overlay(view))
-            due = [*islice(self._due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))]
-            suspects = self._attempts.suspects(lambda key: tasks.table_of(key).get(key))
-            retries = tasks.due_in_quarantine(now_ms)
-            holder, until_ms = tasks.runner()
             if (header := view.get(TASK_SIGNATURES)) != self._signatures:  # they only grow
                 self._signatures, self._attempts.signatures = header, tasks.signatures()
-        if suspects:
-            self._attempts.park_killers(suspects)
-            due = [] if self._attempts.keys else suspects[:1]
-        node = self._context.node
-        if node and (holder != node or until_ms <= now_ms):
-            return until_ms <= now_ms and bool(due or retries or self._attempts.keys)
+            due = [*islice(self._due(tasks, now_ms), _READ_AHEAD - len(self._attempts.keys))]
+            retries, (holder, until_ms) = tasks.due_in_quarantine(now_ms), tasks.runner()
+            node = self._context.node
+            self._has_lease &= holder == node
+            if node and not (self._has_lease and now_ms < until_ms):
+                is_free = holder == node or until_ms <= now_ms
+                has_work = bool(due or retries or self._attempts.keys)
+                if not (is_free and has_work and time.monotonic() >= self._abstain_s):
+                    return False
+                self._prepare_lease(tasks, due)
+                return True
+            renews = bool(node and self._attempts.keys and until_ms - now_ms < LEASE_MS // 2)
+            if node and self._is_handing_over(tasks, view):
+                self._gives_up = not self._attempts.keys
+                return self._gives_up or renews
+            due, has_suspects = self._without_suspects(tasks, due)
+            noted = tasks.deaths() if node else []
         for key, stored in due:
+            if node and key not in self._announced and self._needs_announcement(key):
+                break
             self._attempts.add(key, stored)
-            if type(key) is int and not suspects:  # these run out of order
+            if type(key) is int and not has_suspects:  # these run out of order
                 self._next_new = key + 1
-        if retries and not suspects and "parked" not in map(state_of, self._attempts.keys):
+        if retries and not has_suspects and "parked" not in map(state_of, self._attempts.keys):
             self._retries = retries
             return True
-        return bool(node and self._attempts.keys and until_ms - now_ms < LEASE_MS // 2)
+        if not node:
+            return False
+        self._announce(due)
+        return renews or self._attempts.note(self._announced) != noted
+
+    def _without_suspects(self, tasks: Tasks, due: _Due) -> tuple[_Due, bool]:
+        """Return the tasks that may begin, and whether that is limited because one runs alone."""
+        suspects = self._attempts.suspects(lambda key: tasks.table_of(key).get(key))
+        if not suspects:
+            return due, False
+        self._attempts.park_killers(suspects)
+        return [] if self._attempts.keys else suspects[:1], True
+
+    def _prepare_lease(self, tasks: Tasks, due: _Due) -> None:
+        """Make the report that takes the lease continue the last holder's note."""
+        if not (self._has_lease or self._attempts.keys):  # else it counts this run's attempts
+            self._announced.clear()
+            self._attempts.load_note(tasks.deaths())
+        self._inherited = {key for key, _ in due}
+        self._announce(self._without_suspects(tasks, due)[0])
+
+    def _needs_announcement(self, key: Any) -> bool:
+        return key in self._inherited or self._attempts.has_died_in(key)
+
+    def _announce(self, due: _Due) -> None:
+        """Count the next tasks as running, as far as threads are free for them."""
+        attempts = self._attempts
+        next_ones = islice(
+            (one for one in due if one[0] not in attempts.keys), max(0, attempts.room())
+        )
+        self._announced = {k: code for k, code in self._announced.items() if k in attempts.keys}
+        self._announced |= {k: code_in(one) for k, one in next_ones if self._needs_announcement(k)}
+
+    def _is_handing_over(self, tasks: Tasks, rows: Rows) -> bool:
+        """Tell whether to start nothing, so that another node can try the tasks that wait."""
+        if (now_s := time.monotonic()) < self._hand_over_s:
+            return False
+        for key in [key for key in self._waiting if key not in tasks.table_of(key)]:
+            del self._waiting[key]
+        has_peers = len(schema_agreement.live(rows)) > 1
+        if self._waiting and has_peers and now_s < self._hand_over_s + _DRAIN_S:
+            return True
+        self._hand_over_s = now_s + _HAND_OVER_S if self._waiting else math.inf
+        return False
 
     def _due(self, tasks: Tasks, now_ms: int) -> Iterator[tuple[Any, list[Any]]]:
         """Yield new tasks, and some of those that fail, which must leave room for the former."""
@@ -145,8 +222,29 @@ class TaskRunner:
         # The next back-off is committed before a retry begins, since that may kill the process.
         retries, self._retries = self._retries, []
         announced = [(key, stored[5], key[0]) for key, stored in retries]
-        await self._commit(TASK_REPORT + encode([self._context.node, outcomes + announced]))
+        try:
+            await self._commit(self._request(outcomes + announced))
+        finally:
+            has_given_up, self._gives_up = self._gives_up, False
+        if has_given_up:
+            self._abstain_s = time.monotonic() + _ABSTAIN_S
+            self._hand_over_s = time.monotonic() + _HAND_OVER_S
+        if node := self._context.node:
+            self._has_lease = self._lease()[0] == node and not has_given_up
         for key, stored in retries:
             self._attempts.add(key, stored)
         for key, *_ in outcomes:
             self._attempts.forget(key)
+            self._announced.pop(key, None)
+
+    def _lease(self) -> tuple[str, int]:
+        state: ApplicationState = self._context.machine().state
+        with engine_errors(state.directory, "read"):
+            return Tasks(Overlay(state.rows)).runner()
+
+    def _request(self, outcomes: list[Any]) -> bytes:
+        request = TASK_REPORT + encode([self._context.node, outcomes])
+        if not self._context.node:
+            return request
+        running = {} if self._gives_up else self._announced
+        return request + encode([self._attempts.note(running), self._gives_up])

@@ -20,6 +20,7 @@ import attrs
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm.application._model.tasks import (
     CURRENT,
+    DEFERRED,
     FAILED,
     PARKED,
     MissingTaskError,
@@ -36,6 +37,7 @@ from dengine_sm.application._types.record_origins import (
     Origins,
     arguments_in,
 )
+from dengine_sm.application.failures import DeployPending
 
 AT_ONCE = 16
 _ERROR_CHARACTERS = 500
@@ -59,10 +61,10 @@ class Attempts:
     Args:
         machine: the class, whose commands may import the tasks.
         on_outcome: called on the loop when there are new `outcomes`.
-        note: the file that names the running tasks.
+        note: the file that names the running tasks; None if the log does.
     """
 
-    def __init__(self, machine: object, on_outcome: Callable[[], None], note: Path) -> None:
+    def __init__(self, machine: object, on_outcome: Callable[[], None], note: Path | None) -> None:
         self._machine, self._note = machine, TaskNote(note)
         self.signatures: list[list[Any]] = []
         """Of the stored tasks, as far as they were added."""
@@ -71,13 +73,35 @@ class Attempts:
         self.keys: set[Any] = set()
         """Of the tasks that were added and are not forgotten."""
         self.outcomes: dict[Any, tuple[str | None, int]] = {}
-        """For each attempt that has ended: its error or None, and `FAILED`, `PARKED` or 0."""
+        """For each attempt that has ended: its error or None, and the verdict of the report."""
         self._on_outcome, self._loop = on_outcome, asyncio.get_running_loop()
         self._waiting: queue.SimpleQueue[tuple[Any, list[Any]] | None] = queue.SimpleQueue()
         self._running: dict[Any, _Running] = {}
         self._lock = threading.Lock()
         """An attempt ends once, by itself or at its timeout."""
         self._threads, self._is_told, self._is_closed = 0, False, False
+
+    def room(self) -> int:
+        """Return how many more tasks could begin at once."""
+        return AT_ONCE - self._unfinished()
+
+    def _unfinished(self) -> int:
+        return len(self.keys) - len(self.outcomes) - len(self.missing)
+
+    def load_note(self, noted: list[list[Any]]) -> None:
+        """Take over the deaths that the runners of a cluster have committed."""
+        with self._lock:
+            self._note.load(noted)
+
+    def note(self, running: dict[Any, int]) -> list[list[Any]]:
+        """Return the deaths to commit, given the code of each task that counts as running."""
+        with self._lock:
+            ended = self.outcomes.keys() | self.missing.keys()
+            return self._note.listed({k: code for k, code in running.items() if k not in ended})
+
+    def has_died_in(self, key: Any) -> bool:
+        """Tell whether a process has died during a task."""
+        return key in self._note.deaths
 
     def suspects(self, find: Callable[[Any], list[Any] | None]) -> list[tuple[Any, list[Any]]]:
         """Return the tasks that may have killed the process, and so have to run alone."""
@@ -109,7 +133,7 @@ class Attempts:
         self._add_thread()
 
     def _add_thread(self) -> None:
-        if self._threads < min(AT_ONCE, len(self.keys) - len(self.outcomes) - len(self.missing)):
+        if self._threads < min(AT_ONCE, self._unfinished()):
             with suppress(RuntimeError):  # Python 3.12 starts none at exit
                 threading.Thread(target=self._serve, name="dengine-sm-task", daemon=True).start()
                 self._threads += 1
@@ -178,7 +202,8 @@ class Attempts:
     def _end(self, key: Any, running: _Running, error: BaseException | None) -> bool:
         """Note an outcome; return False if the attempt has ended before."""
         text = None if error is None else _text(error)
-        is_final = running.is_last or isinstance(error, PermanentError)
+        is_deferred = isinstance(error, DeployPending)
+        is_final = not is_deferred and (running.is_last or isinstance(error, PermanentError))
         with self._lock:
             if self._running.get(key) is not running or self._is_closed:
                 return False
@@ -187,9 +212,11 @@ class Attempts:
             if running.is_missing:
                 self.missing[key] = running.pending.name, str(error)
             else:
-                self.outcomes[key] = text, FAILED * is_final
-        if error is not None and not running.is_missing:
-            one = running.pending
+                self.outcomes[key] = text, DEFERRED if is_deferred else FAILED * is_final
+        one = running.pending
+        if is_deferred:
+            logger.info("the task %s %s waits for a deploy: %s", one.name, one.id, error)
+        elif error is not None and not running.is_missing:
             logger.log(
                 logging.ERROR if is_final else logging.WARNING,
                 "the task %s %s has failed%s, attempt %d: %r",

@@ -256,17 +256,15 @@ async def test_an_unknown_outcome_is_not_evaluated_again(start, monkeypatch, lan
     assert evaluated.count("doubt") == 1
 
 
-async def test_a_new_field_takes_force_when_all_nodes_have_it(start):
+async def test_a_new_field_takes_effect_while_older_code_runs(start):
     await start("a")
     old = await start("b")
     new = await start("a", Edited)
 
     await new.execute(Edited.add, "one")
     await old.execute(Notes.add, "two")
-    with pytest.raises(Rejected, match="field title, which takes force when all nodes have it"):
-        await new.execute(Edited.name, "early")
-    last = await start("b", Edited, "sqlite")
     await new.execute(Edited.name, "named")
+    last = await start("b", Edited, "sqlite")
     await last.execute(Edited.add, "three")
 
     assert await new.query(Edited.all) == ("untitled: one", "two", "named: three")
@@ -296,7 +294,10 @@ async def test_a_new_version_takes_force_when_all_nodes_have_it(start):
 @pytest.mark.slow
 async def test_a_deploy_that_meets_a_late_duplicate_is_tried_again(start, monkeypatch):
     monkeypatch.setattr(coordinator, "ANNOUNCE_MS", 50)
-    old, new = site(), site(("table()", "table(unique=['name'])"))
+    old = site(("    users:", "    coupons: int = 0\n    users:"))
+    new = site(
+        ("table()", "table(unique=['name'])"), ("Site(Machine", "Site(Machine, dropped=['coupons']")
+    )
     await start("a", old)
     last = await start("b", old)
     node = await start("a", new)

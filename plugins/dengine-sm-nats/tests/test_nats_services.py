@@ -19,7 +19,7 @@ from dengine_sm import (
     table,
     task,
 )
-from dengine_sm.application import IndexNotReady, pending_tasks
+from dengine_sm.application import pending_tasks
 from dengine_sm.application._model import tasks
 from dengine_sm.application._tasks import scheduler
 
@@ -88,14 +88,10 @@ async def test_one_node_runs_a_task_and_another_takes_over(node_of, monkeypatch)
     assert {*attempts} == {id}
 
 
-async def test_an_index_is_built_when_all_nodes_have_it(node_of):
+async def test_an_index_is_built_while_older_code_writes(node_of):
     released.set()
     async with node_of("a", Post) as old, node_of("b", Indexed) as new:
         for city in ("Oslo", "Lima", "Oslo"):
             await old.execute(Post.add, city)
-        with pytest.raises(IndexNotReady, match="when all nodes have it"):
-            await new.query(Indexed.to, "Oslo")
-        await old.stop()
 
-        async with node_of("a", Indexed):
-            assert await new.query(Indexed.to, "Oslo") == [0, 2]
+        assert await new.query(Indexed.to, "Oslo") == [0, 2]

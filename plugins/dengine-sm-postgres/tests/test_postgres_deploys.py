@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 
+import attrs
 import pytest
 from support.deploys import COMMITTED, Call, History, Worker, outcome_of, seeds
 from support.shops import Code
@@ -42,12 +43,26 @@ class Cluster:
             await history.write(new, 2)
 
         is_last = has_started and all(one.code == code for one in others)
+        early = None if is_last or not has_started else self.additions_of(code)
         old = [history.deployed[-1], code, *(one.code for one in others)]
-        states = await history.settle([*self.workers.values()][-1], old, code, took_force=is_last)
+        states = await history.settle(
+            [*self.workers.values()][-1],
+            old,
+            early or code,
+            took_force=is_last or early is not None,
+            live=[one.code for one in others],
+        )
         assert any(start.result() in (one.refusals(code) or [COMMITTED]) for one in states)
         for one in self.workers.values():
             await history.check(one, one.code.indexes.keys() - history.deployed[-1].indexes.keys())
         return has_started
+
+    def additions_of(self, code):
+        """Return the part of some code that takes effect beside older nodes, if there is one."""
+        model = self.history.model
+        early = attrs.evolve(code, version=model.stored.version)
+        adds = model.changes(early) or early.unique - model.unique
+        return early if adds and not model.ends_way_back(early) else None
 
     async def roll_out(self, code):
         """Give all nodes some code, or take it back if one does not start; tell which."""

@@ -1,0 +1,95 @@
+"""Follows the other nodes of a cluster: which code they offer, and whether they still run."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection, Set
+from contextlib import suppress
+from typing import Protocol
+
+from dengine_sm._base.signatures import offered
+from dengine_sm.application._containers.layout import NODES
+from dengine_sm.application._model import schema_agreement
+from dengine_sm.application._model.schema_agreement import Offer
+from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.contract import EvaluationContext
+from dengine_sm.errors import DEngineError
+
+POLL_S = 0.5
+_GONE_S = 3.0
+"""After an outage of the log, live nodes need a moment to become members again."""
+
+
+class _SupportsMembers(Protocol):
+    """An `EvaluationContext` whose log knows which nodes follow it."""
+
+    members: Callable[[], Awaitable[Set[str]]]
+
+
+class Peers:
+    """The other nodes, as the node of a context sees them; a lone node has none.
+
+    Args:
+        context: the evaluator's view of the node.
+        own: the code of this node.
+    """
+
+    def __init__(self, context: EvaluationContext, own: Offer) -> None:
+        self._node, self._own = context.node, own
+        self._log = offered(context, _SupportsMembers)
+        self._row: bytes | None = None
+        self.other_code: dict[str, Offer] = {}
+        """The offers that differ from this node's."""
+        self.gone: set[str] = set()
+        """The nodes with other code that the log no longer has as members."""
+        self._watching: asyncio.Task[None] | None = None
+
+    def update(self, state: ApplicationState) -> bool:
+        """Read the offers; return whether other code has left, or this node's offer is missing."""
+        if state.watched[NODES] is self._row:
+            return False
+        self._row, own, before = state.watched[NODES], self._own, self.other_code
+        offers = schema_agreement.offers(state.rows)
+        is_listed = offers.pop(self._node, None) is not None
+        self.other_code = {
+            name: one
+            for name, one in offers.items()
+            if is_listed and (own.has_other_schema(one) or own.commands != one.commands)
+        }
+        if self.other_code and self._log and (self._watching is None or self._watching.done()):
+            self._watching = asyncio.create_task(self._watch(self._log))
+        return not is_listed or bool(before.keys() - self.other_code.keys())
+
+    async def _watch(self, log: _SupportsMembers) -> None:
+        """Find the nodes that were killed. Those with this node's code hold nothing up."""
+        absent_since: dict[str, float] = {}
+        while self.other_code:
+            members: Set[str] = set()
+            with suppress(DEngineError):
+                members = await log.members()
+            # A list without this node says nothing about the others.
+            absent = self.other_code.keys() - members if self._node in members else set()
+            now_s = time.monotonic()
+            absent_since = {name: absent_since.get(name, now_s) for name in absent}
+            self.gone = {name for name in absent if now_s - absent_since[name] >= _GONE_S}
+            await asyncio.sleep(POLL_S)
+        self.gone = set()
+
+    def have_other_schema(self) -> bool:
+        """Tell whether any node has, or may have, another schema or other schedules."""
+        return any(map(self._own.has_other_schema, self.other_code.values()))
+
+    def could_run(self, signatures: Collection[bytes]) -> bool:
+        """Tell whether another node may be able to run a timer that this one has to postpone."""
+        return any(
+            id in one.commands
+            and (id not in self._own.commands or one.versions != self._own.versions)
+            for one in self.other_code.values()
+            for id in signatures
+        )
+
+    def close(self) -> None:
+        """Stop asking the log for its members."""
+        if self._watching is not None:
+            self._watching.cancel()
