@@ -16,6 +16,7 @@ from dengine_sm._connect.router import FINISH_S, Router, failure
 from dengine_sm.client._client import send_keyed
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
+from dengine_sm.node._session import awaits_deploy
 
 _SOCKETS = 32
 """So many blocking callers at a time use the command socket; further ones go through the router."""
@@ -49,7 +50,7 @@ class Dispatcher(LoopThread):
         try:
             if socket and not (is_task or self._is_closing) and router.is_direct():
                 result = self._try_socket(socket, fields, key, suffix, began_s)
-                if result is not None:
+                if result is not None and not awaits_deploy(result):
                     return result
             work = router.execute(fields, key, suffix, is_task)
             return self.run(work, router.timeout_s, True, began_s)

@@ -128,19 +128,15 @@ class ReadableState:
             self.rehearsal = None
 
     def _preview(self) -> View:
-        """Pin the rows as they will be after this program's deploy, unless others hold that up."""
+        """Pin the rows as this program's deploy will leave them, unless its version waits."""
         with self._rehearsal().lock, self.errors("read"):
             view = self.view()
             try:
                 version = (
                     self.newest.version
                     if self.is_private
-                    else schema_agreement.agreed(view, self.offer)
+                    else schema_agreement.next_version(view, self.offer)
                 )
-                if version is None or (
-                    len(schema_agreement.live(view)) > 1 and not self.is_private
-                ):
-                    return view
                 return PatchedView(view, self.rehearsed(view, Target(version)))
             except BaseException:
                 view.close()
