@@ -16,6 +16,7 @@ from typing import Any
 
 from dengine_sm._admin.backup import seed_log, unopened_log, verify_directory
 from dengine_sm._admin.point_in_time import restore_range
+from dengine_sm._admin.visit import VISITOR
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import OLDEST, InDirectory, LogRange, range_of
@@ -50,7 +51,7 @@ def to_log(
         end, noted = range_of(InDirectory(data_dir), None, None).last.index, _note_in(data_dir)
         # The snapshot comes first, so that a directory that cannot be read creates no log.
         snapshot = take()
-        with on_servers(config, scratch, may_create=noted is None) as log:
+        with on_servers(config, scratch, may_create=config.log.create and noted is None) as log:
             name, identity = log.name, log.identity
             if noted is not None and noted.get("log") != identity:
                 raise StorageError(
@@ -72,7 +73,7 @@ def to_log(
         )
         origin = [last.term, last.index]
         _note(data_dir, reason, log=identity, end=end, origin=origin, checksum=checksum)
-        run_in_new_loop(seed_log(unopened_log(config, scratch / "log")[0], snapshot))
+        run_in_new_loop(seed_log(unopened_log(config, scratch / VISITOR / "log")[0], snapshot))
         with on_servers(config, scratch) as log:
             _verify_seed(log, checksum, snapshot)
         return last.index, name

@@ -237,7 +237,8 @@ def test_a_purge_asks_for_the_code_while_values_wait_for_a_conversion(data, url,
         patch.setattr(maintenance, "maintain", lambda _: None)
         run_node(Club2, lambda node: node.execute(Club2.invite, "bob"), node=own)
     cli("move", data, url)
-    assert lines("status", "--target", url)[0]["machine"]["converting"] == ["members"]
+    [status] = lines("status", "--target", url)
+    assert (status["machine"]["converting"], status["shared_log"]["nodes"]) == (["members"], [])
 
     assert "add --machine" in cli("purge", "--yes", "--target", url, code=5).stderr
 
@@ -301,6 +302,9 @@ def test_an_interrupted_move_can_be_repeated(data, url, no_wait, monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt
 
+    with monkeypatch.context() as patch:
+        patch.setattr(move, "seed_log", lambda *_: asyncio.sleep(0))
+        assert "has lost the snapshot" in cli("move", data, url, code=4).stderr
     for step in ("seed_log", "_verify_seed"):
         with monkeypatch.context() as patch:
             patch.setattr(move, step, interrupt)
