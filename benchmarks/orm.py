@@ -24,10 +24,12 @@ from pydantic import BaseModel
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from benchmarks.measure import compare
-from dengine_sm import Machine, NodeConfig, Table, command, connect, query, table
+from dengine_sm import Connection, Machine, NodeConfig, Table, command, connect, query, table
 from dengine_sm.config import NodeSection, ServerSection, StateMachineSection
 
 _ROWS, _CUSTOMERS, _BATCH, _ROUND_S = 50_000, 500, 1000, 0.5
+_INT64 = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
+"""In SQLite, only an `INTEGER` key is the row id."""
 
 
 class Order(BaseModel):
@@ -71,9 +73,9 @@ class _Base(DeclarativeBase):
 
 class _Row(_Base):
     __tablename__ = "orders"
-    number: Mapped[int] = mapped_column(primary_key=True)
+    number: Mapped[int] = mapped_column(_INT64, primary_key=True, autoincrement=False)
     email: Mapped[str] = mapped_column(index=True)
-    cents: Mapped[int]
+    cents: Mapped[int] = mapped_column(_INT64)
     note: Mapped[str]
 
 
@@ -81,20 +83,15 @@ def _email(number: int) -> str:
     return f"customer{number % _CUSTOMERS}@example.org"
 
 
-def _fields(number: int) -> dict[str, Any]:
+def fields_of(number: int) -> dict[str, Any]:
     return {"email": _email(number), "cents": number, "note": "x" * 150}
 
 
-class _Ours:
-    def __init__(self, root: Path, backend: str = "file") -> None:
-        self.shop = connect(
-            Shop,
-            NodeConfig(
-                NodeSection(data_dir=root / "data"),
-                state_machine=StateMachineSection(storage=backend),
-                server=ServerSection(enabled=False),
-            ),
-        )
+class ShopStore:
+    """The measured calls, on a connection."""
+
+    def __init__(self, shop: Connection[Shop]) -> None:
+        self.shop = shop
         self.get = partial(self.shop.query, Shop.get)
         self.close = self.shop.close
 
@@ -105,15 +102,16 @@ class _Ours:
         return self.shop.query(Shop.total)
 
     def place(self, first: int, size: int) -> None:
-        orders = [Order(**_fields(number)) for number in range(first, first + size)]
+        orders = [Order(**fields_of(number)) for number in range(first, first + size)]
         self.shop.execute(Shop.place, first, orders)
 
 
-class _Orm:
-    def __init__(self, root: Path, _: str = "") -> None:
-        url = f"sqlite:///{root}/orm.sqlite"
-        self._engine = sa.create_engine(url, connect_args={"timeout": 60})
-        for pragma in ("journal_mode = wal", "synchronous = full"):
+class OrmStore:
+    """The same calls on the ORM."""
+
+    def __init__(self, url: str, *pragmas: str) -> None:
+        self._engine = sa.create_engine(url)
+        for pragma in pragmas:
             sa.event.listen(self._engine, "connect", partial(self._set, pragma))
         _Base.metadata.create_all(self._engine)
         self.close = self._engine.dispose
@@ -121,6 +119,10 @@ class _Orm:
     @staticmethod
     def _set(pragma: str, connection: Any, _: object) -> None:
         connection.execute(f"PRAGMA {pragma}")
+
+    def analyze(self) -> None:
+        with self._engine.begin() as connection:
+            connection.execute(sa.text("ANALYZE orders"))
 
     def get(self, number: int) -> object:
         with Session(self._engine) as session:
@@ -137,14 +139,30 @@ class _Orm:
 
     def place(self, first: int, size: int) -> None:
         with Session(self._engine) as session:
-            session.add_all(_Row(number=one, **_fields(one)) for one in range(first, first + size))
+            session.add_all(
+                _Row(number=one, **fields_of(one)) for one in range(first, first + size)
+            )
             session.commit()
+
+
+def _ours(root: Path, backend: str = "file") -> ShopStore:
+    config = NodeConfig(
+        NodeSection(data_dir=root / "data"),
+        state_machine=StateMachineSection(storage=backend),
+        server=ServerSection(enabled=False),
+    )
+    return ShopStore(connect(Shop, config))
+
+
+def _orm(root: Path, _: str = "") -> OrmStore:
+    url = f"sqlite:///{root}/orm.sqlite?timeout=60"
+    return OrmStore(url, "journal_mode = wal", "synchronous = full")
 
 
 class _Caller:
     """The calls of one process."""
 
-    def __init__(self, store: _Ours | _Orm) -> None:
+    def __init__(self, store: ShopStore | OrmStore) -> None:
         self.store = store
         self._firsts = count(os.getpid() << 32, _BATCH)
 
@@ -161,7 +179,9 @@ class _Caller:
         return calls / took_s
 
 
-def _serve(pipe: Pipe, kind: type[_Ours | _Orm], root: Path, backend: str) -> None:
+def _serve(
+    pipe: Pipe, kind: Callable[[Path, str], ShopStore | OrmStore], root: Path, backend: str
+) -> None:
     start = time.perf_counter()
     caller = _Caller(kind(root, backend))
     caller.store.get(0)
@@ -193,17 +213,17 @@ def _rate_of(pipes: Sequence[Pipe], kind: str) -> float:
     return float(sum(pipe.recv() for pipe in pipes))
 
 
-def _fill(store: _Ours | _Orm, start: int, stop: int) -> None:
+def fill(store: ShopStore | OrmStore, start: int, stop: int) -> None:
     for first in range(start, stop, _BATCH):
         store.place(first, _BATCH)
 
 
 def compare_calls(root: Path, backend: str = "file", kinds: Sequence[str] = ()) -> None:
     """Print the rates of each kind of call; the writes come last, because they add rows."""
-    ours, orm = _Caller(_Ours(root, backend)), _Caller(_Orm(root))
+    ours, orm = _Caller(_ours(root, backend)), _Caller(_orm(root))
     for caller in (ours, orm):
-        _fill(caller.store, 0, _ROWS)
-    with _workers(8, _Ours, root, backend) as (own, _), _workers(8, _Orm, root, "") as (other, _):
+        fill(caller.store, 0, _ROWS)
+    with _workers(8, _ours, root, backend) as (own, _), _workers(8, _orm, root, "") as (other, _):
         for kind in kinds or ("get", "newest", "total", "two", "write", "eight", "load"):
             title = f"{backend}: {kind}"
             if kind == "two":
@@ -224,10 +244,10 @@ def compare_calls(root: Path, backend: str = "file", kinds: Sequence[str] = ()) 
 
 def report_second_process(root: Path, backend: str) -> None:
     """Print the time up to the result of the first query, and the memory that it does not share."""
-    store, filled = _Ours(root, backend), 0
+    store, filled = _ours(root, backend), 0
     for rows in (100_000, 1_000_000):
-        _fill(store, filled, filled := rows)
-        with _workers(1, _Ours, root, backend) as (_, [(took_s, memory)]):
+        fill(store, filled, filled := rows)
+        with _workers(1, _ours, root, backend) as (_, [(took_s, memory)]):
             own_mb = (memory.rss - getattr(memory, "shared", 0)) >> 20
             print(f"{backend}, {rows:,} rows: first call {took_s:.2f} s, {own_mb} MB", flush=True)
     store.close()

@@ -1,0 +1,181 @@
+"""`connect` on PostgreSQL against SQLAlchemy's ORM with psycopg, on the same server.
+
+    python -m benchmarks replicas
+    python -m benchmarks.replicas [--orders 200000] [--seconds 0.5] [--scratch DIR]
+
+Both hold the orders of `orm.py`, and the server syncs each commit. The first process hosts the
+node, and the second is another worker on the same host. The last row compares three hosts, each a
+process with a cache of its own, with one. Needs the `bench` extra, and PostgreSQL's programs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import multiprocessing
+import os
+import random
+import socket
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import count
+from multiprocessing.connection import Connection as Pipe
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from dengine_sm_postgres._local import LocalServer
+
+from benchmarks.measure import compare
+from benchmarks.orm import Order, OrmStore, Shop, ShopStore, fields_of, fill
+from dengine_sm import connect, connect_async
+
+ORDERS, ROUND_S = 20_000, 0.5
+_CALLERS = 100
+_ROWS = {
+    "get": "get by key",
+    "stale": "the same, with a staleness of 1 s",
+    "newest": "newest 20 by index",
+    "write": "one write",
+}
+_numbers = count(os.getpid() << 32)
+
+
+def _rate(work: Callable[[int], object], orders: int, round_s: float) -> float:
+    calls, start = 0, time.perf_counter()
+    while (took_s := time.perf_counter() - start) < round_s:
+        work(random.randrange(orders))
+        calls += 1
+    return calls / took_s
+
+
+def _calls(
+    store: ShopStore | OrmStore, stale: ShopStore | OrmStore
+) -> dict[str, Callable[[int], object]]:
+    return {
+        "get": store.get,
+        "stale": stale.get,
+        "newest": store.newest,
+        "write": lambda _: store.place(next(_numbers), 1),
+    }
+
+
+def _serve_worker(pipe: Pipe, url: str, orders: int, round_s: float) -> None:
+    """Measure each kind of call that the pipe names."""
+    with connect(Shop, url) as shop, connect(Shop, url, max_staleness_s=1.0) as stale:
+        calls = _calls(ShopStore(shop), ShopStore(stale))
+        pipe.send(None)
+        while kind := pipe.recv():
+            pipe.send(_rate(calls[kind], orders, round_s))
+
+
+async def _write_together(pipe: Pipe, url: str, round_s: float) -> None:
+    async def write(end_s: float) -> int:
+        calls = 0
+        while time.perf_counter() < end_s:
+            number = next(_numbers)
+            await shop.execute(Shop.place, number, [Order(**fields_of(number))])
+            calls += 1
+        return calls
+
+    async with connect_async(Shop, url) as shop:
+        pipe.send(None)
+        while callers := await asyncio.to_thread(pipe.recv):
+            start = time.perf_counter()
+            calls = await asyncio.gather(*(write(start + round_s) for _ in range(callers)))
+            pipe.send(sum(calls) / (time.perf_counter() - start))
+
+
+def _serve_host(pipe: Pipe, url: str, round_s: float) -> None:
+    """Measure the writes of as many callers as the pipe names."""
+    asyncio.run(_write_together(pipe, url, round_s))
+
+
+def _main_of(cache: Path, serve: Callable[..., None], *arguments: object) -> None:
+    os.environ["DENGINE_SM_CACHE_DIR"] = str(cache)
+    serve(*arguments)
+
+
+@contextmanager
+def _process(cache: Path, serve: Callable[..., None], *arguments: object) -> Iterator[Pipe]:
+    """Yield a pipe to a new process, once that has connected."""
+    context = multiprocessing.get_context("spawn")
+    ours, theirs = context.Pipe()
+    process = context.Process(target=_main_of, args=(cache, serve, theirs, *arguments))
+    process.start()
+    theirs.close()
+    ours.recv()
+    try:
+        yield ours
+    finally:
+        ours.send(None)
+        process.join()
+
+
+def _ask(pipes: Sequence[Pipe], requests: Sequence[object]) -> float:
+    for pipe, request in zip(pipes, requests, strict=True):
+        pipe.send(request)
+    return float(sum(pipe.recv() for pipe in pipes))
+
+
+def _compare_calls(root: Path, url: str, orders: int, round_s: float) -> None:
+    orm = OrmStore(url.replace("postgresql://", "postgresql+psycopg://"))
+    fill(orm, 0, orders)
+    orm.analyze()
+    os.environ["DENGINE_SM_CACHE_DIR"] = str(root / "loader")
+    with connect(Shop, url) as shop:
+        fill(ShopStore(shop), 0, orders)
+    worker = partial(_process, root / "workers", _serve_worker, url, orders, round_s)
+    with worker() as first, worker() as second:
+        for kind, title in _ROWS.items():
+            peer = partial(_rate, _calls(orm, orm)[kind], orders, round_s)
+            for name, pipe in ("first", first), ("second", second):
+                compare(f"{title}, {name}", partial(_ask, [pipe], [kind]), peer, "ORM")
+    orm.close()
+
+
+def _compare_hosts(root: Path, urls: Sequence[str], round_s: float) -> None:
+    """Three hosts share one log; a single host has another, so that no idle node follows it."""
+    with ExitStack() as stack:
+        one, *three = (
+            stack.enter_context(_process(root / f"host-{number}", _serve_host, url, round_s))
+            for number, url in enumerate([urls[0], *[urls[1]] * 3])
+        )
+        shares = [len(range(_CALLERS)[number::3]) for number in range(3)]
+        title = f"three hosts writing, {_CALLERS} callers in all"
+        compare(title, partial(_ask, three, shares), partial(_ask, [one], [_CALLERS]), "one host")
+
+
+def run(directory: Path, orders: int = ORDERS, round_s: float = ROUND_S) -> None:
+    """Print the rates of each row; the writes come last, because they add orders."""
+    directory.chmod(0o711)  # under root, the server runs as another user
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    server = LocalServer(directory / "postgres", port)
+    server.create()
+    server.start()
+    try:
+        names = "calls", "one", "three"
+        server.sql(*(f"CREATE DATABASE {name}" for name in names))
+        urls = [urlsplit(server.dsn())._replace(path=name).geturl() for name in names]
+        _compare_calls(directory, urls[0], orders, round_s)
+        _compare_hosts(directory, urls[1:], 4 * round_s)
+    finally:
+        server.stop()
+
+
+def main() -> None:
+    """Run with the size that the command line names."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.replicas", description=__doc__)
+    parser.add_argument("--orders", type=int, default=ORDERS)
+    parser.add_argument("--seconds", type=float, default=ROUND_S, help="of each round")
+    parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory(dir=options.scratch) as directory:
+        run(Path(directory), options.orders, options.seconds)
+
+
+if __name__ == "__main__":
+    main()
