@@ -20,7 +20,7 @@ from dengine_sm.application._internal import ReadableState
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ClientError, CommitLogError, ConfigError, DataLossError
 from dengine_sm.log._optional import SupportsIdentity
-from dengine_sm.log._records import Position, RecordDecoder
+from dengine_sm.log._records import Position, RecordDecoder, format_in
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
@@ -169,6 +169,10 @@ class LogFollower:
         self._notify()
         while True:
             if records := await retry.call("read the log", partial(store.read, self._place)):
+                for name in filter(None, map(format_in, records)):
+                    if not to.reads(name):
+                        expected = to.snapshot_format
+                        raise ConfigError(f"{store.name} has {name!r}, expected {expected!r}")
                 for item in decoder.read(records):
                     if isinstance(item, Committed):
                         await to.apply_chunk(item.entries)

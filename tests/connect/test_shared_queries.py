@@ -72,6 +72,10 @@ class Cluster:
     def __call__(self, name, storage="file", **options):
         return self.stack.enter_context(connect(Notes, self.config(name, storage), **options))
 
+    def by_url(self, machine=Notes, **options):
+        url = f"etcd://{self.log.options['endpoints'][0]}{self.log.options['prefix']}"
+        return self.stack.enter_context(connect(machine, url, **options))
+
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
@@ -80,7 +84,8 @@ def address(tmp_path_factory):
 
 
 @pytest.fixture
-def cluster(address, tmp_path):
+def cluster(address, tmp_path, monkeypatch):
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
     with ExitStack() as stack:
         yield Cluster(address, tmp_path, stack)
 
@@ -155,12 +160,8 @@ def test_a_host_without_a_feed_answers_the_queries_and_watches(cluster, monkeypa
     watch.close()
 
 
-def test_queries_and_watches_outlast_a_purge_a_takeover_and_a_deleted_directory(cluster, address):
-    url = f"etcd://{address}{cluster.log.options['prefix']}"
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DENGINE_SM_CACHE_DIR", str(cluster.root / "cache"))
-        host, *workers = (cluster.stack.enter_context(connect(Notes, url)) for _ in range(3))
-    workers.append(cluster("none", readonly=True))
+def test_queries_and_watches_outlast_a_purge_a_takeover_and_a_deleted_directory(cluster):
+    host, *workers = (cluster.by_url(readonly=one) for one in (False, False, False, True))
     watches = [one.watch(Notes.count) for one in workers]
 
     def check(count):
@@ -257,6 +258,27 @@ def test_a_read_only_connection_creates_and_writes_nothing(cluster, monkeypatch)
     assert cluster("none", readonly=True).query(Notes.count) == 2
     assert cluster("a", readonly=True, at="now").query(Notes.count) == 2
     assert not (cluster.root / "none").exists()
+
+
+def test_a_read_only_url_shows_the_past_and_refuses_another_application(cluster, monkeypatch):
+    class Other(Machine):
+        texts: dict[int, str]
+
+    cluster.by_url().execute(Notes.add)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(cluster.root / "elsewhere"))
+    assert cluster.by_url(readonly=True, at="now").query(Notes.count) == 1
+    with pytest.raises(ConfigError, match="has 'machine Notes/2', expected 'machine Other/2'"):
+        cluster.by_url(Other, readonly=True)
+
+
+def test_a_replica_is_loaded_again_if_the_node_has_another_history(cluster):
+    cluster("a").execute(Notes.add)
+    worker = cluster("a", max_staleness_s=600)
+    assert worker.query(Notes.count) == 1
+    first = worker._local()._source[1]()
+    first.progress.base = b"of an entry that a restored log does not have"
+    assert worker.query(Notes.count) == 1
+    assert worker._local()._source[1]() is not first
 
 
 def test_a_read_only_connection_survives_trimming_and_a_fork(cluster, monkeypatch):
