@@ -26,7 +26,8 @@ _NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ")
 
 def toml_of_1602308(config: NodeConfig) -> str:
     """Return a configuration without the settings that came later."""
-    return re.sub(r"max_range_bytes = .*\n", "", config_to_toml(config).partition("[history]")[0])
+    later = r'(?m)^(max_range_bytes = .*|url = ""|create = true)\n'
+    return re.sub(later, "", config_to_toml(config).partition("[history]")[0])
 
 
 class Release:
