@@ -18,3 +18,11 @@ class TestEtcdStore(LogStoreTests):
     @pytest.fixture
     def restart_servers(self, etcd):
         return etcd.restart
+
+    @pytest.fixture
+    def create_routed_store(self, etcd):
+        def create(name, route):
+            endpoints = [f"127.0.0.1:{route('127.0.0.1', port)}" for port in etcd.ports]
+            return etcd.store(prefix=name, endpoints=endpoints)
+
+        return create
