@@ -35,6 +35,7 @@ from dengine_sm.application._runtime import maintenance
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection
+from dengine_sm.node._snapshotter import Snapshotter
 
 PASSWORD = "hunter2"
 CLUB = "--machine", f"{__name__}:Club"
@@ -212,13 +213,21 @@ def test_no_command_creates_a_log(url):
 
 
 @pytest.mark.slow
-def test_a_purge_reaches_the_log_and_every_live_cache(url, no_wait):
+def test_a_purge_reaches_the_log_and_every_live_cache(url, no_wait, monkeypatch):
+    at_mark, skips = Snapshotter.at_mark, []
+
+    async def unless_busy(self):
+        if not ("two" in self._store.directory.parts and skips and skips.pop()):
+            await at_mark(self)
+
+    monkeypatch.setattr(Snapshotter, "at_mark", unless_busy)
     with on_host("one", url) as one, on_host("two", url) as two:
         one.once("first").execute(Club.join, "ada")
         one.execute(Club.join, "erased-person")
         cli("snapshot", "--target", url)
         until(lambda: files_with(b"erased-person", "one") and files_with(b"erased-person", "two"))
         two.execute(Club.leave, "erased-person")
+        skips += [True, True]  # as a node does that is still writing a snapshot
 
         assert "nodes that are stopped" in cli("purge", "--yes", "--target", url).stdout
 
