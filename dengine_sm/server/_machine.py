@@ -153,6 +153,8 @@ class MachinePages:
         await self._access.check_request(headers, rights)
         machine = self._machine()
         if kind in _CALLS:
+            if kind == _CALLS[False] and name not in machine.operations:
+                machine = await read_machine(self._node, _newest_class)  # its deploy may be pending
             call = _operation(machine, kind, name)
             return 200, _JSON, await self._call(call, method, headers, body)
         if kind not in (*_VIEWS, _OPENAPI) or (name and kind != "fields"):
@@ -238,6 +240,10 @@ class MachinePages:
         except Exception as exc:
             yield response_of(_http_error(exc).body)
             raise ConnectionAbortedError("the dump is incomplete") from exc
+
+
+def _newest_class(application: Application) -> Any:
+    return application.state.newest
 
 
 def _operation(machine: type[Machine], kind: str, name: str) -> Operation[Any, Any, Any]:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
 
 import pytest
 from support.applications import application_of, program, rows_of
@@ -19,7 +22,9 @@ from dengine_sm.application._internal import Limits, periodic, plan_of
 from dengine_sm.application._model import schema_agreement, tasks
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._tasks import scheduler, workers
+from dengine_sm.client import Client
 from dengine_sm.node._session import Once
+from dengine_sm.server import NodeServer
 from dengine_sm.storage._overlay import Overlay
 
 pytestmark = pytest.mark.slow
@@ -351,3 +356,19 @@ async def test_orderly_restarts_count_no_death(cluster):
 
     code.GO_ON.set()
     await until_async(lambda: not state_of(node).has_tasks())
+
+
+async def test_the_server_answers_a_pending_deploy_with_503_and_a_client_waits(cluster):
+    old, new = release().Site, release(body=VERSION).Next
+    behind, ahead = await cluster.start(old), await cluster.start(new)
+    async with NodeServer(ahead, listen="127.0.0.1:0") as server, Client(server.address) as client:
+        waiting = asyncio.create_task(client.execute(new.visit))
+        url = f"http://{server.address}/machine/commands/visit"
+        request = Request(url, b"{}", {"Content-Type": "application/json"})
+        with pytest.raises(HTTPError) as raised:
+            await asyncio.to_thread(urlopen, request)
+        with raised.value as response:
+            assert (response.status, json.load(response)["error"]) == (503, "DeployPending")
+
+        await behind.stop()
+        assert await waiting == 1

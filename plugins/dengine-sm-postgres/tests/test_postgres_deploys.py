@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import attrs
 import pytest
+from support.applications import program
 from support.deploys import COMMITTED, Call, History, Worker, outcome_of, seeds
 from support.shops import Code
 
-from dengine_sm import NodeBuilder
+from dengine_sm import DeployPending, NodeBuilder, connect
 
 NAMES = "abc"
 
@@ -52,6 +54,8 @@ class Cluster:
             took_force=is_last or early is not None,
             live=[one.code for one in others],
         )
+        if early != code and early in history.deployed:
+            history.deployed.remove(early)  # no program has only that part
         assert any(start.result() in (one.refusals(code) or [COMMITTED]) for one in states)
         for one in self.workers.values():
             await history.check(one, one.code.indexes.keys() - history.deployed[-1].indexes.keys())
@@ -108,3 +112,54 @@ async def test_a_cluster_serves_every_value_through_deploys_and_rollbacks(cluste
     if not await cluster.roll_out(code):
         assert await cluster.roll_out(history.edit(code, []))  # with a corrected converter
     await cluster.roll_out(history.next_code())
+
+
+OLD = """
+    class Billing(Machine):
+        paid: int = 0
+
+        @command
+        def pay(self) -> int:
+            self.paid += 1
+            return self.paid
+
+        @query
+        def total(self) -> int:
+            return self.paid
+"""
+NEW = OLD.replace("= 0", "= 0\n        receipts: int = 0").replace(
+    "return", "self.receipts += 1; return", 1
+)
+NEXT = """
+    class Next(Billing, version=2):
+        @command
+        def refund(self) -> int:
+            self.paid -= 1
+            return self.paid
+"""
+
+
+@pytest.mark.slow
+def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_path):
+    def host(name, machine, **options):
+        config = database.config(tmp_path, name)
+        server = attrs.evolve(config.server, enabled=False)
+        return connect(machine, attrs.evolve(config, server=server), **options)
+
+    old, new, last = program(OLD).Billing, program(NEW).Billing, program(NEW, NEXT).Next
+    branch = program(OLD.replace("= 0", "= 0\n        experiment: int = 0")).Billing
+    with host("a", old) as behind, ThreadPoolExecutor() as threads:
+        behind.execute(old.pay)
+        with host("script", branch) as script:  # if it deployed, `new` could not start
+            assert script.query(branch.total) == 1
+            behind.execute(old.pay)
+        with host("b", new) as ahead:
+            assert [ahead.execute(new.pay), behind.execute(old.pay)] == [3, 4]
+        with host("b", last, timeout_s=2) as impatient, host("b", last) as patient:
+            assert behind.execute(old.pay) == 5
+            refund = threads.submit(patient.execute, last.refund)
+            with pytest.raises(DeployPending):
+                impatient.execute(last.refund)
+            assert not refund.done()
+            behind.close()
+            assert refund.result() == 4

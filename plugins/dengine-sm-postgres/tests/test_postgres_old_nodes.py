@@ -108,3 +108,23 @@ def test_old_nodes_understand_what_new_ones_write(old, new):
         old.ask("stop", name), new.start(name, "unique", "version", "rename")
         assert expected == new.call(name, "show")
         assert new.call(name, "join", 6, ANN) == "UniqueViolation"
+
+
+@pytest.mark.slow
+def test_additions_wait_for_a_node_of_0_3_0(new, database, tmp_path):
+    with running(Release.from_history(tmp_path / "release", "601bf51"), database, tmp_path) as old:
+        old.start("a"), new.start("b", "unique")
+
+        assert new.call("b", "join", 1, [*ANN, 8]) == "DeployPending"
+        assert new.call("b", "join", 1, ANN) == [*ANN, 7]
+        assert old.call("a", "join", 2, BOB) == BOB
+        assert new.call("b", "by_email") == [2, 1]
+
+        # It stops without a word, so the log's members have to show that it is gone.
+        old.ask("stop", "a")
+        assert new.call("b", "join", 3, [*CAT, 8], key="retried") == [*CAT, 8]
+
+        old.start("a")
+        assert old.call("a", "show") == [[1, ANN, "1"], [2, BOB, "2"], [3, CAT, "3"]]
+        assert old.call("a", "join", 4, [ANN[0], "again"]) == "UniqueViolation"
+        assert new.call("b", "join", 4, [*DAN, 9]) == [*DAN, 9]
