@@ -45,3 +45,4 @@ from dengine_sm.application._types.values import (
     unaliased,
 )
 from dengine_sm.application._without_code import stand_in
+from dengine_sm.application.failures import is_deploy_pending

@@ -16,8 +16,7 @@ from typing import ParamSpec, TypeAlias, TypeVar, cast
 
 from dengine_sm._base.retries import Backoff
 from dengine_sm.application import Command, Part, require, result_of
-from dengine_sm.application._internal import check_key
-from dengine_sm.application.failures import is_deploy_pending
+from dengine_sm.application._internal import check_key, is_deploy_pending
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import (
     ClientError,
