@@ -216,11 +216,8 @@ async def test_a_user_who_may_not_compact_is_told(real, caplog):
             async with real.opened(compact=True, **user):
                 pytest.skip(f"etcd {version} lets every user compact")
 
-    for _ in range(2):  # a refusal creates no log
-        with pytest.raises(CommitLogError, match="only users with the role root"):
-            async with real.opened(compact=True, **user):
-                pass
-    async with real.opened(prefix="/log/old/", compact=True, **user):
-        assert "only users with the role root" in caplog.text
     async with real.opened(compact=True, user="root", password="root"):
-        pass
+        assert "role root" not in caplog.text
+    for count, prefix in enumerate(("/log/old/", "/log/new/"), 1):
+        async with real.opened(prefix=prefix, compact=True, **user):
+            assert caplog.text.count("only users with the role root") == count

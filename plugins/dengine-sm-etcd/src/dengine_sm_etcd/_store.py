@@ -144,7 +144,7 @@ class EtcdStore:
         self._watch, self._lease, self._compacted_s = None, 0, time.monotonic()
         head = await self._link.open(identity)
         if self._options.compact:
-            await self._check_right_to_compact(is_new=not (head or identity))
+            await self._check_right_to_compact()
         if not (head or identity):
             value = f"{_FORMAT} {uuid.uuid4().hex} {int(time.time())}".encode()
             unused = pb.Compare(key=self._root, range_end=_end(self._root), version=0)
@@ -170,14 +170,14 @@ class EtcdStore:
                 text = f"{self.name} has the format {fields[0]!r:.80}, expected {_FORMAT!r}"
                 raise CommitLogError(f"{text}; upgrade this plugin")
 
-    async def _check_right_to_compact(self, *, is_new: bool) -> None:
-        """Refuse to create a log that would fill etcd; the nodes of an existing one go on."""
+    async def _check_right_to_compact(self) -> None:
+        """Report at the start that etcd will fill up, unless something else compacts it."""
         try:
             # This revision always counts as compacted, so the request changes nothing.
             await self._open_link.call(pb.CompactionRequest(revision=-1))
+        except StoreUnavailableError:
+            raise
         except CommitLogError as exc:
-            if is_new or isinstance(exc, StoreUnavailableError):
-                raise
             logger.warning(_CANNOT_COMPACT, exc)
 
     async def close(self) -> None:
