@@ -8,6 +8,7 @@ from pydantic import BaseModel, Field
 
 from dengine_sm import (
     ClientError,
+    DeployPending,
     IdempotencyKeyReused,
     Machine,
     Page,
@@ -24,7 +25,7 @@ from dengine_sm import (
 
 SEATS = 500
 DATA = os.environ.get("TICKETS_DATA", "data/")
-"""A directory, a `.toml` file, or the address of a server."""
+"""A directory for one host, or a URL such as `postgresql://...` for any number of hosts."""
 MAIL = Path(os.environ.get("TICKETS_MAIL", "mail"))
 
 
@@ -95,5 +96,7 @@ def deliver(message_id: str, email: str, number: int) -> None:
 
 def status_of(error: Exception) -> int:
     """Return the HTTP status for a `Rejected` or a `ClientError`."""
-    statuses = {NoSuchTicket: 404, SeatTaken: 409, IdempotencyKeyReused: 422, ClientError: 503}
+    if isinstance(error, ClientError | DeployPending):  # temporary, so the caller should retry
+        return 503
+    statuses = {NoSuchTicket: 404, SeatTaken: 409, IdempotencyKeyReused: 422}
     return next((status for kind, status in statuses.items() if isinstance(error, kind)), 400)

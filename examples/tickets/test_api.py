@@ -2,11 +2,12 @@
 
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import NoReturn
 
 import httpx
 import pytest
 
-from dengine_sm import connect, connect_async
+from dengine_sm import DeployPending, connect, connect_async
 from tickets import api, django_app, flask_app
 from tickets.shop import Shop
 
@@ -52,6 +53,18 @@ async def test_each_refusal_has_its_status(client: httpx.AsyncClient) -> None:
     assert (await client.get("/tickets?email=buyer@example.org&after=!")).status_code == 400
 
 
+def wait_for_deploy(*args: object, **kwargs: object) -> NoReturn:
+    raise DeployPending("a node still runs the earlier release")
+
+
+async def test_a_pending_deploy_is_temporary(
+    client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(type(api.shop), "once", wait_for_deploy)
+
+    assert (await book(client, "a")).status_code == 503
+
+
 async def test_pages_list_the_newest_tickets_first(client: httpx.AsyncClient) -> None:
     for seat in range(1, 26):
         await book(client, f"seat-{seat}", seat)
@@ -84,3 +97,13 @@ def test_a_blocking_view_has_the_same_statuses(wsgi_client: httpx.Client) -> Non
 
     assert [response.status_code for response in responses] == [201, 201, 409, 422, 422, 422]
     assert responses[0].json() == responses[1].json()
+
+
+def test_a_pending_deploy_is_temporary_in_a_blocking_view(
+    wsgi_client: httpx.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(type(flask_app.shop), "once", wait_for_deploy)
+
+    response = wsgi_client.post("/tickets", json=BOOKING, headers={"Idempotency-Key": "a"})
+
+    assert response.status_code == 503
