@@ -33,10 +33,11 @@ import psutil
 from support.polling import until
 
 ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "examples/tickets"
 SERVERS = {
-    "uvicorn": "uvicorn tickets.api:app --workers 3 --fd {fd}",
+    "uvicorn": "uvicorn tickets.api:app --workers {workers} --fd {fd}",
     "reload": "uvicorn tickets.api:app --reload --reload-dir tickets --fd {fd}",
-    "gunicorn": "gunicorn tickets.flask_app:app --preload --workers 3 --bind fd://{fd}",
+    "gunicorn": "gunicorn tickets.flask_app:app --preload --workers {workers} --bind fd://{fd}",
 }
 PATIENCE_S = 120
 
@@ -62,19 +63,20 @@ class Answer(NamedTuple):
 class Server:
     """A running web server, in a directory with a copy of the example."""
 
-    def __init__(self, kind: str, directory: Path, pid: int, port: int) -> None:
-        self.kind, self.directory, self._port = kind, directory, port
-        self._supervisor = psutil.Process(pid)
+    def __init__(self, kind: str, directory: Path, pid: int, port: int, workers: int) -> None:
+        self.kind, self.directory, self.port = kind, directory, port
+        self.supervisor = psutil.Process(pid)
         self.answers: list[tuple[Buyer, Answer]] = []
         self.broken_requests = 0
-        self._starts = 1 if kind == "reload" else 3
+        self.unavailable: list[bytes] = []
+        self._starts = 1 if kind == "reload" else workers
         self._refusal = "is taken"
 
     def try_to_book(self, buyer: Buyer) -> Answer | None:
         booking = {"show": "2030-01-01", "seat": buyer.seat, "email": buyer.email}
         headers = {"Idempotency-Key": buyer.key, "Content-Type": "application/json"}
         try:
-            with closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=10)) as link:
+            with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=10)) as link:
                 link.request("POST", "/tickets", json.dumps(booking), headers)
                 response = link.getresponse()
                 body = response.read()
@@ -82,6 +84,7 @@ class Server:
             self.broken_requests += 1
             return None
         if response.status == 503:
+            self.unavailable.append(body)
             return None
         assert response.status in (201, 409), (response.status, body)
         answer = Answer(response.status, json.loads(body))
@@ -97,12 +100,17 @@ class Server:
         log = self.directory / "log"
         until(lambda: log.read_text().count(line) >= self._starts, "the workers")
 
+    def workers(self) -> Iterator[psutil.Process]:
+        for child in self.supervisor.children():
+            with suppress(psutil.Error):
+                if "resource_tracker" not in " ".join(child.cmdline()):
+                    yield child
+
     def worker(self, *, hosting: bool) -> psutil.Process | None:
         data = str(self.directory / "data/log")
-        for child in self._supervisor.children():
+        for child in self.workers():
             with suppress(psutil.Error):
-                is_host = any(file.path.startswith(data) for file in child.open_files())
-                if is_host == hosting and "resource_tracker" not in " ".join(child.cmdline()):
+                if hosting == any(file.path.startswith(data) for file in child.open_files()):
                     return child
         return None
 
@@ -142,14 +150,17 @@ class Server:
 
 
 @contextmanager
-def serving(kind: str, directory: Path) -> Iterator[Server]:
-    shutil.copytree(ROOT / "examples/tickets", directory / "tickets")
+def serving(
+    kind: str, directory: Path, workers: int = 3, source: Path = EXAMPLE, **variables: str
+) -> Iterator[Server]:
+    shutil.copytree(source, directory / "tickets")
     settings = {"TICKETS_DATA": "data/", "TICKETS_MAIL": "mail", "XDG_RUNTIME_DIR": str(directory)}
     with socket.create_server(("127.0.0.1", 0)) as listener, (directory / "log").open("w") as log:
+        arguments = SERVERS[kind].format(fd=listener.fileno(), workers=workers).split()
         process = subprocess.Popen(
-            [sys.executable, "-m", *SERVERS[kind].format(fd=listener.fileno()).split()],
+            [sys.executable, "-m", *arguments],
             cwd=directory,
-            env=os.environ | settings | {"HOME": str(directory)},
+            env=os.environ | settings | {"HOME": str(directory)} | variables,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=log,
@@ -158,7 +169,7 @@ def serving(kind: str, directory: Path) -> Iterator[Server]:
         )
         port = listener.getsockname()[1]
     try:
-        yield Server(kind, directory, process.pid, port)
+        yield Server(kind, directory, process.pid, port, workers)
         process.terminate()
         process.wait(PATIENCE_S)
     except BaseException as error:
