@@ -1,0 +1,205 @@
+"""Runs a `Machine` on four hosts, through network faults and a rolling deploy.
+
+    unshare --net --ipc --pid --fork --kill-child --mount-proc \\
+        .venv/bin/python tests/cluster/network_faults.py postgres /tmp/new-directory
+
+It prints the seconds that each host took to write again, and fails if a write is lost or doubled.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from journal import Second
+from namespaces import SERVERS, Network
+
+from dengine_sm import connect
+
+sys.path.append(str(Path(__file__).parents[1]))
+from support.polling import until
+
+CUTS = {"silent": ("from", "to"), "unheard": ("from",), "unanswered": ("to",)}
+"""The packets that each host loses. A write of the last host may commit without its knowledge."""
+_PORT = 7000
+_PATIENCE_S = 90
+
+
+def start_postgres(directory):
+    from dengine_sm_postgres._local import LocalServer
+
+    server = LocalServer(directory, _PORT)
+    server.create()
+    with (directory / "data/pg_hba.conf").open("a") as rules:
+        rules.write("host all all all password\n")
+    server.start(listen_addresses=SERVERS, dynamic_shared_memory_type="mmap")
+    return server.dsn().replace("127.0.0.1", SERVERS)
+
+
+def start_etcd(directory):
+    from dengine_sm_etcd._local import LocalCluster
+
+    cluster = LocalCluster(directory, _PORT)
+    addresses = [f"{SERVERS}:{port}" for port in cluster.ports]
+    for number, port in enumerate(cluster.ports):
+        listen = f"--listen-client-urls=http://{addresses[number]},http://127.0.0.1:{port}"
+        cluster.start_member(number, listen, f"--advertise-client-urls=http://{addresses[number]}")
+    until(cluster.is_ready, "etcd")
+    return f"etcd://{','.join(addresses)}"
+
+
+def start_nats(directory):
+    from dengine_sm_nats._local import configure_server, local_options, start_server
+    from dengine_sm_nats.servers import monitor
+
+    for number in range(3):
+        config = configure_server(directory, number, 3, _PORT)
+        config.write_text(config.read_text().replace("127.0.0.1", SERVERS))
+        start_server(config)
+    servers, monitoring = (
+        ",".join(addresses).replace("127.0.0.1", SERVERS)
+        for addresses in local_options(_PORT).values()
+    )
+    for address in monitoring.split(","):
+        until(lambda one=address: monitor(one, "/healthz").get("status") == "ok", "NATS")
+    return f"nats://{servers.replace('nats://', '')}?monitoring={monitoring}"
+
+
+LOGS = {"postgres": start_postgres, "etcd": start_etcd, "nats": start_nats}
+
+
+class Service:
+    """`journal.py` on a host of its own."""
+
+    def __init__(self, name, host, url, directory):
+        self.name, self.host, self._url = name, host, url
+        self._directory = directory / name
+        self._directory.mkdir()
+
+    def start(self, release):
+        program = Path(__file__).with_name("journal.py")
+        output, log = self._directory / "attempts", self._directory / "service.log"
+        with output.open("a") as stdout, log.open("a") as stderr:
+            self._process = subprocess.Popen(
+                [*self.host.enter, sys.executable, program, self._url, self.name, str(release)],
+                env=os.environ | {"DENGINE_SM_CACHE_DIR": str(self._directory / "cache")},
+                stdin=subprocess.PIPE,
+                stdout=stdout,
+                stderr=stderr,
+            )
+
+    def stop(self):
+        self._process.stdin.close()
+        assert self._process.wait(_PATIENCE_S) == 0, f"{self.name} has failed"
+
+    def attempts(self, since_s=0):
+        lines = (self._directory / "attempts").read_text().split("\n")[:-1]
+        return [one for one in map(json.loads, lines) if one["start_s"] > since_s]
+
+    def writes(self, since_s):
+        return [one for one in self.attempts(since_s) if "number" in one]
+
+    def wait_for_write(self, since_s):
+        """Return the seconds until a write that began after `since_s` was acknowledged."""
+
+        def writes():
+            assert self._process.poll() is None, f"{self.name} has ended"
+            time.sleep(0.1)  # reading the file a hundred times a second would slow the services
+            return self.writes(since_s)
+
+        first = until(writes, f"a write of {self.name}", timeout_s=_PATIENCE_S)[0]
+        return round(first["end_s"] - since_s, 2)
+
+
+def wait_for_writes(services):
+    now_s = time.monotonic()
+    return {service.name: service.wait_for_write(now_s) for service in services}
+
+
+def cut_and_heal(services, cut_s):
+    """Cut all hosts but the first, which has to keep writing."""
+    connected, *others = services
+    with ExitStack() as cuts:
+        for service in others:
+            cuts.enter_context(service.host.cut(*CUTS[service.name]))
+        start_s = time.monotonic()
+        meanwhile = wait_for_writes([connected])
+        time.sleep(max(0, start_s + cut_s - time.monotonic()))
+        for service in others:
+            assert service.writes(start_s) == [], f"{service.name} wrote while it was cut off"
+    return meanwhile | wait_for_writes(others)
+
+
+def drop_connections(services):
+    for service in services:
+        service.host.drop_connections()
+    return wait_for_writes(services)
+
+
+def deploy(services):
+    """Restart one host after the other with the second release; return the failed attempts."""
+    start_s = time.monotonic()
+    for service in services:
+        service.stop()
+        service.start(2)
+        wait_for_writes(services)
+    return [one for service in services for one in service.attempts(start_s) if "error" in one]
+
+
+def check(attempts, lines, signed):
+    """Compare what the services were told with the journal."""
+    numbers = {line.text: number for number, line in lines.items()}
+    assert len(numbers) == len(lines), "a write was doubled"
+
+    acknowledged = {one["text"]: one["number"] for one in attempts if "number" in one}
+    lost = acknowledged.items() - numbers.items()
+    assert not lost, f"acknowledged writes were lost: {lost}"
+
+    possible = {one["text"] for one in attempts if not one.get("is_refused")}
+    assert numbers.keys() <= possible, f"refused writes were committed: {numbers.keys() - possible}"
+
+    new = {one["text"] for one in attempts if one["is_signed"]} & numbers.keys()
+    expected = {text: text.upper() if text in new else "" for text in numbers}
+    assert expected == {line.text: line.signature for line in lines.values()}
+    assert len(new) == signed
+
+
+def run(log, directory, cut_s):
+    network = Network()
+    url = LOGS[log](directory / "servers")
+    services = [Service(name, network.add_host(), url, directory) for name in ("connected", *CUTS)]
+    for service in services:
+        service.start(1)
+    wait_for_writes(services)
+
+    report = {"after_cut_s": cut_and_heal(services, cut_s)}
+    report["after_dead_connections_s"] = drop_connections(services)
+    report["failed_in_deploy"] = deploy(services)
+
+    for service in services:
+        service.stop()
+    os.environ["DENGINE_SM_CACHE_DIR"] = str(directory / "cache")
+    with connect(Second, url, create=False) as journal:
+        lines, signed = journal.query(Second.everything)
+    check([one for service in services for one in service.attempts()], lines, signed)
+    return report | {"writes": len(lines)}
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("log", choices=LOGS)
+    parser.add_argument("directory", type=Path, help="for the data and logs; it must not exist")
+    parser.add_argument("--cut", type=float, default=60, metavar="SECONDS")
+    options = parser.parse_args()
+    options.directory.mkdir()
+    print(json.dumps(run(options.log, options.directory.resolve(), options.cut)))
+
+
+if __name__ == "__main__":
+    main()
