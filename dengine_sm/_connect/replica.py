@@ -30,6 +30,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
+from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import PublishedSnapshot
@@ -145,6 +146,7 @@ class Replica:
 
     def _load(self) -> _Loaded:
         path = self._path
+        DataDirectory(path).refuse_moved()
         with scratch_directory() as scratch:
             source = past.source_at(path, scratch)
             start, snapshot = past.sound_start(source, source.starts())

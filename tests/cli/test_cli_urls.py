@@ -276,6 +276,8 @@ def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
 
     with pytest.raises(StorageError, match="its data is moved to"), connect(Club, "./data") as club:
         club.execute(Club.join, "forgotten")
+    with pytest.raises(StorageError, match="its data is moved to"):
+        connect(Club, "./data", readonly=True).open()
     assert len(lines("history", "--from", data, "--command", "join")) == 1
     with on_host("one", any_url) as club:
         assert club.once("first").execute(Club.join, "ada") == 1
