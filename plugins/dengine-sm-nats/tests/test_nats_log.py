@@ -578,3 +578,15 @@ async def test_the_snapshot_board_of_6286cdb_fetches_a_snapshot(server, tmp_path
 
     assert (published.metadata, published.first) == (metadata, 1)
     assert (target / "rows.cbor").exists()
+
+
+async def test_a_consumer_that_the_server_has_forgotten_is_replaced(server, tmp_path):
+    async with server.node(tmp_path) as node:
+        await node.propose(put(b"before"))
+        js = node._core.log.store.servers.js
+        for consumer in await js.consumers_info(server.stream):
+            await js.delete_consumer(server.stream, consumer.name)
+
+        await node.propose(put(b"after"))
+
+        assert await node.count() == 2

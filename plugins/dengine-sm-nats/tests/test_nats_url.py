@@ -11,7 +11,7 @@ import trustme
 from dengine_sm_nats._local import spawn
 from dengine_sm_nats._url import url_options
 from dengine_sm_nats.options import NatsLogOptions
-from nats_machinery import free_port
+from nats_machinery import Servers, free_port
 
 from dengine_sm import CommitLogError, ConfigError, Machine, command, connect
 from dengine_sm._base.structuring import structure
@@ -28,8 +28,8 @@ class Counter(Machine):
         return self.count
 
 
-def add(url):
-    with connect(Counter, url) as counter:
+def add(url, **keywords):
+    with connect(Counter, url, **keywords) as counter:
         return counter.execute(Counter.add)
 
 
@@ -139,3 +139,15 @@ def test_a_token_goes_over_tls_and_into_no_message_or_file(tmp_path, caplog):
     assert cached
     assert "s3cret" not in f"{caught.value} {caplog.text} {cached}"
     assert not [one for one in cached if one.is_file() and b"s3cret" in one.read_bytes()]
+
+
+@pytest.mark.slow
+def test_three_servers_tell_that_a_log_is_missing(tmp_path):
+    with Servers(tmp_path / "servers") as servers:
+        options = servers.options()
+        url = f"{','.join(options['servers'])}/%s?monitoring={','.join(options['monitoring'])}"
+
+        assert add(url % "shop") == 1
+        assert add(url % "shop", create=False) == 2
+        with pytest.raises(CommitLogError, match="creating a log is forbidden"):
+            add(url % "typo" + "&timeout_s=4", create=False)

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import http.client
 import json
+import math
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -279,7 +280,10 @@ class Servers:
             metadata={FORMAT_KEY: format.name},
         )
 
+        missing_since_s = math.inf
+
         async def find_or_make() -> StreamInfo:
+            nonlocal missing_since_s
             # `ask` tries again: servers that have just started may not have applied everything.
             try:
                 info = await self.js.stream_info(name)
@@ -287,7 +291,9 @@ class Servers:
                 if not created:
                     return await self._make(config, format)
                 text = f"it does not exist, but this node has data of it: {_LOST}"
-                if self._options.replicas == 1 and not self.client.is_clustered:
+                missing_since_s = min(missing_since_s, time.monotonic())
+                is_lasting = time.monotonic() - missing_since_s > self._options.timeout_s / 3
+                if is_lasting or (self._options.replicas == 1 and not self.client.is_clustered):
                     raise MissingLogError(f"cannot open the stream {name!r}: {text}") from None
                 raise NatsError(text) from None
             end = info.state.last_seq

@@ -1,0 +1,41 @@
+"""Dead connections that the kit's check of STORE-12 does not produce."""
+
+from __future__ import annotations
+
+import pytest
+import trustme
+from dengine_sm_nats.options import NatsLogOptions
+from dengine_sm_nats.servers import Servers as Connection
+from nats_machinery import Servers
+from support.polling import until_async
+
+from dengine_sm.conformance._log_store.proxy import Direction, Proxy
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_a_dead_connection_with_unsent_bytes_is_left(tmp_path, has_tls):
+    servers, proxy, changes = Servers(tmp_path, 1), Proxy(), {}
+    if has_tls:
+        authority, pem = trustme.CA(), tmp_path / "server.pem"
+        authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
+        with servers.configs[0].open("a") as config:
+            config.write(f'tls {{ cert_file: "{pem}", key_file: "{pem}" }}\n')
+        changes["tls_ca"] = tmp_path / "ca.pem"
+    address = f"nats://127.0.0.1:{proxy.route('127.0.0.1', servers.port + 10)}"
+    connection = Connection(NatsLogOptions(**servers.options(servers=[address], **changes)))
+    client = connection.client
+
+    with servers:
+        try:
+            await connection.open()
+            proxy.cut(Direction.BOTH)
+            proxy.heal()
+            client._transport.write(b"PONG\r\n" * 5_000_000)  # more than the kernel buffers
+
+            # Less than the 30 s for which asyncio waits for the end of TLS.
+            await until_async(lambda: client.losses and client.is_connected, timeout_s=25)
+        finally:
+            await connection.close()
+            await proxy.close()
