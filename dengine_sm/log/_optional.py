@@ -103,6 +103,13 @@ class SupportsRollCall(Protocol):
         """Raise `CommitLogError` unless all live nodes read envelopes."""
 
 
+class SupportsSkippedMarks(Protocol):
+    """A shared log whose nodes wait for each other's checksums at a mark."""
+
+    def skip_mark(self, index: int) -> None:
+        """Tell the other nodes soon that this one takes no snapshot at a mark."""
+
+
 class SupportsSeeding(Protocol):
     """A shared log that can begin with the state of another log."""
 

@@ -7,6 +7,8 @@
               CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
               CBOR [node, "retention", [when it was set, age, bytes]]: for all nodes of a URL
               CBOR [node, "format", format]: of the snapshots, in a log that has published none
+
+              CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
 The store numbers records, each of which may have many commands, so an entry's index is known only
@@ -36,6 +38,7 @@ from dengine_sm.log.store import Record
 
 _MAGIC, _ENVELOPES_MAGIC = _MAGICS = b"DSM2", b"DSM3"
 _RETENTION = "retention"
+_SKIPPED = "skipped"
 _CHECKSUM_BYTES = 32
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
@@ -139,6 +142,11 @@ def format_in(record: Record) -> str:
     return ""
 
 
+def pack_skipped(node: str, indexes: Sequence[int]) -> bytes:
+    """Return a `state` record of the marks at which a node takes no snapshot; 0.3.0 ignores it."""
+    return encode([node, _SKIPPED, indexes])
+
+
 @attrs.define
 class Mark:
     """A place where all nodes take a snapshot."""
@@ -153,6 +161,10 @@ class Mark:
     """Of this node's snapshot."""
     told: dict[str, bytes] = attrs.field(factory=dict)
     """Checksums by node: empty, 32 bytes, or for a custom machine these and its format."""
+    is_skipped: bool = False
+    """Whether this node takes no snapshot here."""
+    skipped_by: set[str] = attrs.field(factory=set)
+    """The nodes that have said so; the uploader does not wait for their checksums."""
 
     def comparable(self, checksum: bytes) -> list[bytes]:
         """Return the checksums of the same kind; others differ during an upgrade."""
@@ -217,6 +229,8 @@ class RecordDecoder:
                     self._read_mark()
                     if self.position.index >= self._first_index - 1:
                         items.append(SnapshotMark(self.position.index))
+                    else:  # the node's state is already past it
+                        self.marks[self.position.index].is_skipped = True
                 case "state":
                     self._read_state(record)
                 case kind if kind not in ("log", "mark", "barrier", "fence"):
@@ -270,6 +284,7 @@ class RecordDecoder:
             self._compare(mark, is_last=True)
         mark = self.marks.setdefault(self.position.index, Mark(self.position))
         mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
+        mark.is_skipped, mark.skipped_by = False, set()
         while len(self.marks) > _MARKS_KEPT:
             del self.marks[min(self.marks)]
 
@@ -283,6 +298,9 @@ class RecordDecoder:
             self.roll_call = {node} if checksum else {node, *self.roll_call}
         elif index == _RETENTION:
             self.retention = max(self.retention, Retention(*checksum))
+        elif index == _SKIPPED:
+            for skipped in self.marks.keys() & checksum:
+                self.marks[skipped].skipped_by.add(node)
         elif mark := self.marks.get(~index if type(index) is int and index < 0 else index):
             mark.told[node] = checksum
             mark.uploader = mark.uploader or node

@@ -44,6 +44,7 @@ from dengine_sm.log._records import (
     pack_mark,
     pack_retention,
     pack_roll_call,
+    pack_skipped,
     pack_state,
 )
 from dengine_sm.log._retry import PAUSE_S, InDoubtError, RetryPolicy
@@ -97,6 +98,7 @@ class SharedLog:
         self.count_retained: Callable[[Sequence[int]], int] = lambda _: 2
         """The node sets it: how many snapshots to keep, given their times, the newest first."""
         self._directory, self._timeout_s = directory, timeout_s
+        self._read_limit_s = max(timeout_s, 2 * _ANSWER_S)  # an idle read may wait for a second
         self._is_open = False
         self._is_applying = False
         """Whether the follower waits for its node, and so reads nothing."""
@@ -228,6 +230,8 @@ class SharedLog:
                     if self._is_asked():
                         answer = pack_roll_call(self.node_name, is_question=False)
                         await self._store_own("state", answer)
+                    if skipped := self._awaited_in_vain():
+                        await self._store_own("state", pack_skipped(self.node_name, skipped))
                 self._outage.succeeded("announce")
             except Exception as exc:  # also a bug of the store, which must not end this loop
                 self._outage.failed(
@@ -247,6 +251,15 @@ class SharedLog:
     def _is_asked(self) -> bool:
         answered = self._decoder.roll_call if self._decoder else ()
         return bool(answered) and self.node_name not in answered
+
+    def _awaited_in_vain(self) -> list[int]:
+        """Return the marks that this node has skipped, where another may wait for its checksum."""
+        return [
+            index
+            for index, mark in (self._decoder.marks.items() if self._decoder else ())
+            if mark.is_skipped and len(mark.told) == 1
+            if self.node_name not in (*mark.told, *mark.skipped_by)
+        ]
 
     async def require_envelope_readers(self) -> None:
         """Ask whether all live nodes read envelopes; one of an earlier release does not answer.
@@ -405,7 +418,7 @@ class SharedLog:
         """Return the next records, if there are some soon."""
         began_s, furthest = time.monotonic(), self._metadata.place
         try:
-            records = () if self._loss else await self.store.read(after)
+            records = () if self._loss else await self._read_in_time(after)
         except DEngineError as exc:
             if not self._is_open:
                 return ()
@@ -426,6 +439,15 @@ class SharedLog:
         if self._loss:
             raise self._loss
         return records
+
+    async def _read_in_time(self, after: Place) -> Sequence[Record]:
+        """Cancel a read that hangs. The limit doubles, so that a slow link still gets through."""
+        try:
+            async with asyncio.timeout(self._read_limit_s):
+                return await self.store.read(after)
+        except TimeoutError as exc:
+            self._read_limit_s *= 2
+            raise StoreUnavailableError("a read got no answer") from exc
 
     def hurry(self) -> None:
         """Tell the store that this node waits for an entry of another."""
@@ -516,6 +538,11 @@ class SharedLog:
         told = [name for at, mark in marks.items() if at > after_index for name in mark.told]
         return sorted(one.name for one in members if told.count(one.name) < count)
 
+    def skip_mark(self, index: int) -> None:
+        """Tell the other nodes soon that this one takes no snapshot at a mark."""
+        if self._decoder and (mark := self._decoder.marks.get(index)):
+            mark.is_skipped = True
+
     def compare_snapshots(self, format: str) -> None:
         """Note that equal states give identical snapshots in a custom format."""
         self._reproducible_format = format
@@ -530,7 +557,7 @@ class SharedLog:
     async def publish_snapshot(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Tell all nodes the checksum; the first one to do so uploads its snapshot.
 
-        If other nodes run, one of them must hold the same.
+        If other nodes take a snapshot at this mark, one of them must hold the same.
         """
         index, checksum = metadata.last_included.index, self._comparable(metadata)
         told_at = await self._store_own("state", pack_state(self.node_name, index, checksum))
@@ -541,7 +568,8 @@ class SharedLog:
         for _ in range(math.ceil(self._timeout_s)):  # a node that is gone counts for some seconds
             if len(mark.told) > 1:
                 break
-            if len(await self._call("find the other nodes", self.store.members)) < 2:
+            members = await self._call("find the other nodes", self.store.members)
+            if {one.name for one in members} <= {self.node_name, *mark.skipped_by}:
                 break
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):

@@ -189,8 +189,8 @@ class NodeCore:
             comparing.compare_snapshots(format_of(machine))
         applied, applier = self.manager.applied, self.applier
         # Entries before an evaluator's start may be of an older format, whose snapshots differ.
-        if not self.manager.evaluates:
-            applier.at_mark = self.snapshotter.at_mark
+        snapshotter = self.snapshotter
+        applier.at_mark = snapshotter.skip_mark if self.manager.evaluates else snapshotter.at_mark
         self._applying = self._spawn(applier.run())
         await self._unless_failed(self._catch_up(applied))
         what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"

@@ -22,7 +22,12 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.files import remove_directory, storage_errors
-from dengine_sm.log._optional import SupportsLocalFiles, SupportsRetention, SupportsStoredRetention
+from dengine_sm.log._optional import (
+    SupportsLocalFiles,
+    SupportsRetention,
+    SupportsSkippedMarks,
+    SupportsStoredRetention,
+)
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._lifecycle import MachineManager, format_of
 from dengine_sm.node._retention import LEAST, covering, kept_count
@@ -204,6 +209,7 @@ class Snapshotter:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
         if self._writing.locked() or self._manager.is_rebuilding:
+            await self.skip_mark()
             settle(waiting, None)
             return
         pinned = asyncio.Event()
@@ -211,6 +217,12 @@ class Snapshotter:
         task.add_done_callback(lambda done: _hand_on(done, waiting))
         task.add_done_callback(lambda _: pinned.set())
         await pinned.wait()
+
+    async def skip_mark(self) -> None:
+        """Keep the node that uploads the snapshot from waiting for this one's checksum."""
+        log, machine = offered(self._log, SupportsSkippedMarks), self._manager.machine
+        if log is not None and machine is not None:
+            log.skip_mark(machine.last_applied().index)
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         task = asyncio.create_task(work)
