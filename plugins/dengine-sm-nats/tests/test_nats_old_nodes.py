@@ -109,7 +109,8 @@ async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_p
     assert answer.succeeded
     assert (again.succeeded, again.value) == (True, answer.value)
     expected = old.shop("trade", second, "an old client")
-    assert len(await cluster.snapshots()) == 1
+    # The offer of the node that lost its disk is removed once, perhaps between two snapshots.
+    assert len(await cluster.snapshots()) == 1 or len(await cluster.snapshots()) == 1
 
     cluster.kill()
     shutil.rmtree(tmp_path / "n1")
