@@ -7,6 +7,7 @@ For a longer run: `DENGINE_SM_EFFORT=50 pytest tests/connect/test_linearizable.p
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import math
@@ -50,6 +51,19 @@ class SignalError(TimeoutError):
     pass
 
 
+def delay_reading():
+    """Let a node lag behind the others, so that a query without a barrier would be stale."""
+    store = import_module("dengine_sm_etcd._store").EtcdStore
+    read = store.read
+
+    async def read_late(*args):
+        if records := await read(*args):  # a pause for each read would lag ever more
+            await asyncio.sleep(records[-1].stored_ms / 1000 + 0.03 - time.time())
+        return records
+
+    store.read = read_late
+
+
 def work(directory, data_dir, log, backend, name):
     """Log each call before and after it is made; a kill leaves it unanswered."""
 
@@ -62,6 +76,8 @@ def work(directory, data_dir, log, backend, name):
 
     is_armed, rng = False, random.Random(name)
     signal.signal(signal.SIGUSR1, interrupt)
+    if data_dir.name == "lagging":
+        delay_reading()
     config = NodeConfig(
         node=NodeSection(data_dir=data_dir),
         log=log,
@@ -109,12 +125,12 @@ def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["file", "sqlite"])
+@pytest.mark.parametrize("backend", ["file", "sqlite"][:EFFORT])
 def test_the_history_of_two_hosts_on_a_shared_log_is_linearizable(tmp_path, backend):
     pytest.importorskip("dengine_sm_etcd")
     with run_etcd(tmp_path / "etcd") as address:
         log = LogSection(engine="etcd", options={"endpoints": [address]})
-        check_history(tmp_path, [tmp_path / "a", tmp_path / "b"] * 2, log, backend)
+        check_history(tmp_path, [tmp_path / "a", tmp_path / "lagging"] * 2, log, backend)
 
 
 def check_history(tmp_path, data_dirs, log, backend):
