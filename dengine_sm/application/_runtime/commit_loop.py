@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from dengine_sm._base.signatures import offered
-from dengine_sm._base.threads import in_daemon
+from dengine_sm._base.threads import Worker
 from dengine_sm.application._deploy.coordinator import Deployer
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.tasks import Tasks
@@ -42,6 +42,7 @@ _LONGEST_LEASE_S = 30.0
 _MAINTENANCE_S = 0.005
 _PASS_S, _MOST_PASSES = 0.5, 3
 """How long, and how often in one commit, a node waits for another to run a timer."""
+_THREAD = "dengine-sm-evaluate"
 _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
 
 logger = logging.getLogger("dengine_sm.application")
@@ -75,6 +76,7 @@ class Evaluator:
         self._is_visitor = visit is not None and visit.is_visitor
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
+        self._worker = Worker(_THREAD)
         self._note = TimerNote(
             context.directory / "TIMER", code_of(*self._state().newest.operations.values())
         )
@@ -138,6 +140,7 @@ class Evaluator:
     def close(self) -> None:
         """Release the note of timers, and abandon the check of a deploy."""
         self._deployer.close()
+        self._worker.close(wait=False)
         self._note.close()
 
     async def commit(self, requests: Sequence[Call | bytes]) -> Sequence[Any]:
@@ -241,9 +244,11 @@ class Evaluator:
         # makes this one lose, and is never seen in part.
         with state.pinned() as rows:
             stamp = self._present()
-            running = in_daemon(
-                lambda: state.evaluate(evaluation, requests, stamp, chore, rows),
-                "dengine-sm-evaluate",
+            if not self._worker.is_idle:  # it was left behind, and may never return
+                self._worker.close(wait=False)
+                self._worker = Worker(_THREAD)
+            running = self._worker.run(
+                lambda: state.evaluate(evaluation, requests, stamp, chore, rows)
             )
             try:
                 if not await self._renew_lease(running, has_lease):
