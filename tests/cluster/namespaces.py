@@ -13,7 +13,6 @@ import json
 import os
 import shutil
 import subprocess
-from contextlib import contextmanager
 
 ISOLATED = "unshare", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc"
 """Runs a program off the network. When it ends or is killed, so are all of its processes."""
@@ -99,16 +98,17 @@ class Host:
     def __init__(self, namespace, address, router):
         self.enter = namespace.enter
         self._namespace, self._address, self._router = namespace, address, router
+        self._cuts = []
         self._first_port = 20_000
         self._use_next_ports()
 
-    @contextmanager
     def cut(self, *directions):
         """Drop the packets "from" the host, those "to" it, or both."""
-        rules = [f"{direction} {self._address} blackhole" for direction in directions]
-        self._router.run(*(f"ip rule add {rule}" for rule in rules))
-        yield
-        self._router.run(*(f"ip rule delete {rule}" for rule in rules))
+        self._cuts = [f"{direction} {self._address} blackhole" for direction in directions]
+        self._router.run(*(f"ip rule add {rule}" for rule in self._cuts))
+
+    def heal(self):
+        self._router.run(*(f"ip rule delete {rule}" for rule in self._cuts))
 
     def drop_connections(self):
         """Drop the packets of all present connections for good, as after a NAT restarts."""

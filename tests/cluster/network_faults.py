@@ -14,7 +14,6 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
 from pathlib import Path
 
 from journal import Second
@@ -119,27 +118,31 @@ class Service:
 
 def wait_for_writes(services):
     now_s = time.monotonic()
-    return {service.name: service.wait_for_write(now_s) for service in services}
+    for service in services:
+        service.wait_for_write(now_s)
 
 
 def cut_and_heal(services, cut_s):
     """Cut all hosts but the first, which has to keep writing."""
     connected, *others = services
-    with ExitStack() as cuts:
-        for service in others:
-            cuts.enter_context(service.host.cut(*CUTS[service.name]))
-        start_s = time.monotonic()
-        meanwhile = wait_for_writes([connected])
-        time.sleep(max(0, start_s + cut_s - time.monotonic()))
-        for service in others:
-            assert service.writes(start_s) == [], f"{service.name} wrote while it was cut off"
-    return meanwhile | wait_for_writes(others)
+    for service in others:
+        service.host.cut(*CUTS[service.name])
+    start_s = time.monotonic()
+    since_s = {connected: start_s}
+    time.sleep(cut_s)
+    for service in others:
+        assert service.writes(start_s) == [], f"{service.name} wrote while it was cut off"
+        service.host.heal()
+        since_s[service] = time.monotonic()
+    return {service.name: service.wait_for_write(since_s[service]) for service in services}
 
 
 def drop_connections(services):
+    since_s = {}
     for service in services:
         service.host.drop_connections()
-    return wait_for_writes(services)
+        since_s[service] = time.monotonic()
+    return {service.name: service.wait_for_write(since_s[service]) for service in services}
 
 
 def deploy(services):
