@@ -25,6 +25,7 @@ from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
 from dengine_sm.log.store import LogStore, Place
+from dengine_sm.node._log_identity import replaced_log
 from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import SnapshotStore
 
@@ -35,7 +36,8 @@ _WATCH_S = 1.0
 class LogFollower:
     """Applies a shared log to a state in memory, in a background thread; any thread may use it.
 
-    After a failure, the next barrier connects and loads the state again.
+    After a failure, the next barrier connects and loads the state again. It raises
+    `DataLossError` for as long as the log is another one, or is missing records that were applied.
 
     Args:
         machine: the class.
@@ -53,6 +55,8 @@ class LogFollower:
         self._application: Application | None = None
         self._place = self._watched = Place()
         """The last record that was applied, and the last one that the watches were woken for."""
+        self._identity, self._furthest = "", Place()
+        """The log that queries have seen, and how far; a node keeps these in its directory."""
         self._thread = LoopThread("the connection was closed")
         self._thread.start()
 
@@ -127,12 +131,17 @@ class LogFollower:
             try:
                 async with asyncio.timeout(self._timeout_s):
                     # Without an identity, a store would create a log that is missing.
-                    if not (identity := await log.find_identity()):
+                    identity = await log.find_identity()
+                    if self._identity not in ("", identity):
+                        raise replaced_log()
+                    if not identity:
                         raise ConfigError(f"{store.name} does not exist, and readonly creates none")
                     term = (await store.open(identity)).created_s
             except TimeoutError:
                 text = f"cannot open {store.name}: no answer within {self._timeout_s:g} s"
                 raise CommitLogError(text) from None
+            self._identity = identity
+            await self._check_furthest(store, retry)
             manifest = SnapshotManifest(store, retry)
             published = await manifest.published()
             while True:
@@ -145,6 +154,18 @@ class LogFollower:
         finally:
             self._store = None
             await store.close()
+
+    async def _check_furthest(self, store: LogStore, retry: RetryPolicy) -> None:
+        """Refuse a log that was restored from an older copy, which has the same identity."""
+        if not self._furthest.position:
+            return
+        try:
+            await retry.call("find the end of the log", partial(store.tail, self._furthest))
+        except DataLossError as exc:
+            raise DataLossError(
+                f"{store.name} is missing records that this connection has read ({exc}); start "
+                "the process again to accept the log as it is now"
+            ) from exc
 
     async def _load(
         self, manifest: SnapshotManifest, published: list[Published]
@@ -168,6 +189,7 @@ class LogFollower:
         self._store, self._application, self._place = store, to, Place(start.sequence)
         self._notify()
         while True:
+            self._furthest = max(self._furthest, self._place)
             if records := await retry.call("read the log", partial(store.read, self._place)):
                 for name in filter(None, map(format_in, records)):
                     if not to.reads(name):

@@ -213,7 +213,8 @@ class SharedLog:
         self._loss = self._loss or self._loss_error(
             f"{self.store.name} lacks records that this node has read ({cause}): its servers have "
             "lost what was acknowledged, as after a failover to a replica that lagged. Keep a copy "
-            "of this node's data directory; with an empty one, it accepts the log as it is now"
+            f"of this node's data directory, {self._directory.parent}; with an empty one, it "
+            "accepts the log as it is now"
         )
         self._progress.set()
         return self._loss

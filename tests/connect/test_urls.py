@@ -3,9 +3,10 @@
 import logging
 import os
 import shutil
+import sqlite3
 import time
 import traceback
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -187,6 +188,41 @@ def test_a_running_process_begins_no_other_log_without_its_cache(on, tmp_path, i
     with pytest.raises(DataLossError, match="deleted or replaced"):
         running.execute(Counter.add)
     assert (tmp_path / "log.db").exists() == is_replaced
+
+
+def copy_log(source, target):
+    with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(target)) as new:
+        old.backup(new)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["replaced", "restored", "restored and written"])
+def test_a_read_only_connection_follows_no_log_that_has_lost_what_it_saw(on, tmp_path, how):
+    log, reader = tmp_path / "log.db", on("report", readonly=True)
+    with on("a") as service:
+        service.execute(Counter.add)
+        copy_log(log, tmp_path / "older.db")
+        assert service.execute(Counter.add) == reader.query(Counter.read) == 2
+    copy_log(log, tmp_path / "whole.db")
+    follower = reader._local()._follower
+    follower._thread.call_soon(follower._following.cancel)  # as an outage of the servers ends it
+    until(follower._following.done)
+    if how == "replaced":
+        delete_log(tmp_path)
+    else:
+        copy_log(tmp_path / "older.db", log)
+    if how != "restored":
+        with on("b") as service:
+            for _ in range(10):
+                service.execute(Counter.add)
+    for _ in range(2):
+        with pytest.raises(DataLossError, match="start the process again"):
+            reader.query(Counter.read)
+    if how == "restored":
+        with pytest.raises(DataLossError, match=f"data directory, {tmp_path}/a/.*/cache-"):
+            on("a").open()
+    copy_log(tmp_path / "whole.db", log)
+    assert reader.query(Counter.read) == 2
 
 
 @pytest.mark.slow
