@@ -6,6 +6,7 @@ import asyncio
 import math
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -21,10 +22,10 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ClientError, CommitLogError, ConfigError, DataLossError
 from dengine_sm.log._optional import SupportsIdentity
 from dengine_sm.log._records import Position, RecordDecoder, format_in
-from dengine_sm.log._retry import RetryPolicy
+from dengine_sm.log._retry import PAUSE_S, RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
-from dengine_sm.log.store import LogStore, Place
+from dengine_sm.log.store import LogStore, Place, Record, StoreUnavailableError
 from dengine_sm.node._log_identity import replaced_log
 from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import SnapshotStore
@@ -36,8 +37,9 @@ _WATCH_S = 1.0
 class LogFollower:
     """Applies a shared log to a state in memory, in a background thread; any thread may use it.
 
-    After a failure, the next barrier connects and loads the state again. It raises
-    `DataLossError` for as long as the log is another one, or is missing records that were applied.
+    It outlasts an outage of the servers, so that watches continue. After any other failure, the
+    next barrier connects and loads the state again. That raises `DataLossError` for as long as
+    the log is another one, or is missing records that were applied.
 
     Args:
         machine: the class.
@@ -91,19 +93,29 @@ class LogFollower:
     async def _barrier(self, began_s: float) -> None:
         try:
             if (following := self._following) is None or following.done():
-                began_s = math.inf  # loading does not count toward the timeout
-                following = self._following = asyncio.create_task(self._follow())
+                following = asyncio.create_task(self._follow(self._left_s(began_s)))
+                self._following = following
                 following.add_done_callback(self._end)
             while (store := self._store) is None:
+                began_s = math.inf  # loading does not count toward the timeout
                 await self._next_progress(following)
-            now_s = time.monotonic()
-            retry = RetryPolicy(min(self._timeout_s, max(began_s + self._timeout_s - now_s, 0.1)))
+            now_s, retry = time.monotonic(), RetryPolicy(self._left_s(began_s))
             tail = await retry.call("find the end of the log", partial(store.tail, self._place))
             while self._place.position < tail:
-                await self._next_progress(following)
+                try:
+                    async with asyncio.timeout(self._timeout_s):
+                        await self._next_progress(following)
+                except TimeoutError:
+                    if self._store is not None:  # otherwise a snapshot is being loaded
+                        raise CommitLogError(f"no server delivers {store.name}") from None
         except CommitLogError as exc:
             raise ClientError(str(exc), code="UNAVAILABLE") from exc
-        self._barrier_s = now_s
+        if not following.done():  # otherwise a watch would never connect again
+            self._barrier_s = now_s
+
+    def _left_s(self, began_s: float) -> float:
+        """Return what is left of a query's timeout; it may have waited for other queries."""
+        return min(self._timeout_s, max(began_s + self._timeout_s - time.monotonic(), 0.1))
 
     async def _next_progress(self, following: asyncio.Task[None]) -> None:
         if not following.done():
@@ -121,7 +133,7 @@ class LogFollower:
         self._barrier_s = -math.inf
         self._notify()
 
-    async def _follow(self) -> None:
+    async def _follow(self, open_timeout_s: float) -> None:
         config = self._config
         log = offered(unopened_log(config, config.node.data_dir / "log")[0], SupportsIdentity)
         if log is None:
@@ -129,7 +141,7 @@ class LogFollower:
         store, retry = log.store, RetryPolicy(_READ_TIMEOUT_S)
         try:
             try:
-                async with asyncio.timeout(self._timeout_s):
+                async with asyncio.timeout(open_timeout_s):
                     # Without an identity, a store would create a log that is missing.
                     identity = await log.find_identity()
                     if self._identity not in ("", identity):
@@ -147,8 +159,9 @@ class LogFollower:
             while True:
                 try:
                     application, start = await self._load(manifest, published)
-                    await self._apply(store, retry, application, start, term)
+                    await self._apply(store, application, start, term)
                 except PurgedError as exc:
+                    self._store = None
                     if published == (published := await manifest.published()):
                         raise DataLossError(f"{exc}, and no published snapshot has them") from exc
         finally:
@@ -181,16 +194,14 @@ class LogFollower:
             snapshot = await in_thread(snapshots.publish, directory, published[0].metadata)
             return await in_thread(replayed, self._machine, path, snapshot), published[0].position
 
-    async def _apply(
-        self, store: LogStore, retry: RetryPolicy, to: Application, start: Position, term: int
-    ) -> None:
+    async def _apply(self, store: LogStore, to: Application, start: Position, term: int) -> None:
         """Let queries use a state, and apply the records after it until that fails."""
         decoder = RecordDecoder(start, start.index + 1, term, "", LogClock(SystemClock()), {})
         self._store, self._application, self._place = store, to, Place(start.sequence)
         self._notify()
         while True:
             self._furthest = max(self._furthest, self._place)
-            if records := await retry.call("read the log", partial(store.read, self._place)):
+            if records := await _read(store, self._place):
                 for name in filter(None, map(format_in, records)):
                     if not to.reads(name):
                         expected = to.snapshot_format
@@ -200,6 +211,15 @@ class LogFollower:
                         await to.apply_chunk(item.entries)
                 self._place = Place(*records[-1][:2])
                 self._notify()
+
+
+async def _read(store: LogStore, after: Place) -> Sequence[Record]:
+    """Return the next records; none while the servers are out of reach."""
+    with suppress(StoreUnavailableError, TimeoutError):
+        async with asyncio.timeout(_READ_TIMEOUT_S):
+            return await store.read(after)
+    await asyncio.sleep(PAUSE_S)
+    return ()
 
 
 async def _ended(task: asyncio.Task[None]) -> None:

@@ -26,7 +26,7 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._admin.purge import purge
-from dengine_sm._connect import command_socket, feed, local_reads
+from dengine_sm._connect import command_socket, feed, local_reads, log_follower
 from dengine_sm._connect.host_link import HostLink
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
 from dengine_sm.log.shared import SharedLog
@@ -303,6 +303,36 @@ def test_a_read_only_connection_survives_trimming_and_a_fork(cluster, monkeypatc
     process.join()
     assert process.exitcode == 0
     assert service.execute(Notes.add) == reader.query(Notes.count)
+
+
+def test_a_read_only_watch_outlasts_an_outage(cluster, monkeypatch):
+    monkeypatch.setattr(log_follower, "_READ_TIMEOUT_S", 2.0)
+    service, reader = cluster("a"), cluster("none", readonly=True)
+    counts, follower = reader.watch(Notes.count), reader._local()._follower
+    assert next(counts) == 0
+    following, failures = follower._following, []
+
+    async def read(after):
+        failures.append(after)
+        raise StoreUnavailableError("the cable is cut")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(follower._store, "read", read)
+        patch.setattr(follower, "_timeout_s", 0.5)
+        until(lambda: failures)
+        service.execute(Notes.add)
+        with pytest.raises(ClientError, match="no server delivers"):
+            reader.query(Notes.count)
+        until(lambda: len(failures) > 2.0 / log_follower.PAUSE_S)
+    assert (next(counts), follower._following) == (1, following)
+
+
+def test_a_read_only_query_that_has_waited_gets_no_second_timeout(cluster, monkeypatch):
+    monkeypatch.setattr(EtcdStore, "open", lambda *args: asyncio.Event().wait())
+    reader = connect(Notes, cluster.config("none"), readonly=True, timeout_s=3600)
+    cluster.stack.callback(reader.close)
+    with pytest.raises(ClientError, match="no answer within 3600 s"):
+        reader._local()._follower.refresh(0, began_s=time.monotonic() - 3600)
 
 
 def test_a_directory_accepts_a_staleness_and_is_never_stale(tmp_path):

@@ -205,7 +205,7 @@ def test_a_read_only_connection_follows_no_log_that_has_lost_what_it_saw(on, tmp
         assert service.execute(Counter.add) == reader.query(Counter.read) == 2
     copy_log(log, tmp_path / "whole.db")
     follower = reader._local()._follower
-    follower._thread.call_soon(follower._following.cancel)  # as an outage of the servers ends it
+    follower._thread.call_soon(follower._following.cancel)  # as a dropped database ends it
     until(follower._following.done)
     if how == "replaced":
         delete_log(tmp_path)
