@@ -108,6 +108,35 @@ async def test_forms_that_libpq_refuses_work_as_in_0_3_0(server):
     assert await ask(dsn, "SHOW search_path") == [("a, b",)]
 
 
+@pytest.mark.parametrize("variable", ["", "log", "other"])
+async def test_a_service_that_libpq_refuses_works_as_in_0_3_0(
+    server, tmp_path, monkeypatch, variable
+):
+    (tmp_path / "services").write_text(
+        f"[other]\nport=1\n[log]\n# ours\nhost=127.0.0.1\nport={server.port}\nuser=dengine\n"
+        "database=template1\nwork_mem=7MB\nwork_mem=8MB\napplication_name=file\n[x]\nuser=x\n"
+    )
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    if variable:
+        monkeypatch.setenv("PGSERVICE", variable)
+    dsn = f"password={server.password} application_name=dsn"
+    dsn += "" if variable == "log" else " service=log"
+
+    assert await ask(dsn, WHO) == [("dengine template1 7MB dsn",)]
+    echo = ["sh", "-c", "echo $PGSERVICE"]
+    assert variable == (await asyncio.to_thread(subprocess.check_output, echo, text=True)).strip()
+
+
+async def test_any_setting_may_have_a_raw_at_sign_as_in_0_3_0(server):
+    dsn = f"postgresql://dengine:{server.password}@127.0.0.1:{server.port}/postgres"
+    names = await ask(dsn, "SELECT name::text FROM pg_settings WHERE vartype = 'string'")
+
+    assert ("lc_monetary",) in names
+    for (name,) in names:
+        if not name.endswith(("Style", "Zone")):  # they take no free text
+            assert servers_of(f"{dsn}?{name}=de_DE@euro")
+
+
 @pytest.mark.parametrize(
     ("query", "rest", "options"),
     [

@@ -41,6 +41,7 @@ def pooler(one_database):
         f"awkward = {target} pool_mode=transaction pool_size=3\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
         "auth_type = plain\nauth_file = users\nserver_round_robin = 1\n"
+        "ignore_startup_parameters = search_path\n"
     )
     with subprocess.Popen(
         [PROGRAM, "--quiet", "pgbouncer.ini"],
@@ -104,3 +105,17 @@ async def test_a_pooler_s_sessions_are_overridden_and_left_as_they_were(database
                 assert AWKWARD_SETTINGS[name] == await other.fetchval(f"SHOW {name}")
         finally:
             await other.close()
+
+
+async def test_a_setting_that_the_pooler_ignores_works_as_in_0_3_0(
+    database, pooler, tmp_path, caplog
+):
+    dsn = f"{pooler}session?search_path=shop"
+
+    async with database.node(tmp_path, "one", dsn=dsn, timeout_s=3) as node:
+        await node.propose(encode_command(Put(b"key", b"value")))
+
+        assert await node.read(b"key") == b"value"
+    # Since 1.20, PgBouncer looks into `options`, and ignores the setting there too.
+    version = await asyncio.to_thread(subprocess.check_output, [PROGRAM, "--version"], text=True)
+    assert ("no effect: search_path" in caplog.text) == (int(version.split(".")[1]) < 20)

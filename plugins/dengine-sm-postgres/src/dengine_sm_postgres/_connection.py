@@ -22,7 +22,7 @@ import psycopg
 from psycopg import pq
 from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
 
-from dengine_sm_postgres._dsn import conninfo
+from dengine_sm_postgres._dsn import start_connecting
 
 _SOCKET_DIRECTORIES = "/var/run/postgresql", "/run/postgresql", "/tmp", "/private/tmp"  # noqa: S108
 _CONNECT_STATES = {
@@ -216,7 +216,7 @@ async def connect(parameters: Mapping[str, str]) -> Connection:
     """Connect to the one server of libpq's parameters; the caller limits the time."""
     located = {**parameters, **await _location(parameters)}
     with _private_key(parameters.get("sslkey", "")) as key:
-        pgconn = pq.PGconn.connect_start(conninfo(located | key))
+        pgconn = start_connecting(located | key)
         try:
             if pgconn.status == _BAD or not await _establish(pgconn, pgconn.connect_poll):
                 text = _line(pgconn.error_message.decode(errors="replace"))

@@ -10,23 +10,33 @@ from __future__ import annotations
 import os
 import re
 import ssl
+import threading
 from collections.abc import Mapping
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, unquote
 
 from dengine_sm.errors import ConfigError
 
-_FORM = "expected postgresql://USER@HOST:PORT,HOST:PORT/DATABASE, or key=value pairs"
+if TYPE_CHECKING:
+    from psycopg.pq.abc import PGconn
+
+SETTINGS = "session settings"
+"""Among a server's parameters, this key holds what libpq does not know, written as `options`."""
+
+_FORM = "expected postgresql://[USER:PASSWORD@]HOST:PORT,HOST:PORT/DATABASE, or key=value pairs"
 _PAIR = re.compile(r"\s*(\w+)\s*=\s*(?:'((?:\\.|[^\\'])*)'|((?:\\.|[^\\\s'])+))\s*")
 _BOOLEANS = dict.fromkeys(("true", "1", "on", "yes"), True)
 _BOOLEANS |= dict.fromkeys(("false", "0", "off", "no"), False)
 _OWN = "schema", "pgbouncer", "allow_fsync_off", "timeout_s"
 _MAY_BE_EMPTY = "host", "port", "dbname", "user", "password"
 _MAY_HAVE_AT = re.compile(
-    r"user|password|passfile|host|dbname|database|service|options|role|search_path|krbsrvname"
-    r"|ssl\w+|\w*application_name|\w+\.[\w.]+"
+    r"(?i)user|password|passfile|host|dbname|database|service|options|role|krbsrvname|requirepeer"
+    r"|ssl\w+|[a-z]+[_.][\w.]+"
 )
+"""The parameters that take free text; the last pattern matches the server's settings."""
 _RED_HAT_DIRECTORY = "/etc/sysconfig/pgsql"
+_HIDING_SERVICE = threading.Lock()
 
 
 def options_of(url: str) -> dict[str, Any]:
@@ -52,8 +62,15 @@ def options_of(url: str) -> dict[str, Any]:
 
 def servers_of(dsn: str) -> dict[str, dict[str, str]]:
     """Return libpq's parameters for each host, by a name that has no secret."""
-    given, settings = _translated(_parsed(dsn))
-    found = _completed(given)
+    given, settings = _translated(pairs := _parsed(dsn))
+    try:
+        found = _completed(given)
+    except ConfigError:
+        if not (service := _of_service(given.get("service") or os.environ.get("PGSERVICE", ""))):
+            raise
+        given, settings = _translated(service | pairs)
+        given["service"] = ""
+        found = _completed(given)
     if found.get("target_session_attrs", "any") not in ("any", "primary", "read-write"):
         raise _refusal("target_session_attrs (or PGTARGETSESSIONATTRS) must allow the primary")
     if _BOOLEANS.get(found.get("replication", "0").lower(), True):
@@ -64,7 +81,7 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
     given |= {"target_session_attrs": "any", "client_encoding": "UTF8"}
     given |= {key: found[key] for key in ("connect_timeout", "sslkey") if key in found}
     if settings:
-        given["options"] = " ".join([found.get("options", ""), *settings])
+        given |= {"options": found.get("options", ""), SETTINGS: " ".join(settings)}
     if found.get("sslrootcert") == "system":  # the OpenSSL in psycopg's wheel has its own paths
         if not (bundle := ssl.get_default_verify_paths().cafile):
             raise _refusal("sslrootcert is system, but this host has no CA bundle; name a file")
@@ -85,8 +102,26 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
     return servers
 
 
-def conninfo(parameters: Mapping[str, str]) -> bytes:
-    """Return parameters as the string that libpq reads."""
+def start_connecting(parameters: Mapping[str, str]) -> PGconn:
+    """Hand parameters to libpq; an empty `service` keeps it from reading any service file."""
+    from psycopg import pq
+
+    given = dict(parameters)
+    if settings := given.pop(SETTINGS, ""):
+        given["options"] += f" {settings}"
+    if given.get("service") != "":
+        return pq.PGconn.connect_start(_conninfo(given))
+    del given["service"]
+    with _HIDING_SERVICE:  # no parameter makes libpq ignore the variable
+        os.unsetenv("PGSERVICE")
+        try:
+            return pq.PGconn.connect_start(_conninfo(given))
+        finally:
+            if "PGSERVICE" in os.environ:
+                os.putenv("PGSERVICE", os.environ["PGSERVICE"])
+
+
+def _conninfo(parameters: Mapping[str, str]) -> bytes:
     quoted = {key: re.sub(r"['\\]", r"\\\g<0>", value) for key, value in parameters.items()}
     return os.fsencode(" ".join(f"{key}='{value}'" for key, value in quoted.items()))
 
@@ -124,18 +159,37 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
 
 def _completed(given: dict[str, str]) -> dict[str, str]:
     """Let libpq check the parameters, and add those of the service and the variables."""
-    from psycopg import pq
-
     if os.path.exists(f"{_RED_HAT_DIRECTORY}/pg_service.conf"):  # the wheel looks in Debian's
         os.environ.setdefault("PGSYSCONFDIR", _RED_HAT_DIRECTORY)
     # libpq has no call that only completes. An invalid value stops it before it opens a socket.
-    stopped = pq.PGconn.connect_start(conninfo(given | {"gssencmode": "(stop)"}))
+    stopped = start_connecting(given | {"gssencmode": "(stop)"})
     try:
         if b"(stop)" not in stopped.error_message:
             raise _refusal(stopped.error_message.decode(errors="replace").strip())
         return {one.keyword.decode(): os.fsdecode(one.val) for one in stopped.info if one.val}
     finally:
         stopped.finish()
+
+
+def _of_service(name: str) -> dict[str, str]:
+    """Read a service that libpq refuses: 0.3.0 accepted there all that a `dsn` may have."""
+    own = os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")
+    system = Path(os.environ.get("PGSYSCONFDIR") or "/etc/postgresql-common", "pg_service.conf")
+    for path in filter(os.path.exists, (Path(own), system) if name else ()):
+        try:
+            text = path.read_text()
+        except (OSError, ValueError):
+            break
+        if section := re.search(rf"(?ms)^\s*\[{re.escape(name)}\].*?$(.*?)(^\s*\[|\Z)", text):
+            lines = map(str.strip, section[1].splitlines())
+            split = [one.partition("=") for one in lines if one and not one.startswith("#")]
+            if not all(key.isidentifier() and key != "service" and eq for key, eq, _ in split):
+                break
+            pairs = {key: value for key, _, value in reversed(split)}  # the first one counts
+            if "database" in pairs:
+                pairs.setdefault("dbname", pairs.pop("database"))
+            return pairs
+    return {}
 
 
 def _parsed(dsn: str) -> dict[str, str]:

@@ -17,6 +17,7 @@ from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm_postgres._connection import Connection, ServerError, connect
+from dengine_sm_postgres._dsn import SETTINGS
 from dengine_sm_postgres._settings import for_session, for_transaction
 
 MARK = "/* dengine-sm */ "
@@ -195,8 +196,22 @@ class Primary:
                     self._problems.pop(name, None)
                 except _FAILURES as exc:
                     self._problems[name] = exc
+                    self._drop_refused_settings(name, exc)
                 self._unasked.discard(name)
             await asyncio.sleep(_PROBE_S)
+
+    def _drop_refused_settings(self, name: str, error: Exception) -> None:
+        """Go on without the settings: libpq sends them in `options`, which a pooler may refuse.
+
+        0.3.0 sent them one by one, so PgBouncer could be told to ignore each by its name.
+        """
+        if "unsupported startup parameter" in str(error) and (
+            settings := self._servers[name].pop(SETTINGS, "")
+        ):
+            names = ", ".join(re.findall(r"(?:^| )-c ([^=]+)=", settings))
+            self._report(
+                f"{name} refuses settings of the session, so these have no effect: {names}"
+            )
 
     async def _probe(self, name: str) -> None:
         connection = await self._connect(name)
