@@ -70,7 +70,7 @@ class Survey:
         home = candidates.pop() if len(candidates) == 1 else self.majority()
         if home is None:
             raise CommitLogError(f"the endpoints belong to different etcd clusters: {self}")
-        if len(homes) > 1:
+        if len({one.cluster_id for one in homes}) > 1:  # a new log may appear between two answers
             logger.warning("this node uses only the etcd cluster %x: %s", home.cluster_id, self)
         return home
 
