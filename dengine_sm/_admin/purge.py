@@ -53,14 +53,17 @@ async def purge(node: Node) -> int:
             await asyncio.sleep(round_ / 4)
             await node.propose(b"")
         else:
-            cause = f"{', '.join(behind)} took too few" if behind else "no node has published"
-            raise SnapshotError(f"the purge is not complete, as {cause} snapshots; repeat it")
+            cause = "no snapshot was published"
+            cause = f"{', '.join(behind)} took too few snapshots" if behind else cause
+            raise SnapshotError(f"the log is not purged yet, as {cause}; repeat it")
         await node.defragment()  # engines leave deleted rows in their files
     return node.status().first_index - 1
 
 
 async def _nodes_behind(node: Node, erased: int) -> list[str]:
     """Return the live nodes of a cluster that may still have a snapshot with erased values."""
+    if not node.config.log.url:  # such nodes are purged one by one, so none waits for the others
+        return []
     log = offered(core_of(node).log, SupportsSnapshotCount)
     # A node tells of a snapshot before it deletes older ones, so only the next one confirms that.
     return await log.nodes_without_snapshots(LEAST + 1, erased) if log else []
