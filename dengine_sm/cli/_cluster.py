@@ -17,7 +17,7 @@ from dengine_sm.cli._loading import load_node_config
 from dengine_sm.cli._output import open_with_progress, print_json, print_result
 from dengine_sm.cli._run import machine_of_stopped
 from dengine_sm.cli._target import json_option, machine_option
-from dengine_sm.cli._types import EXISTING_FILE, UserPath, as_typed
+from dengine_sm.cli._types import EXISTING_FILE, UserPath, as_typed, url_in
 from dengine_sm.config import LogSection, NodeConfig
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
@@ -149,13 +149,13 @@ def check() -> None:
 
 
 @command(
+    "dengine-sm cluster seed --to '$DATABASE_URL' --archive backup.tar",
     "dengine-sm cluster seed --config node.toml --from /var/lib/single-node",
     "dengine-sm cluster seed --config node.toml --archive backup.tar",
     group=cluster,
 )
-@click.option(
-    "--config", "file", required=True, type=EXISTING_FILE, help="Of any node of the new cluster."
-)
+@click.option("--config", "file", type=EXISTING_FILE, help="Of any node of the new cluster.")
+@click.option("--to", metavar="URL", help="In place of --config: the URL of the new log.")
 @click.option(
     "--from",
     "source",
@@ -171,7 +171,8 @@ def check() -> None:
 @_bump_option
 @json_option
 def seed(
-    file: Path,
+    file: Path | None,
+    to: str | None,
     source: Path | None,
     archive: Path | None,
     machine: str | None,
@@ -184,7 +185,10 @@ def seed(
     origin = source or archive
     if origin is None or (source and archive):
         raise click.UsageError("expected either --from DIRECTORY or --archive FILE")
-    config = load_node_config(file, None, None)
+    url = url_in(to or "")
+    if (file is None) == (to is None) or (file is None and url is None):
+        raise click.UsageError("expected either --config FILE, or --to with the URL of a log")
+    config = load_node_config(file, url, None)
     with tempfile.TemporaryDirectory(prefix="dengine-sm-") as name:
         work, engine = Path(name), config.log.engine
         log, options = unopened_log(config, work / "log")

@@ -15,7 +15,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._connect.target import socket_of
 from dengine_sm.cli._app import run_async
-from dengine_sm.cli._types import InputFile, LogUrl, Seconds, UserPath, url_in
+from dengine_sm.cli._types import InputFile, LogUrl, Seconds, UserPath, url_in, variable_in
 from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
@@ -172,6 +172,9 @@ def node_options(command: Callable[..., None]) -> Callable[..., None]:
         from dengine_sm.client import Client
 
         context, url = click.get_current_context(), url_in(target)
+        if url is None and (name := variable_in(target)) and not os.path.isdir(target):
+            problem = "has no URL of a log" if os.environ.get(name) else "is not set"
+            raise ConfigError(f"--target: the variable {name} {problem}")
         machine, runs_code = context.meta.get(_VISITOR, (None, False))
         if machine is not None and url is None:
             raise click.UsageError("--machine: expected the URL of a log as --target")

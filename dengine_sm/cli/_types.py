@@ -34,9 +34,25 @@ class LogUrl:
 
 def url_in(value: str) -> LogUrl | None:
     """Return the URL that an argument has, or that is in the variable which it names as `$NAME`."""
-    if named := re.fullmatch(r"\$(\w+)|\$\{(\w+)\}", value := inputs.unquote(value)):
-        value = os.environ.get(named[1] or named[2], "")
+    value = os.environ.get(name, "") if (name := variable_in(value)) else inputs.unquote(value)
     return LogUrl(value) if is_url(value) else None
+
+
+def variable_in(value: str) -> str:
+    """Return the name of the variable if an argument is `$NAME` or `${NAME}`, or else nothing."""
+    named = re.fullmatch(r"\$(\w+)|\$\{(\w+)\}", inputs.unquote(value))
+    return named[1] or named[2] if named else ""
+
+
+def _address_form(path: str) -> str:
+    """Describe a path that was meant as the address of a server; return nothing for any other."""
+    if os.path.lexists(path):
+        return ""
+    if re.match(r"(?=.*\b(host|dbname|password)=)\w+=\S* +\w+=", path):
+        return "key=value pairs"
+    # The forms are `s3://`, `jdbc:postgresql://`, `psql 'postgresql://`, and a missing slash.
+    found = re.match(r"[\w+.:='\" -]+(://|:/(?=[^/]*:.*@))", inputs.unquote(path))
+    return f"{found[0]}..." if found and not os.path.isdir(os.path.dirname(path)) else ""
 
 
 class UserPath(click.Path):
@@ -54,15 +70,18 @@ class UserPath(click.Path):
         """Return the checked path."""
         if isinstance(value, str):
             if (url := url_in(value)) and self._takes_url:
-                return url
-            if url or inputs.scheme(value).isalpha():  # a `Path` would show its password
-                expected = "a path or the URL of a log" if self._takes_url else "a path"
-                scheme = inputs.scheme(url.text if url else value)
-                self.fail(f"expected {expected}, observed {scheme}://...", param, ctx)
+                if not os.path.lexists(url.text):
+                    return url
+                # Earlier releases took any URL for a path, and may have stored data there.
+                local = f"./{url.text.partition('/')[0]}"
+                click.echo(f"warning: this URL exists as a path in {local}; using that", err=True)
             try:
-                value = inputs.path(value)
+                value = url.text if url else inputs.path(value)
             except ValueError as exc:
                 self.fail(str(exc), param, ctx)
+            if form := _address_form(value):  # a `Path` would show its password
+                expected = "a path or the URL of a log" if self._takes_url else "a path"
+                self.fail(f"expected {expected}, observed {form}", param, ctx)
             if ctx is not None:
                 value = self._stand_in(value, ctx)
         return super().convert(value, param, ctx)

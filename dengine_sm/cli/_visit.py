@@ -72,8 +72,8 @@ def _machine_of(config: NodeConfig, machine: str | None, runs_code: bool) -> Any
     if (chosen := machine_for(format)) is None or (runs_code and data_name_in(format)):
         what = f"has the format {format!r}" if format else "does not name its state machine"
         raise MissingCodeError(
-            f"{name} {what}, and no process on this computer has it open; add --machine "
-            "MODULE:CLASS"
+            f"{name} {what}, and no process on this computer has it open with `connect`; add "
+            "--machine MODULE:CLASS"
         )
     return chosen
 

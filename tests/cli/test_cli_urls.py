@@ -31,10 +31,12 @@ from dengine_sm import (
     task,
 )
 from dengine_sm._admin import move
+from dengine_sm._admin.purge import purge
 from dengine_sm.application._runtime import maintenance
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection
+from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._snapshotter import Snapshotter
 
 PASSWORD = "hunter2"
@@ -146,7 +148,7 @@ def data():
         *("URL", "status URL", "status --timeout=URL", "verify URL", "backup URL", "load URL"),
         *("recover --data-dir URL", "run --config URL", "defrag --target URL", "move URL URL"),
         *("restore . --data-dir URL", "record --machine a:B --data-dir URL out"),
-        *("history --since URL", "plan --machine URL ."),
+        *("history --since URL", "plan --machine URL .", "cluster seed --to URL"),
     ],
 )
 def test_a_url_in_the_wrong_place_is_refused_without_its_password(line, scheme, secret, caplog):
@@ -156,6 +158,38 @@ def test_a_url_in_the_wrong_place_is_refused_without_its_password(line, scheme, 
 
     assert result.exit_code in (2, 3)
     assert PASSWORD not in result.output + caplog.text + str([*Path().rglob("*")])
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        f"jdbc:postgresql://user:{PASSWORD}@127.0.0.1:1/db",
+        f"psql 'postgresql://user:{PASSWORD}@127.0.0.1:1/db'",
+        f"postgresql:/user:{PASSWORD}@127.0.0.1:1/db",
+        f"https://user:{PASSWORD}@127.0.0.1:1/db",
+        f"host=127.0.0.1 port=1 password={PASSWORD}",
+    ],
+)
+@pytest.mark.parametrize("line", ["backup out.tar --data-dir", "history --from", "status --target"])
+def test_a_mistyped_url_is_not_taken_for_a_directory(line, value, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", value)
+
+    result = CliRunner().invoke(main, [*line.split(), "$DATABASE_URL"])
+
+    assert result.exit_code in (2, 3)
+    assert "URL of a log" in result.output
+    assert PASSWORD not in result.output
+
+
+@pytest.mark.parametrize("scheme", ["file", "postgresql", "https"])
+def test_a_path_that_looks_like_a_url_works_as_in_0_3_0_if_it_exists(data, scheme):
+    Path(f"{scheme}:/club").mkdir(parents=True)
+    Path(data).rename(f"{scheme}:/club/data")
+
+    cli("backup", f"{scheme}://club/monday.tar", "--data-dir", f"{scheme}://club/data")
+
+    assert "join" in cli("history", "--from", f"{scheme}://club/data").stdout
+    cli("verify", f"{scheme}://club/monday.tar")
 
 
 @pytest.mark.slow
@@ -236,6 +270,24 @@ def test_a_purge_reaches_the_log_and_every_live_cache(url, no_wait, monkeypatch)
     cli("move", url, "all")  # which copies the oldest snapshot, and all records after it
     assert files_with(b"ada", "all")
     assert files_with(b"erased-person", "all") == []
+
+
+@pytest.mark.slow
+async def test_a_purge_without_a_url_waits_for_no_other_node_as_in_0_3_0(url, monkeypatch):
+    at_mark, (dsn, schema) = Snapshotter.at_mark, url.split("?schema=")
+    log = LogSection(engine="postgres", options={"dsn": dsn, "schema": schema})
+
+    async def unless_busy(self):
+        await (self.skip_mark() if "busy" in self._store.directory.parts else at_mark(self))
+
+    def node(name):
+        return NodeBuilder(NodeConfig(NodeSection(data_dir=Path(name)), log=log)).build()
+
+    monkeypatch.setattr(Snapshotter, "at_mark", unless_busy)
+    async with node("busy"), node("one") as one:
+        written = await one.propose(encode_command(Put(b"key", b"value")))
+
+        assert await purge(one) > written.index
 
 
 @pytest.mark.slow
@@ -367,3 +419,18 @@ def test_keys_and_values_on_a_url_that_run_has_created(url, no_wait):
     cli("move", "data", f"{url}x")
     assert cli("get", "k", "--target", f"{url}x").stdout == "v\n"
     assert json.loads(cli("dump", "--from", f"{url}x").stdout)["value"] == "v"
+
+
+@pytest.mark.slow
+def test_a_backup_is_restored_to_a_url(data, url, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", url)
+    cli("backup", "monday.tar", "--data-dir", data)
+    seed = "cluster", "seed", "--archive", "monday.tar"
+
+    assert "--to with the URL" in cli(*seed, code=2).output
+    assert "--to with the URL" in cli(*seed, "--to", "./data", code=2).output
+    cli(*seed, "--to", "$DATABASE_URL")
+
+    with on_host("one", url) as club:
+        assert club.query(Club.names) == ["ada"]
+        assert club.once("first").execute(Club.join, "ada") == 1
