@@ -37,7 +37,7 @@ BRANCH = program("""
 """).Inventory
 
 
-async def test_a_visitor_runs_commands_but_no_deploy_and_no_timer(tmp_path):
+async def test_a_visitor_runs_commands_but_no_deploy(tmp_path):
     clock = ManualClock()
     async with Cluster(tmp_path) as cluster:
         service = await cluster.start(Inventory, clock=clock)
@@ -48,14 +48,50 @@ async def test_a_visitor_runs_commands_but_no_deploy_and_no_timer(tmp_path):
 
         visitor = await cluster.start(BRANCH, is_visitor=True, clock=clock)
         before = rows_of(visitor)
-        clock.advance(3600)
         assert await visitor.execute(BRANCH.add, "tea") == 4
-        with pytest.raises(Rejected, match="the field notes"):
+        with pytest.raises(Rejected, match="the field notes, which the service has not"):
             await visitor.execute(BRANCH.note)
 
         after = rows_of(visitor)
         assert all(before.get(key) == after.get(key) for key in (NODES, SCHEDULES, SCHEMA))
         assert visitor._core.shared.node_name.encode() not in after[NODES]
+
+
+SEAT = """
+    class Seat(Machine):
+        status: str = "held"
+
+        @command
+        def hold(self) -> None:
+            self.call_at(self.now + timedelta(minutes=1), type(self).release)
+
+        @command
+        def release(self) -> None:
+            self.status = "released by the {}"
+
+        @command
+        def buy(self) -> str:
+            return self.status
+"""
+
+
+async def test_a_visitor_runs_no_timer_and_no_command_before_a_due_one(tmp_path):
+    deployed, edited = (program(SEAT.format(who)).Seat for who in ("service", "visitor"))
+    clock = ManualClock()
+    async with Cluster(tmp_path) as cluster:
+        service = await cluster.start(deployed, clock=clock)
+        await service.execute(deployed.hold)
+        await service.stop()
+        visitor = await cluster.start(edited, is_visitor=True, clock=clock)
+        assert await visitor.execute(edited.buy) == "held"
+
+        clock.advance(60)
+        with pytest.raises(NotRunningError, match="a timer is due"):
+            await visitor.execute(edited.buy)
+        await purge.purge(visitor)
+
+        await cluster.start(deployed, clock=clock)
+        assert await visitor.execute(edited.buy) == "released by the service"
 
 
 async def test_a_visitor_does_not_begin_a_log(tmp_path):

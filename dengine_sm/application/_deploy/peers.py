@@ -76,6 +76,11 @@ class Peers:
             await asyncio.sleep(POLL_S)
         self.gone = set()
 
+    async def has_service(self, state: ApplicationState) -> bool:
+        """Tell whether a node that runs timers follows the log; a visitor makes no offer."""
+        offering = schema_agreement.live(state.rows).keys()
+        return bool(offering and (self._log is None or offering & await self._log.members()))
+
     def have_other_schema(self) -> bool:
         """Tell whether any node has, or may have, another schema or other schedules."""
         return any(map(self._own.has_other_schema, self.other_code.values()))

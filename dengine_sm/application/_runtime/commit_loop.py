@@ -43,6 +43,10 @@ _MAINTENANCE_S = 0.005
 _PASS_S, _MOST_PASSES = 0.5, 3
 """How long, and how often in one commit, a node waits for another to run a timer."""
 _THREAD = "dengine-sm-evaluate"
+_TIMER_IS_DUE = (
+    "a timer is due, and has to run before any command, but no service has run it; start the "
+    "service. Nothing changed"
+)
 _OUTCOMES = Outcome.REJECTED, Outcome.APPLIED
 
 logger = logging.getLogger("dengine_sm.application")
@@ -191,6 +195,13 @@ class Evaluator:
                 continue
             if requests and not answers:
                 wants_lease = True  # a timer is due, or was parked
+                if self._is_visitor:
+                    # Without a service it fails at once, so the caller learns that nothing ran.
+                    has_service = await self._deployer.peers.has_service(state)
+                    if has_service or has_lease:
+                        await self._pass_lease(effect.base)
+                    if not has_service or (passes := passes + 1) > _MOST_PASSES:
+                        raise NotRunningError(_TIMER_IS_DUE)
                 backlog = await self._commit_timers(effect)
                 continue
             # The holder of the write lease appends even an empty effect, which passes the lease on.
@@ -237,7 +248,8 @@ class Evaluator:
         evaluation = self._evaluation
         evaluation.is_visitor = self._is_visitor
         # Only one node at a time runs timers, so that one that hangs stops no other.
-        evaluation.timers.may_run, evaluation.timers.note = has_lease, self._note.write
+        evaluation.timers.may_run = has_lease and not self._is_visitor
+        evaluation.timers.note = self._note.write
         if not self._node:
             return state.evaluate(evaluation, requests, self._present(), chore)
         # The base is read from the same view as the rows, so an effect that is applied meanwhile

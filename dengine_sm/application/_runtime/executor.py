@@ -138,7 +138,9 @@ class Evaluation:
             return len(rows.changes) > _BATCH_ROWS or clock() > end_s
 
         for request in requests:
-            may_be_due = rows.get(NEXT_DUE) != self.timers.without_due and not self.is_visitor
+            may_be_due = rows.get(NEXT_DUE) != self.timers.without_due
+            if self.is_visitor and isinstance(request, bytes):
+                may_be_due = False  # a purge, or cancelling a timer, needs no running service
             if may_be_due and not self.timers.run_due(seed, len(answers), is_full=is_full):
                 break
             self.timers.resumed = None
@@ -188,6 +190,8 @@ class Evaluation:
         except NotInForceError as exc:
             self.needs_deploy = True
             text = f"{call.name} writes {exc}, which takes force when all nodes have it"
+            if self.is_visitor:
+                text = f"{call.name} writes {exc}, which the service has not deployed"
             return False, self._pending(text)
         if call.key:
             self.keys.remember(call, self.elapsed_ms, *answer)
