@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 from contextlib import contextmanager
 
 import attrs
 import pytest
+from dengine_sm_postgres import PostgresLogOptions
+from dengine_sm_postgres._store import PostgresStore
 from releases.processes import Release, toml_of_1602308
+
+from dengine_sm.log._records import Retention, pack_format, pack_retention, pack_skipped
+from dengine_sm.log.store import Place
 
 ANN, BOB, CAT, DAN, EVE = ([f"{name}@", text] for name, text in zip("ebdac", "53412", strict=True))
 
@@ -128,3 +134,20 @@ def test_additions_wait_for_a_node_of_0_3_0(new, database, tmp_path):
         assert old.call("a", "show") == [[1, ANN, "1"], [2, BOB, "2"], [3, CAT, "3"]]
         assert old.call("a", "join", 4, [ANN[0], "again"]) == "UniqueViolation"
         assert new.call("b", "join", 4, [*DAN, 9]) == [*DAN, 9]
+
+        # It also passes over the `state` records that came after it, live and in a replay.
+        asyncio.run(append_newer_records(database))
+        assert old.call("a", "join", 5, EVE) == EVE
+        old.start("c")
+        assert old.call("c", "show") == old.call("a", "show")
+
+
+async def append_newer_records(database):
+    store = PostgresStore(PostgresLogOptions(**database.options()))
+    retention = pack_retention("b", Retention(1, 60.0, 2**20))
+    try:
+        await store.open("")
+        for key, data in enumerate([retention, pack_format("b", "kv/1"), pack_skipped("b", [1])]):
+            await store.append(key + 1, "state", data, Place())
+    finally:
+        await store.close()
