@@ -63,6 +63,8 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
     if node.data_dir == NodeSection().data_dir:
         node = attrs.evolve(node, data_dir=_cache_of(log))
+    if node.name == NodeSection().name:  # all hosts have the same configuration
+        node = attrs.evolve(node, name=socket.gethostname() or node.name)
     return attrs.evolve(config, log=log, node=node)
 
 

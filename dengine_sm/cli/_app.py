@@ -31,7 +31,9 @@ class CommandGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Note the URLs on the command line, which no error may show."""
-        ctx.meta[_URLS] = [url for one in args for url in re.findall(r"(?s)[\w+.-]+://.+", one)]
+        ctx.meta[_URLS] = [
+            url for one in args for url in re.findall(r"(?s)(?<![\w+.-])[\w+.-]+://.+", one)
+        ]
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:

@@ -182,3 +182,10 @@ def test_what_a_node_cannot_use_is_refused_by_name(monkeypatch, dsn, variables, 
 
     with pytest.raises(ConfigError, match=cause):
         servers_of(dsn)
+
+
+def test_spellings_that_only_asyncpg_took_keep_working(monkeypatch):
+    monkeypatch.setenv("PGSSLMODE", "verify_full")
+    [(name, parameters)] = servers_of("hostaddr=localhost port=1").items()
+    assert (name, parameters["hostaddr"]) == ("localhost:1", "")
+    assert parameters["sslmode"] == "verify-full"

@@ -139,6 +139,10 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
             mode = "require" if _BOOLEANS[mode.lower()] else "disable"
         if pairs.setdefault("sslmode", mode) != mode:
             raise _refusal("ssl contradicts sslmode; keep only sslmode")
+    if "_" in os.environ.get("PGSSLMODE", "") and not pairs.get("service"):
+        pairs = {"sslmode": os.environ["PGSSLMODE"]} | pairs
+    if re.search(r"(?i)(^|,)[^,:]*[a-z][^,:]*(,|$)", pairs.get("hostaddr", "")):
+        pairs.setdefault("host", pairs.pop("hostaddr"))  # asyncpg also took a name there
     known = {one.keyword.decode() for one in pq.Conninfo.get_defaults()} | {"requiressl"}
     given, settings = {}, []
     for key, value in pairs.items():
