@@ -97,15 +97,15 @@ def connect(
     opener = _opener(
         machine,
         where,
-        timeout_s,
-        login,
-        readonly,
-        local_queries,
-        at,
-        history,
-        host,
-        create,
-        max_staleness_s,
+        timeout_s=timeout_s,
+        login=login,
+        readonly=readonly,
+        local_queries=local_queries,
+        at=at,
+        history=history,
+        host=host,
+        create=create,
+        max_staleness_s=max_staleness_s,
     )
     return Connection(machine, opener, timeout_s)
 
@@ -131,15 +131,15 @@ def connect_async(
     opener = _opener(
         machine,
         where,
-        timeout_s,
-        login,
-        readonly,
-        local_queries,
-        at,
-        history,
-        host,
-        create,
-        max_staleness_s,
+        timeout_s=timeout_s,
+        login=login,
+        readonly=readonly,
+        local_queries=local_queries,
+        at=at,
+        history=history,
+        host=host,
+        create=create,
+        max_staleness_s=max_staleness_s,
     )
     return AsyncConnection(machine, opener, timeout_s)
 
@@ -147,6 +147,7 @@ def connect_async(
 def _opener(
     machine: type[Machine],
     where: Where,
+    *,
     timeout_s: float,
     login: dict[str, Any],
     readonly: bool,
