@@ -10,23 +10,18 @@ import socket
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from urllib.parse import unquote
 
 import attrs
 
 from dengine_sm._base import inputs
-from dengine_sm._base.installation import install_command
-from dengine_sm._base.structuring import HIDDEN
 from dengine_sm.config import LogSection, NodeConfig, NodeSection
-from dengine_sm.errors import BackendNotFoundError, ConfigError
-from dengine_sm.plugins import LogBackend, find, installed, structure_options
+from dengine_sm.errors import ConfigError
+from dengine_sm.plugins import LogBackend, find_by_scheme, structure_options, without_secrets
 
 CACHE_NAME = re.compile(r"cache-[0-9a-f]{20}(-.+)?")
 """The names of cache directories. A node may empty or delete only these."""
 
 _ADDRESS_SCHEMES = ("http", "https", "grpc", "tcp", "dns", "unix")
-_BUNDLED = {"postgres": "postgres", "postgresql": "postgres", "etcd": "etcd", "nats": "nats"}
-_SECRETS = r"://(?:[^:@/]*:)?(.+)@|(?i:password|passwd|secret|token)=([^&]+)"
 
 
 def is_url(text: object) -> bool:
@@ -54,7 +49,7 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
         return config
     if not is_url(url):
         raise ConfigError("log.url: expected a URL such as postgresql://HOST/DATABASE")
-    backend = _backend_of(inputs.scheme(url).partition("+")[0])
+    backend = find_by_scheme(LogBackend, inputs.scheme(url).partition("+")[0])
     options = _options_of(backend, url)
     if log.engine.lower() not in (LogSection().engine, backend.name.lower()):
         raise ConfigError(f"log.engine is {log.engine!r}, but the URL is for {backend.name!r}")
@@ -68,24 +63,6 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     return attrs.evolve(config, log=log, node=node)
 
 
-def _backend_of(scheme: str) -> LogBackend:
-    with suppress(BackendNotFoundError):  # this imports no other plugin
-        if scheme in (likely := find(LogBackend, _BUNDLED.get(scheme, scheme))).schemes:
-            return likely
-    logs: list[LogBackend] = [one.plug for one in installed(LogBackend) if one.plug]
-    found = [one for one in logs if scheme in one.schemes]
-    if len(found) > 1:
-        names = " and ".join(repr(one.name) for one in found)
-        raise ConfigError(f"the logs {names} both take {scheme}://; uninstall one")
-    if found:
-        return found[0]
-    known = [f"{name}://" for one in logs for name in one.schemes]
-    text = f"no installed log takes {scheme}:// (installed: {', '.join(known) or 'none'})"
-    if plugin := _BUNDLED.get(scheme):
-        text += f". Install dengine-sm-{plugin} with: {install_command(plugin=plugin)}"
-    raise BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in logs])
-
-
 def _options_of(backend: LogBackend, url: str) -> dict[str, object]:
     try:
         options = dict(backend.url_options(url))
@@ -94,10 +71,7 @@ def _options_of(backend: LogBackend, url: str) -> dict[str, object]:
     except (ValueError, ConfigError) as exc:
         text = f"the URL of the log {backend.name!r} is wrong: {exc}"
     # A parser may quote a part of the URL. The error is raised here, so that it has no context.
-    for secret in filter(None, (one for found in re.findall(_SECRETS, url) for one in found)):
-        for form in filter(None, (secret, unquote(secret), *re.split("[/?#:,@&=]", secret))):
-            text = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", HIDDEN, text)
-    raise ConfigError(text)
+    raise ConfigError(without_secrets(text, url))
 
 
 def _cache_of(log: LogSection) -> Path:

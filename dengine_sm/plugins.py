@@ -16,6 +16,7 @@ The module implements one of the hooks at the end of this file, and returns its 
 from __future__ import annotations
 
 import difflib
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -24,12 +25,14 @@ from importlib.metadata import Distribution, EntryPoint
 from pathlib import Path
 from subprocess import Popen
 from typing import Any, Protocol, TypeVar
+from urllib.parse import unquote
 
 import attrs
 import pluggy
 
 from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
-from dengine_sm._base.structuring import structure
+from dengine_sm._base.structuring import HIDDEN, structure
+from dengine_sm.backup import BackupTarget
 from dengine_sm.contract import OLDEST_CONTRACT_VERSION, StateMachine, Survives
 from dengine_sm.errors import (
     BackendConflictError,
@@ -130,6 +133,21 @@ class LogBackend:
 
 
 @attrs.frozen
+class BackupBackend:
+    """A kind of backup target, as a plugin registers it."""
+
+    name: str
+    factory: Callable[[str], BackupTarget]
+    """Called with the URL; raises `ValueError` if that is malformed, and touches no network."""
+    schemes: tuple[str, ...] = attrs.field(
+        kw_only=True, validator=attrs.validators.instance_of(tuple)
+    )
+    """The schemes of its URLs, in lower case; `name` also stands for `name+anything`."""
+    summary: str = ""
+    """One line for `dengine-sm backends`."""
+
+
+@attrs.frozen
 class CliCommand:
     """A command of `dengine-sm`, as a plugin registers it."""
 
@@ -150,17 +168,32 @@ def dengine_sm_commit_logs() -> Iterable[LogBackend]:  # type: ignore[empty-body
 
 
 @hookspec
+def dengine_sm_backup_targets() -> Iterable[BackupBackend]:  # type: ignore[empty-body]  # a spec
+    """Return the kinds of backup target of this plugin."""
+
+
+@hookspec
 def dengine_sm_commands() -> Iterable[CliCommand]:  # type: ignore[empty-body]  # a hook spec
     """Return the commands that this plugin adds to `dengine-sm`."""
 
 
-Plug = TypeVar("Plug", Backend, LogBackend, CliCommand)
+Plug = TypeVar("Plug", Backend, LogBackend, BackupBackend, CliCommand)
+UrlPlug = TypeVar("UrlPlug", LogBackend, BackupBackend)
 
 _HOOKS: Mapping[type, tuple[str, str]] = {
     Backend: ("dengine_sm_backends", "backend"),
     LogBackend: ("dengine_sm_commit_logs", "commit log"),
+    BackupBackend: ("dengine_sm_backup_targets", "backup target"),
     CliCommand: ("dengine_sm_commands", "command"),
 }
+
+BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
+    LogBackend: {"postgres": "postgres", "postgresql": "postgres", "etcd": "etcd", "nats": "nats"},
+    BackupBackend: {"s3": "s3", "gs": "s3", "az": "s3"},
+}
+"""The plugin of this project for each scheme, so that an error can say what to install."""
+
+_SECRETS = r"://(?:[^:@/]*:)?(.+)@|(?i:password|passwd|secret|token|key)=([^&]+)"
 
 
 @attrs.frozen
@@ -171,7 +204,7 @@ class Installed:
     distribution: str
     """Name and version."""
     plug: Any = None
-    """The `Backend`, `LogBackend` or `CliCommand`; None if the plugin does not load."""
+    """The `Backend`, `LogBackend` or the like; None if the plugin does not load."""
     error: PluginError | None = None
     entry_point: str = attrs.field(default="", eq=False)
     """As `name = module`."""
@@ -214,6 +247,40 @@ def find(kind: type[Plug], name: str) -> Plug:
     if not plugs:
         raise _not_found(kind, name, points)
     return plugs[0]
+
+
+def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
+    """Return the commit log or the backup target that takes the URLs of a scheme.
+
+    Raises:
+        ConfigError: two plugins take the scheme.
+        PluginError: none does, or the plugin of that name does not load.
+    """
+    plugin = BUNDLED_SCHEMES[kind].get(scheme)
+    with suppress(BackendNotFoundError):  # this imports no other plugin
+        if scheme in (likely := find(kind, plugin or scheme)).schemes:
+            return likely
+    what = _HOOKS[kind][1].removeprefix("commit ")
+    plugs: list[UrlPlug] = [one.plug for one in installed(kind) if one.plug]
+    found = [one for one in plugs if scheme in one.schemes]
+    if len(found) > 1:
+        names = " and ".join(repr(one.name) for one in found)
+        raise ConfigError(f"the {what}s {names} both take {scheme}://; uninstall one")
+    if found:
+        return found[0]
+    known = [f"{name}://" for one in plugs for name in one.schemes]
+    text = f"no installed {what} takes {scheme}:// (installed: {', '.join(known) or 'none'})"
+    if plugin:
+        text += f". Install dengine-sm-{plugin} with: {install_command(plugin=plugin)}"
+    raise BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in plugs])
+
+
+def without_secrets(text: str, url: str) -> str:
+    """Hide the secrets of a URL in a plugin's message, which may quote any part of the URL."""
+    for secret in filter(None, (one for found in re.findall(_SECRETS, url) for one in found)):
+        for form in filter(None, (secret, unquote(secret), *re.split("[/?#:,@&=]", secret))):
+            text = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", HIDDEN, text)
+    return text
 
 
 def _has_only_others(point: EntryPoint, kind: type[Plug]) -> bool:

@@ -1,0 +1,130 @@
+"""The backup target that keeps each object as a file, usually on another disk."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from dengine_sm._base.platform import lock, sync
+from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
+from dengine_sm.errors import StorageError
+from dengine_sm.files import is_clutter, sync_path, write_at
+
+
+class DirectoryTarget:
+    """A `BackupTarget` in a directory, which the first `create` makes if its parent exists.
+
+    Objects are written in the folder `.incoming`, and then linked to their names. That folder also
+    marks the backup: once this object has seen it, its absence is an outage. A new object cannot
+    tell an empty mount point from a new backup, so a writer must remember what it has shipped.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.name = os.path.abspath(root)
+        self._root = Path(self.name)
+        self._incoming = self._root / ".incoming"
+        self._has_existed = False
+
+    def create(self, name: str, data: bytes) -> None:
+        path = self._path(name)
+        with self._reaching(f"create {name}"):
+            if not self._has_existed:
+                _make_folders(self._root.parent, self._incoming)
+                self._has_existed = True
+            with tempfile.NamedTemporaryFile(dir=self._incoming) as new:
+                lock(new.fileno(), is_shared=False)  # see `_remove_leftovers`
+                write_at(new.fileno(), data, 0)
+                sync(new.fileno())
+                _make_folders(self._root, path.parent)
+                self._link(new.name, path)
+
+    def _link(self, source: str, path: Path) -> None:
+        try:
+            os.link(source, path)  # unlike a rename, this replaces nothing
+        except FileExistsError:
+            sync_path(path.parent)  # its writer may have died before it did so
+            raise ObjectExistsError(f"{path}: exists already", path=path) from None
+        except OSError as exc:
+            if exc.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS):
+                text = f"{self.name}: a backup needs a file system with hard links: {exc.strerror}"
+                raise StorageError(text, path=self._root) from exc
+            raise
+        sync_path(path.parent)
+
+    def read(self, name: str) -> bytes:
+        path = self._path(name)
+        with self._reaching(f"read {name}"), suppress(FileNotFoundError):
+            return path.read_bytes()
+        raise ObjectMissingError(f"{path}: missing", path=path)
+
+    def list(self, prefix: str) -> list[str]:
+        folder = prefix[: prefix.rfind("/") + 1]
+        with self._reaching("list"):
+            return sorted(_names(self._path(folder[:-1]) if folder else self._root, folder, prefix))
+
+    def delete(self, name: str) -> None:
+        path = self._path(name)
+        with self._reaching(f"delete {name}"):
+            self._remove_leftovers()
+            with suppress(FileNotFoundError):
+                path.unlink()
+                sync_path(path.parent)
+            with suppress(OSError):  # the first folder that is not empty ends this
+                for folder in Path(name).parents[:-1]:
+                    (self._root / folder).rmdir()
+
+    def close(self) -> None:
+        """Do nothing: no file stays open between calls."""
+
+    def _remove_leftovers(self) -> None:
+        """Delete what killed writers have left, since it may hold data that is being purged."""
+        for path in self._incoming.glob("*"):
+            with suppress(BlockingIOError, FileNotFoundError), path.open("r+b") as file:
+                if file.read(1):  # a live writer locks its file before it writes
+                    lock(file.fileno(), is_shared=False)
+                    path.unlink()
+
+    def _path(self, name: str) -> Path:
+        if any(not part or is_clutter(part) for part in name.split("/")):
+            raise ValueError(f"{name!r} is not a valid name for an object of a backup")
+        return self._root / name
+
+    @contextmanager
+    def _reaching(self, action: str) -> Iterator[None]:
+        """Check the directory after the block too: it may have gone while the block ran."""
+        try:
+            self._require_present()
+            yield
+            self._require_present()
+        except OSError as exc:
+            text = f"{self.name}: cannot {action}: {exc.strerror or exc}"
+            raise TargetUnavailableError(text, path=self._root) from exc
+
+    def _require_present(self) -> None:
+        if self._incoming.is_dir():
+            self._has_existed = True
+        elif self._has_existed:
+            raise OSError("the backup is gone; its directory was deleted or unmounted")
+        elif not self._root.parent.is_dir():
+            raise OSError(f"the directory {self._root.parent} is missing; mount or create it")
+        elif os.path.lexists(self._root) and not self._root.is_dir():
+            raise OSError("it is not a directory, or is a link to a missing one")
+
+
+def _make_folders(base: Path, folder: Path) -> None:
+    """Create the folders below `base` durably; `base` itself must exist."""
+    if folder != base and not folder.is_dir():
+        _make_folders(base, folder.parent)
+        folder.mkdir(0o700, exist_ok=True)
+        sync_path(folder.parent)
+
+
+def _names(path: Path, folder: str, prefix: str) -> Iterator[str]:
+    with suppress(FileNotFoundError), os.scandir(path) as entries:
+        for entry in entries:
+            if (name := folder + entry.name).startswith(prefix) and not is_clutter(entry.name):
+                yield from _names(Path(entry), f"{name}/", prefix) if entry.is_dir() else [name]

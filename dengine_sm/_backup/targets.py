@@ -1,0 +1,75 @@
+"""Turns a path or a URL into a backup target."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from dengine_sm._backup.directory import DirectoryTarget
+from dengine_sm._base import inputs
+from dengine_sm._base.signatures import attribute, methods_of, mismatches
+from dengine_sm.backup import BackupTarget
+from dengine_sm.errors import ConfigError, ContractViolationError
+from dengine_sm.plugins import (
+    BUNDLED_SCHEMES,
+    BackupBackend,
+    find_by_scheme,
+    installed,
+    without_secrets,
+)
+
+
+def is_backup_url(text: object) -> bool:
+    """Tell whether a text is the URL of a backup, rather than a path, a log or a server."""
+    if not isinstance(text, str) or not (scheme := inputs.scheme(text).partition("+")[0]):
+        return False
+    if scheme == "file" or scheme in BUNDLED_SCHEMES[BackupBackend]:
+        return True
+    if any(scheme in schemes for schemes in BUNDLED_SCHEMES.values()):
+        return False  # without importing every plugin
+    return any(one.plug and scheme in one.plug.schemes for one in installed(BackupBackend))
+
+
+def open_target(where: str | os.PathLike[str]) -> BackupTarget:
+    """Return the target for a directory or a URL; this touches no network and creates nothing.
+
+    Raises:
+        ConfigError: the path or the URL is malformed.
+        PluginError: no installed plugin has the scheme, or its target breaks the contract.
+    """
+    where = os.fspath(where)
+    scheme, url = inputs.scheme(where).partition("+")[0], inputs.unquote(where)
+    try:
+        if scheme in ("", "file"):
+            return DirectoryTarget(_directory(url if scheme else where))
+        backend = find_by_scheme(BackupBackend, scheme)
+        return _checked(backend.name, backend.factory(url))
+    except (ValueError, ConfigError) as exc:
+        text = without_secrets(f"the backup target is wrong: {exc}", url)
+    raise ConfigError(text)  # raised here, so that it has no context that quotes the URL
+
+
+def _directory(text: str) -> Path:
+    if inputs.scheme(text):
+        url = urlsplit(text)
+        if url.netloc not in ("", "localhost") or url.query or url.fragment or not url.path:
+            raise ValueError("expected file:///ABSOLUTE/PATH, with three slashes")
+        return Path(unquote(url.path))
+    if not inputs.unquote(text):
+        raise ValueError("expected a directory or a URL, observed an empty text")
+    # `Path("s3://bucket")` drops a slash. A backup must not land on the local disk for that.
+    if found := re.match(r"(\w[\w+]+):[/\\]", inputs.unquote(text)):
+        raise ValueError(f"expected {found[1]}:// in a string, or ./{found[0]} for a directory")
+    return Path(inputs.path(text))
+
+
+def _checked(name: str, target: BackupTarget) -> BackupTarget:
+    findings = [] if isinstance(attribute(target, "name"), str) else ["name: expected a string"]
+    for method, expected in methods_of(BackupTarget).items():
+        findings += mismatches(expected, attribute(target, method))
+    if findings:
+        text = "\n  - ".join([f"backup target {name!r} breaks the contract:", *findings])
+        raise ContractViolationError(text, name=name, findings=findings)
+    return target

@@ -1,0 +1,77 @@
+"""The contract of a backup target: a place that stores immutable objects under names."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from dengine_sm.errors import StorageError
+
+MAX_OBJECT_BYTES = 16 << 20
+"""The size of the largest object, so that a target never has to stream."""
+
+
+class ObjectExistsError(StorageError):
+    """An object has this name already, and was left as it is."""
+
+
+class ObjectMissingError(StorageError):
+    """The target answered, and has no object of this name."""
+
+
+class TargetUnavailableError(StorageError):
+    """The target failed or did not answer; a retry may succeed.
+
+    A `create` or `delete` that raised this may still have taken effect.
+    """
+
+
+class BackupTarget(Protocol):
+    """Stores the objects of one backup.
+
+    A name consists of segments joined by `/`. A segment has ASCII lower-case letters, digits, `-`,
+    `_` and `.`, and does not start with a dot. No object has the name of another's folder.
+
+    The methods block, for a bounded time. Several threads may call them at once, and so may a
+    forked child. Each raises `TargetUnavailableError` if a retry may succeed, and another
+    `StorageError` if the target is set up wrongly. No message contains a secret.
+    """
+
+    @property
+    def name(self) -> str:
+        """The path or URL, without secrets, for messages and the status."""
+        ...
+
+    def create(self, name: str, data: bytes) -> None:
+        """Store an object of at most `MAX_OBJECT_BYTES`, atomically and durably.
+
+        Of several callers with one name, in any processes, at most one succeeds.
+
+        Raises:
+            ObjectExistsError: the name is taken. If an answer was lost, that may be by an earlier
+                attempt to store the same data, so the caller compares the content.
+        """
+        ...
+
+    def read(self, name: str) -> bytes:
+        """Return the content of an object.
+
+        Raises:
+            ObjectMissingError: there is no such object.
+        """
+        ...
+
+    def list(self, prefix: str) -> Sequence[str]:
+        """Return the whole names that start with `prefix`, sorted; it may end inside a segment.
+
+        The result reflects every `create` and `delete` that has returned.
+        """
+        ...
+
+    def delete(self, name: str) -> None:
+        """Delete an object, if it exists."""
+        ...
+
+    def close(self) -> None:
+        """Release connections, without waiting for the network; it may be called twice."""
+        ...
