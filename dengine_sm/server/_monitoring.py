@@ -107,11 +107,7 @@ class Monitoring:
         return await page()
 
     async def _page(self) -> Answer:
-        page = files("dengine_sm.server").joinpath("status.html").read_text("utf-8").encode()
-        script = page.partition(b"<script>")[2].partition(b"</script>")[0]
-        policy = _POLICY.format(base64.b64encode(hashlib.sha256(script).digest()).decode())
-        kind = "text/html; charset=utf-8"
-        return 200, {"content-type": kind, "content-security-policy": policy}, page
+        return status_page()
 
     async def _livez(self) -> Answer:
         return _verdict(self._node.status().failure)
@@ -157,6 +153,7 @@ class Monitoring:
             "failed": counted.failed,
             "replay_bytes": counted.replay_bytes,
             "state_bytes": self._node.state_bytes(),
+            "free_bytes": counted.free_bytes,
             "snapshot_bytes": counted.snapshot_bytes,
             "snapshot_time": counted.snapshot_time,
             "commands": counted.commands.counts,
@@ -174,6 +171,15 @@ class Monitoring:
         registry.register(_Families(families))
         kind = "text/plain; version=0.0.4; charset=utf-8"
         return 200, {**_PLAIN, "content-type": kind}, generate_latest(registry)
+
+
+def status_page() -> Answer:
+    """Return the page, whose script reads everything else from paths beside it."""
+    page = files("dengine_sm.server").joinpath("status.html").read_text("utf-8").encode()
+    script = page.partition(b"<script>")[2].partition(b"</script>")[0]
+    policy = _POLICY.format(base64.b64encode(hashlib.sha256(script).digest()).decode())
+    kind = "text/html; charset=utf-8"
+    return 200, {"content-type": kind, "content-security-policy": policy}, page
 
 
 def _verdict(problem: object) -> Answer:
