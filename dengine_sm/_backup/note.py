@@ -1,0 +1,70 @@
+"""What a data directory remembers of its backup, in the file `.backup`.
+
+The name begins with a dot, because release 0.3.0 refuses a directory with any other unknown file.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import attrs
+
+from dengine_sm._backup.layout import Branch
+from dengine_sm._base.codec import decode, encode
+from dengine_sm.errors import StorageFormatError
+from dengine_sm.files import read_file, write_file
+
+NOTE_FILE = ".backup"
+
+
+@attrs.frozen
+class Note:
+    """The content of `.backup`."""
+
+    target: str = ""
+    """Where the directory is shipped to, without secrets; empty if it is not shipped."""
+    token: str = ""
+    """The random part of `Branch.owner`."""
+    is_restored: bool = False
+    """Whether the directory may open a branch after that of another directory."""
+    backup_id: str = ""
+    """The backup that it was restored from; empty for any other source."""
+    parent: int = 0
+    fork: int = 0
+    """The branch and the index that it was restored from."""
+
+
+def read_note(directory: Path) -> Note:
+    """Return the note of a data directory; an empty one if it has none.
+
+    Raises:
+        StorageError: the file is damaged, or has another version.
+    """
+    if not (path := directory / NOTE_FILE).exists():
+        return Note()
+    match decode(read_file(path)):
+        case [1, dict(fields)]:
+            return Note(**fields)
+    raise StorageFormatError(f"{path}: expected version 1; use the release that wrote it")
+
+
+def write_note(directory: Path, note: Note) -> None:
+    """Replace the note of a data directory, durably."""
+    write_file(directory / NOTE_FILE, encode([1, attrs.asdict(note)]))
+
+
+def mark_restored(directory: Path, branch: Branch | None = None, index: int = 0) -> None:
+    """Let a restored directory open a new branch at its first start with a backup.
+
+    The directory ships nothing until it is given a target, so a trial restore leaves the backup
+    to its writer.
+
+    Args:
+        directory: the new data directory.
+        branch: the branch that has the restored position; None if the source was no such backup.
+        index: the restored position.
+    """
+    origin = (
+        Note(backup_id=branch.backup_id, parent=branch.number, fork=index) if branch else Note()
+    )
+    write_note(directory, attrs.evolve(origin, is_restored=True))
