@@ -16,13 +16,14 @@ from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
 from importlib.util import find_spec
-from types import MappingProxyType
+from types import MappingProxyType, TracebackType
 from typing import Any, ClassVar, cast, dataclass_transform, get_type_hints
 
 import attrs
 
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.deprecation import adapter
+from dengine_sm.application._remote_traceback import rebuilt
 from dengine_sm.application._types.coercion import coerced
 from dengine_sm.application._types.hints import require_distinct, stored_name
 from dengine_sm.application._types.scalars import Codec
@@ -169,7 +170,8 @@ class CommandFailed(DEngineError):  # noqa: N818 - says what happened
     """A command or query raised something else than `Rejected`. The state is as before.
 
     From `Node.query` and from a machine without a node, it is also an instance of the class that
-    was raised.
+    was raised. Otherwise its `__cause__` has the method's frames, without their locals: it is the
+    original exception if the method ran in this process, and a stand-in if it ran in another.
 
     Attributes:
         error: class and text of the exception.
@@ -186,13 +188,30 @@ class CommandFailed(DEngineError):  # noqa: N818 - says what happened
         self.traceback = traceback
         if traceback:
             self.__cause__ = _OriginalError(f"\n{traceback}")
+            self.__cause__.__traceback__ = rebuilt(traceback, error, file, line)
 
     def __reduce__(self) -> Any:
         return type(self), (self.error, self.file, self.line, self.traceback)
 
 
 class _OriginalError(Exception):
-    """As a cause, it makes Python print the traceback of another thread or process."""
+    """As a cause, it makes Python print the traceback of another process."""
+
+
+class _CrashAnswer(bytes):
+    """The answer to a call that has crashed. Until it leaves the process, it has the exception."""
+
+    error: BaseException
+    frames: TracebackType | None
+
+    def cause(self) -> BaseException:
+        """Return the exception, with the frames from the method's on."""
+        # An error tracker would read the locals, and so the state, while another call changes it.
+        traceback.clear_frames(self.frames)
+        return self.error.with_traceback(self.frames)
+
+    def __reduce__(self) -> Any:
+        return bytes, (bytes(self),)
 
 
 class InvalidCallError(ClientError, TypeError):
@@ -312,16 +331,25 @@ def answer_of(
         except Exception as wrong:  # its fields have other values than it declares
             exc = TypeError(f"{type(exc).__qualname__}: {wrong}").with_traceback(exc.__traceback__)
     answer = encode([None, place_of(exc, function)])
-    return answer + encode(_traceback_of(exc, function)) if is_current else answer
+    if not is_current:
+        return answer
+    frames = _own_frames(exc, function)
+    crash = _CrashAnswer(answer + encode(_traceback_of(exc, frames)))
+    crash.error, crash.frames = exc, frames
+    return crash
 
 
-def _traceback_of(exc: BaseException, function: Any) -> str:
+def _own_frames(exc: BaseException, function: Any) -> TracebackType | None:
     """Return the traceback from the method's frame on."""
     first = exc.__traceback__
     while first is not None and first.tb_frame.f_code is not function.__code__:
         first = first.tb_next
+    return first or exc.__traceback__
+
+
+def _traceback_of(exc: BaseException, frames: TracebackType | None) -> str:
     try:
-        text = "".join(traceback.format_exception(type(exc), exc, first or exc.__traceback__))
+        text = "".join(traceback.format_exception(type(exc), exc, frames))
     except BaseException:  # the exception's own methods run
         return ""
     if len(text) > _TRACEBACK_CHARACTERS:
@@ -351,7 +379,10 @@ def error_of(answer: bytes | None, names: Mapping[str, Any] = MappingProxyType({
         return Rejected("the command was malformed")
     (kind, fields), detail = decode_pair(answer)
     if kind is None:
-        return CommandFailed(*[*fields, detail or ""])
+        failed = CommandFailed(*[*fields, detail or ""])
+        if isinstance(answer, _CrashAnswer):
+            failed.__cause__ = answer.cause()
+        return failed
     return Rejected.decoded(kind, fields, names, *(detail or ()))
 
 

@@ -153,7 +153,8 @@ class Operation(Generic[M_contra, P, R_co]):
         succeeded, value = self.attempt(keep, self.invoke, scope, args)
         if succeeded:
             return value
-        raise raised_here(caught.pop(), self.error_in(value))
+        # A plain copy of the answer leaves the exception its locals, for a debugger.
+        raise raised_here(caught.pop(), self.error_in(bytes(value)))
 
     def failure_of(self, exc: BaseException) -> DEngineError:
         """Return what a caller in another process gets for an exception of the method."""

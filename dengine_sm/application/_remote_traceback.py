@@ -1,0 +1,37 @@
+"""Rebuilds the frames of a traceback from its text, since error trackers read only frames."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from types import FunctionType, TracebackType
+
+_STACK = re.compile(r"^Traceback \(most recent call last\):\n((?:(?:  .*|\.\.\.)\n)*)", re.M)
+_FRAME = re.compile(r'^  File "(.*)", line (\d{1,9}), in (.*)$', re.M)
+
+
+def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None:
+    """Return frames without locals, which have the files, lines and functions of a traceback.
+
+    Args:
+        text: the traceback, which may have been shortened.
+        error: class and text of its exception.
+        file: with `line`, the only frame if the text has none that can be read.
+        line: see `file`.
+    """
+    # The exception's own stack comes after those of its causes. Its message is cut off first,
+    # because that may quote a user's input which looks like a stack.
+    before, message, _ = text.rpartition(error.partition(": ")[2].rstrip() or "\n")
+    stacks = _STACK.findall(before + "\n")[-1:] if message else _STACK.findall(text)[:1]
+    found = None
+    for path, number, name in reversed(_FRAME.findall("".join(stacks)) or [(file, line, "?")]):
+        code = _template.__code__.replace(
+            co_filename=path, co_name=name, co_qualname=name, co_firstlineno=int(number)
+        )
+        # A generator has a frame before it starts, so nothing runs.
+        found = TracebackType(found, FunctionType(code, {})().gi_frame, -1, int(number))
+    return found
+
+
+def _template() -> Iterator[None]:
+    yield
