@@ -113,7 +113,8 @@ async def test_a_failing_task_is_visible_and_retried_with_back_off(tmp_path):
             clock.advance(0.1)
         await until(node, lambda tasks: not tasks)
 
-    assert described["tasks"] == {"pending": 1, "failing": 1, "error": "send: OSError"}
+    assert described["tasks"].items() >= {"pending": 1, "failing": 1}.items()
+    assert described["tasks"]["error"] == "send: OSError"
     assert {one.id for text, one in attempts if text == "fail"} == {id}
 
 
@@ -174,7 +175,8 @@ async def test_a_stored_task_meets_edited_code(tmp_path):
         while "tasks" in await node.describe_machine():
             await asyncio.sleep(0.001)
 
-    assert status == {"pending": 1, "failing": 0, "waiting_for_code": "greet_edited"}
+    assert status.items() >= {"pending": 1, "failing": 0}.items()
+    assert status["waiting_for_code"] == "greet_edited"
     assert (waiting.failures, waiting.error) == (0, "")
     assert (old.seen, new.seen) == ([], [{"name": "you", "loud": False}])
 

@@ -45,7 +45,7 @@ from dengine_sm.application._containers.layout import (
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.operations import named
 from dengine_sm.application._model.scope import RUNNING
-from dengine_sm.application._model.timers import code_of
+from dengine_sm.application._model.timers import MILLISECOND, code_of
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.unknown_fields import passed_on
 from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
@@ -55,9 +55,10 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 TASK_REPORT = b"\xffT1"
-"""Begins the request of a task runner: `[node, [[key, error or null, verdict]]]`.
+"""Begins the request of a task runner: `[node, [[key, error or null, verdict, pause]]]`.
 
-A verdict is `FAILED`, `PARKED`, `DEFERRED` or 0. In a cluster a second item follows:
+A verdict is `FAILED`, `PARKED`, `DEFERRED` or 0. The pause is in ms; without one, the default
+back-off applies. In a cluster a second item follows:
 `[the row TASK_DEATHS, whether the node gives up its lease]`; see `crash_loop.py`.
 """
 DEFERRED = 1
@@ -65,7 +66,9 @@ DEFERRED = 1
 FAILED, PARKED = 1 << 60, 1 << 61
 """In place of the time of the next attempt; `code_in` of the task is added to `PARKED`."""
 LEASE_MS = 5000
-_FIRST_PAUSE_MS, _LONGEST_PAUSE_MS = 1000, 300_000
+EXAMPLES = 3
+"""How many jobs of each state the status names."""
+_RETRY_DELAY, _MAX_RETRY_DELAY = timedelta(seconds=1), timedelta(minutes=5)
 _FIRST_QUARANTINE_MS, _LONGEST_QUARANTINE_MS = 30_000, 86_400_000
 _TIMEOUT = timedelta(minutes=5)
 _PAIRS = Column(Codec(list, tuple))
@@ -73,6 +76,30 @@ _PAIRS = Column(Codec(list, tuple))
 
 class PermanentError(Exception):
     """Raise it in a task to fail for good: no attempt follows, unless an operator asks for one."""
+
+
+def backoff_ms(
+    failures: int, first: timedelta = _RETRY_DELAY, longest: timedelta = _MAX_RETRY_DELAY
+) -> int:
+    """Return the pause after an attempt, given how many had failed before it."""
+    return min(first // MILLISECOND << min(failures, 64), longest // MILLISECOND)
+
+
+def _checked_delays(name: str, first: object, longest: object) -> tuple[timedelta, timedelta]:
+    """Return the first and the longest pause; a default gives way to the value that is given."""
+    given: dict[str, timedelta] = {}
+    for option, delay in {"retry_delay": first, "max_retry_delay": longest}.items():
+        if isinstance(delay, timedelta):
+            if delay < MILLISECOND:
+                raise ValueError(f"{name}: {option}: expected at least 1 ms, observed {delay}")
+            given[option] = delay
+        elif delay is not None:
+            raise TypeError(f"{name}: {option}: expected a timedelta, observed {delay!r:.80}")
+    low = given.get("retry_delay", min([_RETRY_DELAY, *given.values()]))
+    high = given.get("max_retry_delay", max(_MAX_RETRY_DELAY, low))
+    if high < low:
+        raise ValueError(f"{name}: max_retry_delay: expected at least {low}, observed {high}")
+    return low, high
 
 
 class Task(Generic[P, R]):
@@ -86,10 +113,14 @@ class Task(Generic[P, R]):
         timeout: timedelta,
         names: Mapping[str, Any],
         attempts: int | None = None,
+        *,
+        retry_delay: timedelta | None = None,
+        max_retry_delay: timedelta | None = None,
     ):
         self.function, self.timeout, self._names = function, timeout, names
         self.attempts = attempts
         self.name: str = function.__name__
+        self._delays = _checked_delays(self.name, retry_delay, max_retry_delay)
         update_wrapper(self, function, updated=())
         self._signature = inspect.signature(function)
         for one in self._signature.parameters.values():
@@ -238,10 +269,20 @@ def _imported_for(name: str, machine: Any) -> Iterator[str]:
 def task(function: Callable[P, R], /) -> Task[P, R]: ...
 @overload
 def task(
-    *, timeout: timedelta = ..., attempts: int | None = None
+    *,
+    timeout: timedelta = ...,
+    attempts: int | None = None,
+    retry_delay: timedelta | None = None,
+    max_retry_delay: timedelta | None = None,
 ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 def task(
-    function: Any = None, /, *, timeout: timedelta = _TIMEOUT, attempts: int | None = None
+    function: Any = None,
+    /,
+    *,
+    timeout: timedelta = _TIMEOUT,
+    attempts: int | None = None,
+    retry_delay: timedelta | None = None,
+    max_retry_delay: timedelta | None = None,
 ) -> Any:
     """Mark a function, `def` or `async def`, for `after_commit`; its parameters need types.
 
@@ -249,8 +290,18 @@ def task(
         function: stored tasks find it by its name, also after it has moved to another module.
         timeout: after which an attempt counts as failed.
         attempts: after so many failures, the task has failed for good; no limit unless given.
+        retry_delay: the pause after the first failure, which doubles with each further one; 1 s
+            unless given.
+        max_retry_delay: the longest pause; unless given, 5 minutes or a longer `retry_delay`.
     """
-    make = partial(Task, timeout=timeout, attempts=attempts, names=sys._getframe(1).f_locals)
+    make = partial(
+        Task,
+        timeout=timeout,
+        attempts=attempts,
+        names=sys._getframe(1).f_locals,
+        retry_delay=retry_delay,
+        max_retry_delay=max_retry_delay,
+    )
     return make if function is None else make(function)
 
 
@@ -414,19 +465,20 @@ class Tasks:
             self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS * (not gives_up)])})
             if deaths != self.deaths():
                 self._rows.update({TASK_DEATHS: encode(deaths) if deaths else None})
-        for key, error, *never in outcomes:
+        for key, error, *rest in outcomes:
+            verdict, pause_ms, *_ = *rest, 0, 0
             number, key = (key, key) if type(key) is int else (key[1], tuple(key))
-            was_parked, is_parked = state_of(key) == "parked", max(never, default=0) >= PARKED
+            was_parked, is_parked = state_of(key) == "parked", verdict >= PARKED
             if was_parked or is_parked:
                 self._back_off(now_ms, is_longer=was_parked and is_parked)
             if was_parked and is_parked:  # a retry begins, and the task stays where it is
                 continue
             stored = self.table_of(key).pop(key, None)
             if stored is not None and error is not None:
-                pause_ms = min(_FIRST_PAUSE_MS << min(stored[4], 20), _LONGEST_PAUSE_MS)
-                self.failing[max([now_ms + pause_ms, *never]), number] = [
+                due_ms = now_ms + (pause_ms or backoff_ms(stored[4]))
+                self.failing[max(due_ms, verdict), number] = [
                     *stored[:4],
-                    stored[4] + (never != [DEFERRED]),
+                    stored[4] + (verdict != DEFERRED),
                     error,
                 ]
 
@@ -437,13 +489,33 @@ class Tasks:
             waiting: the names of the tasks that this program lacks, by their keys.
         """
         failing, first = len(self.failing), self.failing.range().first()
-        counts = {"pending": len(self.new) + failing, "failing": failing}
-        if failed := sum(1 for _ in self.failing.range((FAILED,), (PARKED,))):
-            counts["failed"] = failed
-        # Every user may read the status, so it has only the class of the error.
-        error = {"error": f"{first[1][2]}: {first[1][5].partition(':')[0]}"} if first else {}
-        if parked := {stored[2] for stored in self.failing.range((PARKED,)).values()}:
-            error["parked"] = ", ".join(sorted(parked))
-        if names := {name for key, name in waiting.items() if key in self.table_of(key)}:
-            error["waiting_for_code"] = ", ".join(sorted(names))
-        return counts | error if counts["pending"] else {}
+        parked = self.failing.range((PARKED,))
+        ranges = {
+            "failing": self.failing.range(None, (FAILED,)),
+            "failed": self.failing.range((FAILED,), (PARKED,)),
+            "parked": parked,
+        }
+        states = {"pending": len(self.new)} | {name: one.count() for name, one in ranges.items()}
+        if not any(states.values()):
+            return {}
+        # Every user may read the status, so it has only the class of an error.
+        examples = [
+            {"id": stored[0], "name": stored[2], "state": state, "failures": stored[4]}
+            | {"error": stored[5].partition(":")[0]}
+            for state, rows in ranges.items()
+            for stored in islice(rows.values(), EXAMPLES)
+        ]
+        names: set[str] = set()
+        for key, name in waiting.items():
+            if name not in names and key in self.table_of(key):
+                names.add(name)
+        details = {
+            "failed": states["failed"],
+            "error": first and f"{first[1][2]}: {first[1][5].partition(':')[0]}",
+            "parked": ", ".join(sorted({stored[2] for stored in parked.values()})),
+            "waiting_for_code": ", ".join(sorted(names)),
+        }
+        # These two keys are totals: a task that has failed for good counts in both.
+        totals = {"pending": len(self.new) + failing, "failing": failing}
+        found = {name: one for name, one in details.items() if one}
+        return totals | found | {"states": states, "examples": examples}

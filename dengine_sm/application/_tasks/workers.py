@@ -26,10 +26,12 @@ from dengine_sm.application._model.tasks import (
     MissingTaskError,
     PendingTask,
     PermanentError,
+    backoff_ms,
     code_in,
     is_edited,
     stored_call,
 )
+from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
 from dengine_sm.application._types.record_origins import (
     TASK_ORIGINS,
@@ -53,6 +55,7 @@ class _Running:
     awaited: Future[Any] | None = None
     is_missing: bool = False
     is_last: bool = False
+    pause_ms: int = 0
 
 
 class Attempts:
@@ -72,8 +75,9 @@ class Attempts:
         """Name and reason of each task that this program cannot run; that is no attempt."""
         self.keys: set[Any] = set()
         """Of the tasks that were added and are not forgotten."""
-        self.outcomes: dict[Any, tuple[str | None, int]] = {}
-        """For each attempt that has ended: its error or None, and the verdict of the report."""
+        self.outcomes: dict[Any, tuple[str | None, int, int]] = {}
+        """For each attempt that has ended: its error or None, verdict and pause, as reported."""
+        self._failures = FailureLog()
         self._on_outcome, self._loop = on_outcome, asyncio.get_running_loop()
         self._waiting: queue.SimpleQueue[tuple[Any, list[Any]] | None] = queue.SimpleQueue()
         self._running: dict[Any, _Running] = {}
@@ -120,7 +124,8 @@ class Attempts:
             deaths, code = self._note.deaths.get(key, (0, 0))
             if deaths >= PARKED_AFTER and key not in self.keys:
                 self.keys.add(key)
-                self.outcomes[key] = f"the process died {deaths} times while it ran", PARKED + code
+                error = f"the process died {deaths} times while it ran"
+                self.outcomes[key] = error, PARKED + code, 0
                 report_parked(stored)
 
     def add(self, key: Any, stored: list[Any]) -> None:
@@ -193,6 +198,7 @@ class Attempts:
         TASK_ORIGINS.set(Origins(call.incomplete) if isinstance(call, OlderArguments) else None)
         running.timeout_s = task.timeout.total_seconds()
         running.is_last = running.pending.failures + 1 >= (task.attempts or float("inf"))
+        running.pause_ms = backoff_ms(running.pending.failures, *task._delays)
         CURRENT.set(running.pending)
         if inspect.isawaitable(result := task(**arguments)):
             running.awaited = asyncio.run_coroutine_threadsafe(_caught(result), self._loop)
@@ -211,18 +217,16 @@ class Attempts:
             self._note.forget(key)
             if running.is_missing:
                 self.missing[key] = running.pending.name, str(error)
+            elif is_deferred:
+                self.outcomes[key] = text, DEFERRED, 0
             else:
-                self.outcomes[key] = text, DEFERRED if is_deferred else FAILED * is_final
+                self.outcomes[key] = text, FAILED * is_final, running.pause_ms
         one = running.pending
         if is_deferred:
             logger.info("the task %s %s waits for a deploy: %s", one.name, one.id, error)
         elif error is not None and not running.is_missing:
-            logger.log(
-                logging.ERROR if is_final else logging.WARNING,
-                "the task %s %s has failed%s, attempt %d: %r",
-                *(one.name, one.id, " for good" * is_final, one.failures + 1, text),
-                exc_info=None if one.failures else error,
-            )
+            message = f"the task %s %s has failed{' for good' * is_final}, attempt %d: %r"
+            self._failures.add(error, message, one.name, one.id, one.failures + 1, text)
         if not self._is_told:
             self._is_told = True
             with suppress(RuntimeError):  # the loop is closed

@@ -1,0 +1,53 @@
+"""Logs the failures of timers and tasks, which have no caller to report to."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import traceback
+from time import monotonic
+
+_BURST, _WINDOW_S = 10, 60.0
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+class FailureLog:
+    """Logs at most 10 failures of one kind in a minute; any thread may use it.
+
+    Failures are of one kind if they have the same message, job, exception class and line.
+    """
+
+    def __init__(self) -> None:
+        self._windows: dict[object, tuple[float, int]] = {}
+        """For each kind: when its minute began, and its failures since."""
+        self._lock = threading.Lock()
+
+    def add(
+        self, error: BaseException, text: str, name: str, *args: object, is_crash: bool = True
+    ) -> None:
+        """Log a crash as an error with its traceback, and anything else as a warning.
+
+        Args:
+            error: the job's own exception.
+            text: a format, whose first argument is the name of the job.
+            name: of the job.
+            *args: the other arguments of the format.
+            is_crash: False for a rejection.
+        """
+        lines = [(one.f_code.co_filename, at) for one, at in traceback.walk_tb(error.__traceback__)]
+        kind, now_s = (text, name, type(error), *lines[-1:]), monotonic()
+        with self._lock:
+            began_s, count = self._windows.get(kind, (now_s, 0))
+            skipped = 0
+            if now_s >= began_s + _WINDOW_S:
+                began_s, count, skipped = now_s, 0, count - _BURST
+            self._windows[kind] = began_s, (count := count + 1)
+        if count > _BURST:
+            return
+        if count == _BURST:
+            text += " (more failures like this one are not logged for up to a minute)"
+        elif skipped > 0:
+            text, args = text + " (%d earlier ones like it were not logged)", (*args, skipped)
+        level = logging.ERROR if is_crash else logging.WARNING
+        logger.log(level, text, name, *args, exc_info=error if is_crash else None)
