@@ -211,7 +211,7 @@ class Evaluator:
                 return []
             is_too_slow = time.monotonic() - began_s > _LONGEST_LEASE_S
             try:
-                result = await self._append_effect(effect)
+                result = await self._append_evaluated(effect)
             except DEngineError as exc:
                 if not answers:
                     raise
@@ -229,7 +229,19 @@ class Evaluator:
         if (backlog := self._evaluation.timers.backlog) is None:
             return None
         with _without_commands():
-            return backlog if (await self._append_effect(effect)).succeeded else None
+            return backlog if (await self._append_evaluated(effect)).succeeded else None
+
+    async def _append_evaluated(self, effect: Effect) -> ApplyResult:
+        """Append the last evaluation's effect; log its failed timers unless they will run again."""
+        timers = self._evaluation.timers
+        try:
+            result = await self._append_effect(effect)
+        except ProposalOutcomeUnknown:
+            timers.log_failures()
+            raise
+        if result.succeeded and timers.failures:
+            timers.log_failures()
+        return result
 
     def _outcome(self, index: int, request: Call | bytes, answer: Answer) -> Any:
         succeeded, value = answer

@@ -7,11 +7,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dengine_sm._base.codec import decode_prefix
-from dengine_sm.application._containers.layout import NEXT_DUE
-from dengine_sm.application._model import periodic
+from dengine_sm.application._containers.layout import FAILED_TIMERS, NEXT_DUE
+from dengine_sm.application._model import failed_timers, periodic
 from dengine_sm.application._model.timers import ArgumentReader, Backlog, Scheduled
+from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
-from dengine_sm.application.failures import DeployPending
+from dengine_sm.application.failures import CommandFailed, DeployPending
 
 if TYPE_CHECKING:
     from dengine_sm.application._runtime.executor import Evaluation
@@ -44,7 +45,10 @@ class DueTimers:
         """The row `NEXT_DUE` as it was when no timer was due, at the present time."""
         self.postponed: set[bytes] = set()
         """The signatures of the timers that this batch could not run."""
+        self.failures: list[tuple[str, int, Exception]] = []
+        """Command, number and error of the timers that have failed in this batch."""
         self._warned: set[str] = set()
+        self._log = FailureLog()
 
     def run_due(self, *seed: int, is_full: Callable[[], bool] = lambda: False) -> bool:
         """Run the timers that are due; return False if this node may not, or the batch is full."""
@@ -109,8 +113,28 @@ class DueTimers:
                 evaluation.needs_deploy |= not isinstance(exc, NewerDataError)
                 self._postpone(number, timer, name, exc)
             return
-        if not succeeded and number not in timers:
-            logger.warning("the scheduled command %s failed: %s", name, operation.error_in(answer))
+        if number in timers or evaluation.rows.is_replaying:
+            return
+        if not succeeded:
+            self.failures.append((name, number, error := operation.error_in(answer)))
+            if isinstance(error, CommandFailed):
+                failed_timers.record(evaluation.rows, number, name, error, evaluation.time_ms)
+                return
+        if evaluation.rows.get(FAILED_TIMERS):
+            failed_timers.dismiss(evaluation.rows, number)
+
+    def log_failures(self) -> None:
+        """Log the failures of a batch once it is committed; until then it may be run again."""
+        failures, self.failures = self.failures, []
+        for name, number, error in failures:
+            if isinstance(error, CommandFailed):
+                text = "the scheduled command %s failed, timer %d: %s"
+                self._log.add(error.__cause__ or error, text, name, number, error)
+            else:
+                text = "the scheduled command %s was rejected, timer %d: %s: %s"
+                self._log.add(
+                    error, text, name, number, type(error).__name__, error, is_crash=False
+                )
 
     def _postpone(self, number: int, timer: Scheduled, name: str, reason: object) -> None:
         self.postponed.add(decode_prefix(timer[2])[3])

@@ -16,6 +16,7 @@ from dengine_sm.application._containers.layout import CLOCK, NEXT_DUE, OLD_CALLS
 from dengine_sm.application._inspect.recent_calls import RecentCalls
 from dengine_sm.application._model import (
     decimals,
+    failed_timers,
     migration,
     periodic,
     schema_agreement,
@@ -271,6 +272,7 @@ class Application(MachineOnEngine):
                 "converting": [name for name in fields if fields[name]["earlier"]],
                 "building": [f"{name}({index})" for name in unready for index in unready[name]],
                 "tasks": Tasks(rows).describe({**self.state.waiting_tasks}),
+                "timers": failed_timers.describe(rows),
                 "parked_timers": [f"{n}: {timers.name_in(scheduled[n])}" for n in scheduled.parked],
                 "schemas": schemas if len({*schemas.values()}) > 1 else {},
                 **(self._describe_deploy(rows) if fields else {}),
@@ -286,9 +288,18 @@ class Application(MachineOnEngine):
             return {}
         return {
             "pending": [*map(str, outline.changes)],
+            "deploy_waits_for": self._nodes_in_the_way(rows, outline) if outline.changes else [],
             "deploy_error": self.state.deploy_error,
             "newer_data": binding.extended_places(),
         }
+
+    def _nodes_in_the_way(self, rows: Overlay, outline: migration.Outline) -> list[str]:
+        """Name the live nodes whose code keeps this program's schema from taking effect."""
+        own = schema_agreement.offer_of(self._newest)
+        if schema_agreement.allows(rows, own, outline):
+            return []
+        version, live = self._newest.version, schema_agreement.live(rows)
+        return sorted(name for name, one in live.items() if one.get(version) != own[version])
 
     # Reading
 

@@ -10,7 +10,8 @@ from typing import Any
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._inspect import browse, pending_tasks
 from dengine_sm.application._inspect.browse import Json
-from dengine_sm.application._model import periodic
+from dengine_sm.application._model import failed_timers, periodic
+from dengine_sm.application._model.failed_timers import Failure
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, state_of
 from dengine_sm.application._model.timers import (
@@ -41,7 +42,15 @@ def page(scope: Scope, kind: str, after: str) -> tuple[list[Json], str | None]:
     if kind == "timers":
         items, resume = scope.timers._page(browse._position(after), _MOST_POSITIONS, _PAGE_ITEMS)
         schedules = periodic.in_force(scope.rows)
-        shown = [_timer(scope, number, one, schedules.get(number)) for number, one in items]
+        failures = failed_timers.failures_in(scope.rows)
+        # The records of one-off timers come first; those timers themselves are deleted.
+        shown = [
+            {"id": str(number), "name": one.name, "arguments": {}, "state": "failed"}
+            | {"due": None, "schedule": None, **_crashes(scope, one)}
+            for number, one in failures.items()
+            if not (after or number in scope.timers)
+        ]
+        shown += [_timer(scope, n, one, schedules.get(n), failures.get(n)) for n, one in items]
         return shown, None if resume is None else str(resume)
     tasks = Tasks(scope.rows)
     (rows, cursor), signatures = tasks.page(_PAGE_ITEMS, after), tasks.signatures()
@@ -55,7 +64,16 @@ def _next_attempt(scope: Scope, key: Any) -> Json:
     return {"state": state, "due": _time(scope, 0, key[0]) if state == "failing" else None}
 
 
-def _timer(scope: Scope, number: int, timer: Scheduled, schedule: object) -> Json:
+def _crashes(scope: Scope, failure: Failure | None) -> Json:
+    if failure is None:
+        return {"failures": 0, "error": "", "failed_at": None}
+    at = _time(scope, 1, failure.time_ms)
+    return {"failures": failure.failures, "error": failure.error, "failed_at": at}
+
+
+def _timer(
+    scope: Scope, number: int, timer: Scheduled, schedule: object, failure: Failure | None
+) -> Json:
     _, name, values, signature = decode_prefix(timer[2])
     reader = ArgumentReader.of(scope.binding.cls, scope.timers.signatures[signature], [])
     arguments = dict.fromkeys(scope.timers.signatures[signature][2], "(unknown type)")
@@ -64,9 +82,11 @@ def _timer(scope: Scope, number: int, timer: Scheduled, schedule: object) -> Jso
             command = scope.binding.cls.operations[name]
             arguments = browse.shown_arguments(command, reader.decode(values))
     can_run = reader or not scope.binding.cls.operations  # a stand-in for the class cannot tell
-    state = "parked" if number in scope.timers.parked else "pending" if can_run else "waiting"
+    state = "failed" if failure else "pending" if can_run else "waiting"
+    state = "parked" if number in scope.timers.parked else state
     times = {"due": _time(scope, *timer[:2]), "schedule": schedule and str(schedule)}
-    return {"id": str(number), "name": name, "arguments": arguments, "state": state, **times}
+    shown = {"id": str(number), "name": name, "arguments": arguments, "state": state}
+    return shown | times | _crashes(scope, failure)
 
 
 def _time(scope: Scope, by_wall_clock: int, due_ms: int) -> str | None:
@@ -99,7 +119,7 @@ def pending_in(rows: Rows) -> dict[str, list[Json]]:
 def cancelling(rows: Rows, ids: Sequence[str]) -> EntryBlock:
     """Return an entry to follow some rows, which cancels timers; raise ValueError if it cannot."""
     overlay, progress = Overlay(rows), Progress.unpack(rows.get(STATE))
-    if problems := _change_timers(overlay, Timers(overlay), "cancel", [*ids]):
+    if problems := _change_timers(overlay, Timers(overlay), "cancel", [*ids], {}):
         raise ValueError("; ".join(problems))
     times = progress.time_ms, progress.elapsed_ms
     notes = encode((*times, [order("timers", "cancel", ids)]))
@@ -118,7 +138,8 @@ def execute(scope: Scope, request: bytes) -> tuple[bool, bytes | None]:
     if kind == "tasks":
         problems = _change_tasks(scope, action, ids)
     else:
-        problems = _change_timers(scope.rows, scope.timers, action, ids)
+        failed = failed_timers.failures_in(scope.rows)
+        problems = _change_timers(scope.rows, scope.timers, action, ids, failed)
     if problems:
         return False, "; ".join([*problems, "nothing was changed"]).encode()
     return True, None
@@ -140,19 +161,28 @@ def _change_tasks(scope: Scope, action: str, ids: list[str]) -> list[str]:
     return problems
 
 
-def _change_timers(rows: Overlay, timers: Timers, action: str, ids: list[str]) -> list[str]:
+def _change_timers(
+    rows: Overlay, timers: Timers, action: str, ids: list[str], failed: dict[int, Failure]
+) -> list[str]:
     schedules, numbers, problems = periodic.in_force(rows), set(), []
     for id in ids:
         numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
-        if number not in timers:
+        if number in failed:
+            if action == "retry" and number not in timers:
+                problems.append(f"timer {id} was deleted when it failed; 'cancel' dismisses it")
+        elif number not in timers:
             problems.append(f"no timer {id!r:.80}")
         elif action == "retry" and number not in timers.parked:
             problems.append(f"timer {id} is not parked")
         elif action == "cancel" and number in schedules:
             problems.append(f"timer {id} is periodic: remove its schedule from the code")
     for number in () if problems else numbers:
-        if action == "retry":
+        if action == "retry" and number in timers.parked:
             timers.resume(number)
+        elif action == "retry":
+            timers[number] = 0, 0, timers[number][2]  # due at once; its run sets the next time
+        elif number in failed:
+            failed_timers.dismiss(rows, number)
         else:
             del timers[number]
     return problems
