@@ -243,10 +243,21 @@ def status(ask: Ask, as_json: bool) -> None:
     machine = found["machine"] or {}
     if "building" in machine and not as_json:
         machine["building"] = [f"index {name}" for name in machine["building"]]
-    if (tasks := machine.get("tasks")) and not as_json:
-        error = f", such as {tasks['error']:.200}" if "error" in tasks else ""
-        machine["tasks"] = f"{tasks['pending']} pending, {tasks['failing']} of them failing{error}"
+    for kind in () if as_json else machine.keys() & {"tasks", "timers"}:
+        machine[kind] = _job_lines(machine[kind])
     _print(found, as_json)
+
+
+def _job_lines(jobs: dict[str, Any]) -> list[str]:
+    """Summarize tasks or timers, with the states that their lists show."""
+    if "states" not in jobs:  # a node of 0.3.0
+        error = f", such as {jobs['error']:.200}" if "error" in jobs else ""
+        return [f"{jobs['pending']} pending, {jobs['failing']} of them failing{error}"]
+    lines = [", ".join(f"{count} {state}" for state, count in jobs["states"].items())]
+    lines += ["{state}: {name} {id}: {error:.200}".format_map(one) for one in jobs["examples"]]
+    if names := jobs.get("waiting_for_code"):
+        lines.append(f"waiting for code: {names}")
+    return lines
 
 
 @command("dengine-sm snapshot --timeout 60")

@@ -36,7 +36,7 @@ def _add_list(group: click.Group, summary: str, *columns: str) -> None:
     def list_jobs(as_json: bool, ask: Ask) -> None:
         found = ask(lambda client: _read(client, str(group.name)))
         head = ["id", "state", "due", "call", *columns]
-        rows = [[_call(one) if name == "call" else one[name] for name in head] for one in found]
+        rows = [[_call(one) if name == "call" else one.get(name) for name in head] for one in found]
         print_result(as_json, found, [[*map(str.upper, head)], *rows])
 
 
@@ -76,6 +76,8 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
 _add_list(tasks, "List the tasks that have not succeeded.", "failures", "error")
 _add_change(tasks, "retry", "retried", "Attempt failing, failed or parked tasks now.", _TASK_ID)
 _add_change(tasks, "cancel", "cancelled", "Delete tasks; one that is running runs on.", _TASK_ID)
-_add_list(timers, "List the timers, with those of periodic commands.", "schedule")
-_add_change(timers, "retry", "retried", "Let parked timers run again.", "17")
-_add_change(timers, "cancel", "cancelled", "Delete timers that are not periodic.", "17 18")
+_add_list(
+    timers, "List the timers, with those of periodic commands.", "schedule", "failures", "error"
+)
+_add_change(timers, "retry", "retried", "Run parked timers or failed periodic commands.", "17")
+_add_change(timers, "cancel", "cancelled", "Delete one-off timers, or dismiss failures.", "17 18")

@@ -506,7 +506,8 @@ async def test_metrics_and_status_count_calls_and_tasks(shop: Served) -> None:
     assert "dengine_sm_tasks_pending 1.0\n" in text
     assert "dengine_sm_tasks_failing 1.0\n" in text
     assert 'grpc_code="OK",grpc_method="commands",grpc_service="http.machine"' in text
-    assert "1 pending, 1 of them failing, such as mail: OSError" in status
+    assert "0 pending, 1 failing, 0 failed, 0 parked" in status
+    assert "failing: mail " in status
     assert "no route" not in status
 
 
