@@ -251,9 +251,19 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
 def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
     if machine is not None and "error" not in machine:
         tasks = machine.get("tasks", {})
-        texts = {"pending": "Tasks that have not succeeded yet.", "failing": "Tasks to be retried."}
+        texts = {"pending": "Tasks that have not succeeded.", "failing": "Tasks with a failure."}
         for name, text in texts.items():
             yield GaugeMetricFamily(f"dengine_sm_tasks_{name}", text, tasks.get(name, 0))
+        for kind, states in {
+            "tasks": ("pending", "failing", "failed", "parked"),
+            "timers": ("pending", "failed", "parked"),
+        }.items():
+            counts = machine.get(kind, {}).get("states", {})
+            text = f"The {kind} in each state, as 'dengine-sm {kind} list' shows them."
+            gauge = GaugeMetricFamily(f"dengine_sm_{kind}", text, labels=["state"])
+            for state in states:
+                gauge.add_metric([state], counts.get(state, 0))
+            yield gauge
 
 
 def _histogram(name: str, text: str, durations: Durations) -> Metric:
