@@ -409,7 +409,7 @@ class Hosting:
         if not self.directory.is_configured:
             storage = stored_by(self.directory.path).partition(ON)[2]
             config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
-        return NodeBuilder(config).state_machine(self.machine).build()
+        return NodeBuilder(config).state_machine(self.machine).clock(self.directory.clock).build()
 
     def _servers_of(self, node: Node) -> list[NodeServer]:
         private = private_server(node, self.directory.socket)

@@ -131,7 +131,7 @@ class LocalReader:
     def _run(self, since_s: float | None, began_s: float, query: Callable[[ReadableState], T]) -> T:
         hosting, attempts, thread = self._hosting, _ATTEMPTS, threading.get_ident()
         since_s = began_s - self._max_staleness_s if since_s is None else since_s
-        now_ms = at.time_ms or 0 if (at := self._directory.at) else time.time_ns() // 1_000_000
+        now_ms = at.time_ms or 0 if (at := self._directory.at) else self._directory.clock.wall_ms()
         PRESENT.set((now_ms, 0))
         try:
             self.running[thread] = None

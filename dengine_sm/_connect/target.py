@@ -13,6 +13,7 @@ from typing import TypeAlias
 import attrs
 
 from dengine_sm._base import inputs
+from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import masked
@@ -55,6 +56,8 @@ class Directory:
     """The retention that the caller has asked for, if any."""
     host: bool | None = None
     """As for `connect`."""
+    clock: Clock = attrs.field(default=SystemClock(), kw_only=True)
+    """The source of the time for its node and for local queries; a test may move it."""
     is_visitor: bool = False
     """Whether its node deploys nothing and runs no timers or tasks: `host=False` on a URL."""
 
