@@ -29,6 +29,7 @@ from dengine_sm.application._runtime.state import ApplicationState, complete_row
 from dengine_sm.application._runtime.state_machine import logger
 from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin
+from dengine_sm.application._tasks.scheduler import TaskRunner
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.hints import is_alias, unqualified
 from dengine_sm.application._types.pydantic_support import is_model

@@ -15,6 +15,7 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
 from dengine_sm.application._model import schema_agreement
 from dengine_sm.application._model.tasks import (
+    FAILED,
     LEASE_MS,
     TASK_REPORT,
     Tasks,
@@ -90,7 +91,7 @@ class TaskRunner:
                     logger.debug("tasks are postponed: %s", exc)
                     await asyncio.sleep(_POLL_S)
                     continue
-                if self._is_finishing and not self._attempts.keys:
+                if not self._attempts.keys:
                     self._is_idle.set()
                 timer = asyncio.get_running_loop().call_later(_POLL_S, self._wake.set)
                 await self._wake.wait()
@@ -98,9 +99,19 @@ class TaskRunner:
         finally:
             self._attempts.close()
 
+    async def wait_idle(self) -> float:
+        """Wait until no task runs or is due; return the elapsed time of the next retry."""
+        self._is_idle.clear()
+        self._wake.set()
+        await self._is_idle.wait()
+        with self._context.machine().state.pinned() as view:
+            later = Tasks(Overlay(view)).failing.range((self._context.stamp()[1] + 1,), (FAILED,))
+            return next((float(key[0]) for key, _ in later), math.inf)
+
     async def finish(self) -> None:
         """Give the tasks that have begun a moment to end, so that a restart repeats few."""
         self._is_finishing = True
+        self._is_idle.clear()
         self._wake.set()
         with suppress(TimeoutError):
             async with asyncio.timeout(_FINISH_S):
