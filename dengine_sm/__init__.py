@@ -13,6 +13,7 @@ from dengine_sm._connect.connection import (
     connect,
     connect_async,
 )
+from dengine_sm._connect.sandbox import Sandbox, sandbox
 from dengine_sm.application import (
     CommandFailed,
     DeployPending,
@@ -117,6 +118,7 @@ __all__ = [
     "Rejected",
     "ResultLostError",
     "RevisionError",
+    "Sandbox",
     "ScanResult",
     "Secret",
     "ServerError",
@@ -146,6 +148,7 @@ __all__ = [
     "load_config",
     "open_session",
     "query",
+    "sandbox",
     "table",
     "task",
 ]

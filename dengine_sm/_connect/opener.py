@@ -7,12 +7,16 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
+import attrs
+
+from dengine_sm._base.clock import Clock
 from dengine_sm._base.forks import drop_inherited
 from dengine_sm._base.greenlets import is_patched
 from dengine_sm._base.platform import never_finalize
@@ -20,16 +24,20 @@ from dengine_sm._connect.election import Candidate
 from dengine_sm._connect.fingerprint import fingerprint_of, has_file
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
+from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
     from dengine_sm._connect.dispatcher import Dispatcher
     from dengine_sm._connect.local_reads import LocalReader
     from dengine_sm.client import Client
+    from dengine_sm.node import Node
 
 _FORK_LOCKS: dict[int, threading.Lock] = {}
 """One lock for each process id, because a child must not use one that its parent may have held."""
 _INHERITED: set[Path] = set()
 """The directories whose storage library was open when this process was forked."""
+_SANDBOXES: dict[Path, tuple[Directory, int]] = {}
+"""For each directory that a test has replaced: the temporary one, and the test's process id."""
 
 logger = logging.getLogger("dengine_sm.connect")
 
@@ -94,7 +102,7 @@ class Opener:
                 assert self._directory is not None
                 self._reader = LocalReader(
                     self._machine,
-                    self._directory,
+                    self._sandbox() or self._directory,
                     timeout_s=self._timeout_s,
                     max_staleness_s=self._max_staleness_s,
                 )
@@ -115,28 +123,76 @@ class Opener:
         from dengine_sm._connect.host import Hosting
         from dengine_sm._connect.local_reads import LocalReader
         from dengine_sm._connect.router import Router
+        from dengine_sm.client import Client
 
         hosting = local = None
-        if self._directory and self._code:
+        sandbox = self._sandbox()
+        if (directory := sandbox or self._directory) and self._code:
             self._close_earlier_cells()
             if self._has_greenlet_host:
                 logger.warning(
                     "this process was forked under gevent while its parent hosted the node. Calls "
                     "time out unless the parent yields; close the connection before forking"
                 )
-            own = Candidate(self._code, self._may_host, self._directory.host is False)
-            hosting = Hosting(self._machine, self._directory, own)
+            own = Candidate(self._code, self._may_host, directory.host is False)
+            hosting = Hosting(self._machine, directory, own)
             if self._local_queries is not False:
                 local = LocalReader(
                     self._machine,
-                    self._directory,
+                    directory,
                     hosting,
                     is_forced=bool(self._local_queries),
-                    may_share=self._directory.path not in _INHERITED,
+                    may_share=directory.path not in _INHERITED,
                     timeout_s=self._timeout_s,
                     max_staleness_s=self._max_staleness_s,
                 )
-        return Dispatcher(Router(self._new_client(), hosting), local)
+        if sandbox is None:
+            client = self._new_client()
+        else:
+            client = Client(f"unix:{sandbox.socket}", timeout_s=self._timeout_s)
+        return Dispatcher(Router(client, hosting), local)
+
+    def _sandbox(self) -> Directory | None:
+        """Return the directory that a test has put in place of this connection's, if any."""
+        if not (own := self._directory) or not (found := _SANDBOXES.get(own.path.resolve())):
+            return None
+        if found[1] != os.getpid():
+            raise ConfigError("a forked process cannot use a sandbox: it cannot see the clock move")
+        return attrs.evolve(found[0], host=own.host, at=own.at)
+
+    @contextmanager
+    def redirected(self, sandbox: Directory) -> Iterator[None]:
+        """Make all connections to this one's directory use another, until the block ends."""
+        if (own := self._directory) is None or not own.has_own_log:
+            observed = "addresses" if own is None else "a shared log"
+            raise ConfigError(f"sandbox: expected a connection to a directory, observed {observed}")
+        if self.is_readonly or own.host is False:
+            raise ConfigError("sandbox: expected a connection without readonly=True or host=False")
+        if (path := own.path.resolve()) in _SANDBOXES:
+            raise ConfigError(f"sandbox: {str(path)!r} is in a sandbox already")
+        _close_all_of(path)  # first, so that no task of the real directory calls the sandbox
+        _SANDBOXES[path] = sandbox, os.getpid()
+        try:
+            _close_all_of(path)  # a task that ended during the close may have opened one again
+            yield
+        finally:
+            try:
+                _close_all_of(path)
+            finally:
+                del _SANDBOXES[path]
+                _close_all_of(path)
+
+    def node_on(self, clock: Clock) -> tuple[Dispatcher, Node]:
+        """Return the node of a sandbox, and the dispatcher in whose thread it runs."""
+        if (sandbox := self._sandbox()) is None or sandbox.clock is not clock:
+            raise RuntimeError("the sandbox has ended: use it inside its with block")
+        own = self.dispatcher()
+        own.run(own.router.wait_ready())
+        for opener in [*_openers()]:  # another connection of this process may host the node
+            hosting = (dispatcher := opener._dispatcher) and dispatcher.hosting
+            if dispatcher and hosting and hosting.node and hosting.directory.clock is clock:
+                return dispatcher, hosting.node
+        raise ConfigError("sandbox: another process hosts the node, so its time cannot be moved")
 
     def _close_earlier_cells(self) -> None:
         """Close the connections from earlier runs of a notebook's cell; a call reopens one."""
@@ -220,6 +276,12 @@ class Opener:
 def _openers() -> WeakSet[Opener]:
     os.register_at_fork(before=_prepare_all, after_in_child=_disown_all)
     return WeakSet[Opener]()
+
+
+def _close_all_of(path: Path) -> None:
+    for opener in [*_openers()]:
+        if opener._directory and opener._directory.path.resolve() == path:
+            opener.close()
 
 
 def _prepare_all() -> None:

@@ -1,0 +1,112 @@
+"""Gives the connections of a test a temporary directory, and a clock that the test moves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.clock import ManualClock
+from dengine_sm._connect.connection import AsyncConnection, Connection
+from dengine_sm._connect.opener import Opener
+from dengine_sm._connect.target import Directory, resolve
+from dengine_sm.application._internal import TaskRunner
+from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
+
+_EPOCH, _MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
+
+
+@contextmanager
+def sandbox(
+    connection: Connection[Any] | AsyncConnection[Any], *, start: datetime | None = None
+) -> Iterator[Sandbox]:
+    """Run a test on empty, temporary data, with a clock that moves only when the test moves it.
+
+    Within the block, all connections of this process to the same directory use the temporary one.
+    The real directory and its backup are left alone, so their time cannot be moved.
+
+    Args:
+        connection: to a directory; usually the one that the application has made at import.
+        start: the first time of the clock, with a time zone; by default the present.
+
+    Raises:
+        ConfigError: the connection cannot host a directory, or that is in a sandbox already.
+    """
+    if not isinstance(connection, Connection | AsyncConnection):
+        raise TypeError(f"expected a connection, observed {type(connection).__name__}")
+    clock = ManualClock(_to_ms(datetime.now(UTC) if start is None else start))
+    with TemporaryDirectory(prefix="dengine-sm-sandbox-") as path:
+        directory = resolve(Path(path))
+        assert isinstance(directory, Directory)
+        box = Sandbox(connection._opener, clock, connection._timeout_s)
+        with connection._opener.redirected(attrs.evolve(directory, clock=clock)):
+            box.wait_for_tasks()  # starts the node, which plans the periodic commands from `start`
+            yield box
+
+
+class Sandbox:
+    """The clock of a test; made by `sandbox`. Its methods block, also in an async test."""
+
+    def __init__(self, opener: Opener, clock: ManualClock, timeout_s: float) -> None:
+        self._opener, self._clock, self._timeout_s = opener, clock, timeout_s
+
+    @property
+    def now(self) -> datetime:
+        """The time that commands and queries see, in UTC."""
+        return _EPOCH + self._clock.wall_ms() * _MILLISECOND
+
+    def advance(self, duration: timedelta) -> None:
+        """Let some time pass; see `advance_to`."""
+        if not isinstance(duration, timedelta):
+            raise TypeError(f"expected a timedelta, observed {duration!r:.80}")
+        self.advance_to(self.now + duration)
+
+    def advance_to(self, time: datetime) -> None:
+        """Run the timers, periodic commands and tasks up to a time, each at its own due time.
+
+        Raises:
+            ValueError: the time is in the past, or has no time zone.
+            TimeoutError: what was due at one time took longer than the connection's `timeout_s`.
+        """
+        if (end_ms := _to_ms(time)) < self._clock.wall_ms():
+            raise ValueError(f"expected a time at or after {self.now}, observed {time}")
+        while True:
+            dispatcher, node = self._opener.node_on(self._clock)
+            idle_ms = dispatcher.run(self._run_due(node))
+            if not (left_ms := end_ms - self._clock.wall_ms()) and idle_ms:
+                return
+            self._clock.advance(min(left_ms, idle_ms) / 1000)
+
+    def wait_for_tasks(self) -> None:
+        """Return when each task has ended, or has failed and waits for its next attempt."""
+        self.advance_to(self.now)
+
+    async def _run_due(self, node: Node) -> float:
+        """Run what is due now; return the milliseconds until more is."""
+        core = core_of(node)
+        tasks = core._runner
+        assert isinstance(tasks, TaskRunner)
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await node.tick()
+                retry_ms = await tasks.wait_idle()
+        except TimeoutError:
+            text = f"the timers and tasks of {self.now} have not ended within {self._timeout_s:g} s"
+            raise TimeoutError(text) from None
+        # The deadline is read last, because a task's command may have set a timer.
+        return max(0, min(retry_ms, core.applier.next_deadline()) - core.clock.elapsed_ms())
+
+
+def _to_ms(time: datetime) -> int:
+    if not isinstance(time, datetime):
+        raise TypeError(f"expected a datetime, observed {time!r:.80}")
+    if time.utcoffset() is None or time <= _EPOCH:
+        raise ValueError(f"expected a time after 1970 with a time zone, observed {time}")
+    return (time - _EPOCH) // _MILLISECOND
