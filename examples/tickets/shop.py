@@ -3,6 +3,7 @@
 import os
 from datetime import date, datetime
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel, Field
 
@@ -17,6 +18,7 @@ from dengine_sm import (
     UniqueViolation,
     after_commit,
     command,
+    cron,
     current_task,
     query,
     table,
@@ -24,6 +26,7 @@ from dengine_sm import (
 )
 
 SEATS = 500
+ZONE = "Europe/Berlin"
 DATA = os.environ.get("TICKETS_DATA", "data/")
 """A directory for one host, or a URL such as `postgresql://...` for any number of hosts."""
 MAIL = Path(os.environ.get("TICKETS_MAIL", "mail"))
@@ -68,6 +71,14 @@ class Shop(Machine):
         after_commit(send_receipt, ticket.email, ticket.number)
         return ticket
 
+    @cron("0 9 * * *", zone=ZONE)
+    @command
+    def remind(self) -> None:
+        """Write to the holders of today's tickets."""
+        today = self.now.astimezone(ZoneInfo(ZONE)).date()
+        for ticket in self.tickets.index("show", "seat").find(today).values():
+            after_commit(send_reminder, ticket.email, ticket.number)
+
     @query
     def ticket(self, number: int) -> Ticket:
         """Return a ticket by its number."""
@@ -87,10 +98,16 @@ def send_receipt(email: str, number: int) -> None:
     deliver(current_task().id, email, number)
 
 
-def deliver(message_id: str, email: str, number: int) -> None:
+@task
+def send_reminder(email: str, number: int) -> None:
+    """Send a reminder on the day of the show."""
+    deliver(current_task().id, email, number, "The show is today.")
+
+
+def deliver(message_id: str, email: str, number: int, body: str = "Enjoy the show.") -> None:
     """Stand in for a mail service: write one file per message id."""
     MAIL.mkdir(exist_ok=True)
-    text = f"To: {email}\nSubject: Ticket {number}\n\nEnjoy the show.\n"
+    text = f"To: {email}\nSubject: Ticket {number}\n\n{body}\n"
     (MAIL / f"{message_id}.eml").write_text(text, encoding="utf-8")
 
 

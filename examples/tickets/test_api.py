@@ -1,15 +1,15 @@
-"""The endpoints, each test on a new data directory."""
+"""The endpoints, each test on empty data and a clock of its own."""
 
 from collections.abc import AsyncIterator, Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NoReturn
 
 import httpx
 import pytest
 
-from dengine_sm import DeployPending, connect, connect_async
+from dengine_sm import DeployPending, Sandbox, sandbox
 from tickets import api, django_app, flask_app
-from tickets.shop import Shop
 
 URL = "http://localhost"
 BOOKING = {"show": "2030-01-01", "seat": 7, "email": "buyer@example.org"}
@@ -21,12 +21,15 @@ def mail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def client(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[httpx.AsyncClient]:
-    monkeypatch.setattr(api, "shop", connect_async(Shop, tmp_path / "data"))
+def clock() -> Iterator[Sandbox]:
+    with sandbox(api.shop, start=datetime(2029, 12, 30, 12, tzinfo=UTC)) as clock:
+        yield clock
+
+
+@pytest.fixture
+async def client(clock: Sandbox) -> AsyncIterator[httpx.AsyncClient]:
     transport = httpx.ASGITransport(api.app)
-    async with api.shop, httpx.AsyncClient(transport=transport, base_url=URL) as client:
+    async with httpx.AsyncClient(transport=transport, base_url=URL) as client:
         yield client
 
 
@@ -51,6 +54,21 @@ async def test_each_refusal_has_its_status(client: httpx.AsyncClient) -> None:
     assert (await book(client, "")).status_code == 422
     assert (await client.get("/tickets/2")).status_code == 404
     assert (await client.get("/tickets?email=buyer@example.org&after=!")).status_code == 400
+
+
+async def test_a_reminder_is_sent_at_nine_on_the_day_of_the_show(
+    client: httpx.AsyncClient, clock: Sandbox, tmp_path: Path
+) -> None:
+    def reminders() -> int:
+        return sum("The show is today" in mail.read_text() for mail in tmp_path.glob("mail/*"))
+
+    await book(client, "a")
+
+    clock.advance_to(datetime.fromisoformat("2030-01-01 08:59+01:00"))
+    assert reminders() == 0
+    clock.advance(timedelta(minutes=1))
+    assert reminders() == 1
+    assert (await book(client, "b", seat=8)).json()["sold_at"] == "2030-01-01T08:00:00Z"
 
 
 def wait_for_deploy(*args: object, **kwargs: object) -> NoReturn:
@@ -78,13 +96,9 @@ async def test_pages_list_the_newest_tickets_first(client: httpx.AsyncClient) ->
 
 
 @pytest.fixture(params=[flask_app, django_app], ids=["flask", "django"])
-def wsgi_client(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[httpx.Client]:
-    transport = httpx.WSGITransport(request.param.app)
-    with connect(Shop, tmp_path / "data") as shop:
-        monkeypatch.setattr(request.param, "shop", shop)
-        yield httpx.Client(transport=transport, base_url=URL)
+def wsgi_client(request: pytest.FixtureRequest) -> Iterator[httpx.Client]:
+    with sandbox(request.param.shop):
+        yield httpx.Client(transport=httpx.WSGITransport(request.param.app), base_url=URL)
 
 
 def test_a_blocking_view_has_the_same_statuses(wsgi_client: httpx.Client) -> None:

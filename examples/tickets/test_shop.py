@@ -36,4 +36,5 @@ class TestShop(MachineTests):
         assert len(seats) == len(shop.tickets)
 
     def invariant_each_ticket_has_a_receipt_to_send(self, shop: Shop) -> None:
-        assert len([*pending_tasks(shop)]) == len(shop.tickets)
+        receipts = [task for task in pending_tasks(shop) if task.name == "send_receipt"]
+        assert len(receipts) == len(shop.tickets)
