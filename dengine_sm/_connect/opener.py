@@ -158,7 +158,8 @@ class Opener:
             return None
         if found[1] != os.getpid():
             raise ConfigError("a forked process cannot use a sandbox: it cannot see the clock move")
-        return attrs.evolve(found[0], host=own.host, at=own.at)
+        # The test is the only service there, so its schedules take effect before any command.
+        return attrs.evolve(found[0], host=own.host is not False, at=own.at)
 
     @contextmanager
     def redirected(self, sandbox: Directory) -> Iterator[None]:

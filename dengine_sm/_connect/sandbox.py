@@ -18,7 +18,7 @@ from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory, resolve
 from dengine_sm.application._internal import TaskRunner
 from dengine_sm.node import Node
-from dengine_sm.node._internal import core_of
+from dengine_sm.node._internal import core_of, task_runner_of
 
 _EPOCH, _MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
 
@@ -90,8 +90,7 @@ class Sandbox:
 
     async def _run_due(self, node: Node) -> float:
         """Run what is due now; return the milliseconds until more is."""
-        core = core_of(node)
-        tasks = core._runner
+        core, tasks = core_of(node), task_runner_of(node)
         assert isinstance(tasks, TaskRunner)
         try:
             async with asyncio.timeout(self._timeout_s):

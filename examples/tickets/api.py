@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from dengine_sm import ClientError, Rejected, connect_async
 from tickets.shop import DATA, Booking, Shop, Ticket, status_of
 
-shop = connect_async(Shop, DATA)
+shop = connect_async(Shop, DATA, host=True)
 
 
 @asynccontextmanager

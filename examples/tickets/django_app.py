@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from dengine_sm import ClientError, Rejected, connect
 from tickets.shop import DATA, Booking, Shop, status_of
 
-shop = connect(Shop, DATA)
+shop = connect(Shop, DATA, host=True)
 
 
 def book(request: HttpRequest) -> HttpResponseBase:
