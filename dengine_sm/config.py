@@ -138,6 +138,29 @@ class HistorySection:
     """Keep so much of snapshots and log, such as `10GB`, unless it is older than `max_age_s`."""
 
 
+def _target(value: object) -> str:
+    if value is False:
+        return "off"
+    if not isinstance(value, str | os.PathLike):
+        raise ValueError(f"target: expected a directory, a URL or 'off', {observed_text(value)}")
+    return os.fspath(value)
+
+
+@attrs.frozen
+class BackupSection:
+    """`[backup]`: the continuous backup of the log `embedded`."""
+
+    target: str = attrs.field(default="", repr=False, converter=_target)
+    """A directory, or a URL such as `s3://bucket/shop`. It is remembered until it is `off`."""
+    max_pending_bytes: int = attrs.field(default=4 << 30, validator=ge(0))
+    """In an outage, keep up to so much more of the log; beyond that, the backup gets a gap."""
+
+    @property
+    def is_off(self) -> bool:
+        """Whether the target ends the backup that the data directory remembers."""
+        return inputs.unquote(self.target).lower() in ("off", "false")
+
+
 def host_and_port(_section: Any, attribute: Any, value: str) -> None:
     """Accept `HOST:PORT`; an IPv6 host stands in brackets.
 
@@ -254,6 +277,7 @@ class NodeConfig:
     snapshot: SnapshotSection = SnapshotSection()
     server: ServerSection = ServerSection()
     history: HistorySection = HistorySection()
+    backup: BackupSection = BackupSection()
 
 
 def load_config(

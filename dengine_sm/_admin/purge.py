@@ -12,7 +12,7 @@ from pathlib import Path
 from dengine_sm._base.signatures import offered
 from dengine_sm.application import Application
 from dengine_sm.application._internal import purge as row_purge
-from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import is_clutter
 from dengine_sm.kv import Compact, Delete, KeyValueStateMachine, Put, encode_command
 from dengine_sm.log._envelopes import Envelope
@@ -37,8 +37,10 @@ async def purge(node: Node) -> int:
     Raises:
         DEngineError: the purge is not complete.
     """
+    await _flush_backup(node)
     await _erase_in_state(node)
     erased = (await node.propose(b"")).index
+    await _flush_backup(node)  # ends a range here, so that a whole one can be deleted
     log = offered(core_of(node).log, SupportsLogStore)
     grouped = offered(log.store, SupportsGroupTrim) if log else None
     for _ in range(grouped.trim_records if grouped else 0):
@@ -52,12 +54,21 @@ async def purge(node: Node) -> int:
                 break
             await asyncio.sleep(round_ / 4)
             await node.propose(b"")
+            await _flush_backup(node)  # only shipped entries are purged
         else:
             cause = "no snapshot was published"
             cause = f"{', '.join(behind)} took too few snapshots" if behind else cause
             raise SnapshotError(f"the log is not purged yet, as {cause}; repeat it")
+        await _flush_backup(node, erases=True)
         await node.defragment()  # engines leave deleted rows in their files
     return node.status().first_index - 1
+
+
+async def _flush_backup(node: Node, *, erases: bool = False) -> None:
+    try:
+        await core_of(node).shipper.flush(erases=erases)
+    except StorageError as exc:
+        raise SnapshotError(f"the purge is not complete, repeat it: {exc}") from exc
 
 
 async def _nodes_behind(node: Node, erased: int) -> list[str]:

@@ -89,6 +89,8 @@ class Manifest:
     size_bytes: int
     parts: Parts
     """Together they are the tar archive of `snapshots.send_files`."""
+    log_bytes: int = 0
+    """About the size of the log between the previous snapshot and this one."""
 
 
 @attrs.define
@@ -258,6 +260,12 @@ def write_range(target: BackupTarget, branch: int, blocks: list[EntryBlock]) -> 
             write_object(target, name, content[at : at + PART_BYTES])
         content = encode(attrs.asdict(parts))
     write_object(target, range_name(branch, first_index), content)
+
+
+def parts_of_range(target: BackupTarget, branch: int, first_index: int) -> list[str]:
+    """Return the names of the parts of a range; none unless it is a large one."""
+    content = decode(read_object(target, range_name(branch, first_index)))
+    return Parts(**content).names() if isinstance(content, dict) else []
 
 
 def read_range(target: BackupTarget, branch: int, first_index: int) -> list[EntryBlock]:

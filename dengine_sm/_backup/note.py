@@ -25,6 +25,14 @@ class Note:
     """Where the directory is shipped to, without secrets; empty if it is not shipped."""
     token: str = ""
     """The random part of `Branch.owner`."""
+    place: str = ""
+    """The inode numbers of the directory and its log, which a copy does not have."""
+    has_branch: bool = False
+    """Whether it has written to the target, so that an empty target is a loss."""
+    refusal: str = ""
+    """Why it may not write to the target. Its log may be purged since, so this is final."""
+    behind_since_ms: int = 0
+    """During an outage, when the backup last had all entries."""
     is_restored: bool = False
     """Whether the directory may open a branch after that of another directory."""
     backup_id: str = ""
@@ -32,6 +40,15 @@ class Note:
     parent: int = 0
     fork: int = 0
     """The branch and the index that it was restored from."""
+
+    @property
+    def owner(self) -> str:
+        """The `Branch.owner` of this directory."""
+        return f"{self.token}-{self.place}"
+
+    def with_target(self, target: str) -> Note:
+        """Return the note for another target, without what it knows of the present one."""
+        return attrs.evolve(self, target=target, has_branch=False, refusal="", behind_since_ms=0)
 
 
 def read_note(directory: Path) -> Note:

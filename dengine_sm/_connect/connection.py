@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import ssl
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Self, TypeVar
 
 import attrs
 
@@ -63,6 +64,7 @@ def connect(
     host: bool | None = None,
     create: bool = True,
     max_staleness_s: float = 0.0,
+    backup: str | os.PathLike[str] | Literal[False] | None = None,
 ) -> Connection[M]:
     """Return a blocking connection to a `Machine`; it opens at its first use.
 
@@ -89,6 +91,8 @@ def connect(
         create: False refuses to begin with no data, in an empty directory or a new log.
         max_staleness_s: a query on a shared log may miss other connections' commands of the last
             so many seconds, which saves its round trip. Elsewhere, queries are never stale.
+        backup: a directory or a URL such as `s3://bucket/shop`, to which the data directory is
+            backed up continuously. It remembers that for all its processes, until this is False.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
@@ -106,6 +110,7 @@ def connect(
         host=host,
         create=create,
         max_staleness_s=max_staleness_s,
+        backup=backup,
     )
     return Connection(machine, opener, timeout_s)
 
@@ -125,6 +130,7 @@ def connect_async(
     host: bool | None = None,
     create: bool = True,
     max_staleness_s: float = 0.0,
+    backup: str | os.PathLike[str] | Literal[False] | None = None,
 ) -> AsyncConnection[M]:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
     login = {"token": token, "user": user, "ssl_context": ssl_context}
@@ -140,6 +146,7 @@ def connect_async(
         host=host,
         create=create,
         max_staleness_s=max_staleness_s,
+        backup=backup,
     )
     return AsyncConnection(machine, opener, timeout_s)
 
@@ -157,6 +164,7 @@ def _opener(
     host: bool | None,
     create: bool,
     max_staleness_s: float,
+    backup: object,
 ) -> Opener:
     """Check the arguments of `connect`."""
     if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
@@ -182,6 +190,10 @@ def _opener(
         raise ConfigError("history: a connection with host=False changes no retention")
     if not isinstance(create, bool):
         raise ConfigError(f"create: expected True or False, observed {create!r:.80}")
+    if backup is not None:
+        if readonly or host is False or not isinstance(place, Directory):
+            raise ConfigError("backup: only for a directory, without readonly or host=False")
+        place = place.with_backup(backup)
     if isinstance(place, Directory):
         place = place.with_roles(host, create)
     targets = (f"unix:{place.socket}",) if isinstance(place, Directory) else place

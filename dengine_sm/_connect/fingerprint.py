@@ -121,9 +121,10 @@ def fingerprint_of(machine: type[Machine], directory: Directory) -> CodeFingerpr
     )
     # A script's subclass may add or override methods, in a module that the host has not loaded.
     modules[_METHODS] = " ".join(sorted([*machine.operations, *_classes_of(machine)]))
-    # The token is left out of the configuration's repr.
-    settings = repr((directory.config, directory.config.server.root_token)).encode()
-    digest = _digest(settings) if directory.is_configured else ""
+    # The token and the backup's target are left out of the configuration's repr.
+    backup = directory.config.backup.target
+    settings = repr((directory.config, directory.config.server.root_token, backup)).encode()
+    digest = _digest(settings) if directory.is_configured or backup else ""
     return CodeFingerprint(
         machine.data_name, machine.version, boot_time_ns(), modules, digest, has_commanded=False
     )

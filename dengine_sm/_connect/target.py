@@ -29,6 +29,7 @@ from dengine_sm.config import (
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import read_file, write_file
 from dengine_sm.node._retention import covering
+from dengine_sm.node._shipper import checked_target
 
 _REPLAYED_BYTES = 16 << 20
 """A takeover replays the log since the last snapshot; this amount takes about a second."""
@@ -74,6 +75,20 @@ class Directory:
         node = attrs.evolve(node, data_dir=self.path.with_name(f"{self.path.name}-visitor"))
         config = attrs.evolve(config, node=node, log=attrs.evolve(config.log, create=False))
         return attrs.evolve(self, config=config, is_visitor=True)
+
+    def with_backup(self, target: object) -> Directory:
+        """Apply this argument of `connect`, or raise `ConfigError`."""
+        if target is not False and not (isinstance(target, str | os.PathLike) and target):
+            observed = f"{masked(repr(target)):.80}"
+            raise ConfigError(f"backup: expected a directory, a URL or False, observed {observed}")
+        if self.config.backup.target:
+            raise ConfigError("backup: the configuration has a [backup] target already")
+        config = attrs.evolve(self.config, backup=attrs.evolve(self.config.backup, target=target))
+        if name := checked_target(config, self.has_own_log):
+            # The working directory may change before this process hosts.
+            where = config.backup.target if inputs.scheme(name) else name
+            config = attrs.evolve(config, backup=attrs.evolve(config.backup, target=where))
+        return attrs.evolve(self, config=config)
 
     @property
     def path(self) -> Path:

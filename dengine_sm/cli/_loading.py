@@ -20,6 +20,7 @@ def load_node_config(
     listen: str | None = None,
     require_data: bool | None = None,
     name: str | None = None,
+    backup: str | None = None,
     **server: str | None,
 ) -> NodeConfig:
     """Load the configuration that `config_options` and others ask for."""
@@ -33,6 +34,7 @@ def load_node_config(
             "server.listen": listen,
             "node.require_data": require_data,
             "node.name": name,
+            "backup.target": backup,
             **{f"server.{field}": value for field, value in server.items()},
         },
     )

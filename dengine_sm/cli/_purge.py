@@ -10,7 +10,8 @@ from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Ask, json_option, node_options, target_url, visitor_option
 
 _OUT_OF_REACH = [
-    "backups, exports, restored directories, and what the application has logged",
+    "backup files, earlier backup targets, old versions in a bucket, and its replicas",
+    "exports, restored directories, and what the application has logged",
     "what is still state, such as the arguments of timers and of failed tasks ('tasks list')",
     "blocks that the file system or the disk has not overwritten yet",
 ]
@@ -37,9 +38,9 @@ _NO_LIMIT_S = 10**8
 def purge(ask: Ask, as_json: bool) -> None:
     """Erase a node's history, and the deleted values in its data directory.
 
-    On a URL, it erases them in the log and in the cache of every live node. Backups, stopped nodes
-    and blocks that the disk has not overwritten are out of its reach; it lists such places when it
-    is done.
+    On a URL, it erases them in the log and in the cache of every live node. It also erases them in
+    the continuous backup, and fails if that is out of reach. Backup files, stopped nodes and blocks
+    that the disk has not overwritten are out of its reach; it lists such places when it is done.
 
     The node serves meanwhile. It needs room for two snapshots and a second copy of the state, and
     there is no --timeout unless you give one. If the purge is interrupted, repeat it.

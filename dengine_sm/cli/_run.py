@@ -53,6 +53,12 @@ _SWITCH_S = 0.0001
 """After this time, a thread that scans yields to the event loop."""
 
 
+def _not_empty(_context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+    if text is not None and not inputs.unquote(text):  # such as a variable that is not set
+        raise click.BadParameter("expected a directory, a URL or off, observed an empty text")
+    return text
+
+
 def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
     return click.option(
         flag,
@@ -71,6 +77,12 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
 )
 @config_options
 @click.option("--name", help="Overrides [node] name.")
+@click.option(
+    "--backup",
+    metavar="DIR|URL|off",
+    callback=_not_empty,
+    help="Overrides [backup] target: back up continuously.",
+)
 @click.option(
     "--listen",
     "--listen-client-urls",

@@ -125,6 +125,8 @@ class Applier:
         """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
         self.on_applied: Callable[[EntryBlock], None] | None = None
         """Is called with the entries of each chunk, before their callers are answered."""
+        self.heartbeats = range(0)
+        """The indexes of the latest consecutive entries that only note the time."""
         self.timer_ms = math.inf
         self.has_earlier_deadline = asyncio.Event()
         """Set when something is due before `timer_ms`."""

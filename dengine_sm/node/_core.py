@@ -68,6 +68,7 @@ from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._preflight import check_log
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
+from dengine_sm.node._shipper import Shipper, checked_target, is_embedded
 from dengine_sm.node._snapshotter import Snapshotter
 from dengine_sm.snapshots import SnapshotStore
 
@@ -114,6 +115,7 @@ class NodeCore:
         self.shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._polling = offered(self.shared, SupportsHurry)
         self.directory = DataDirectory(config.node.data_dir, is_cache=is_cache(config))
+        checked_target(config, is_embedded(log, self.directory.path))
         self._store = SnapshotStore(self.directory.snapshots)
         self._clock_source = clock
         self.cluster_id = 1
@@ -148,6 +150,9 @@ class NodeCore:
             on_damage=self.applier.on_damage,
             is_visitor=self.is_visitor,
         )
+        self.shipper = Shipper(
+            self.config.backup, self.directory, self.log, self.snapshotter, self.applier
+        )
         self._tasks: set[asyncio.Task[Any]] = set()
         self._applying: asyncio.Task[None] | None = None
         self._committing: asyncio.Task[None] | None = None
@@ -175,6 +180,8 @@ class NodeCore:
                 make_private(self.directory.path.parent)
         await self.manager.open_directory(config.node.require_data, self._clock_source.wall_ms())
         await check_log_identity(config, self.log, self.directory, self.known_log)
+        if not self.is_copy:
+            await self.shipper.open()
         await self.log.open(self.clock, is_new=self.directory.is_new)
         check_log(type(self.log).__name__, self.log, is_open=True)
         await in_thread(self._store.open)
@@ -212,6 +219,7 @@ class NodeCore:
             await self._unless_failed(naming.name_format(format_of(self.running().machine)))
         if not self.is_visitor:
             self._start_background_work()
+            await self.shipper.start(format_of(self.running().machine))
         if self._shutdown_event is not None:
             self._spawn(self._stop_at(self._shutdown_event))
         logger.info("node %s has started: its state is %s", config.node.name, what)
@@ -384,6 +392,7 @@ class NodeCore:
             await self.proposer.drain()
 
     async def _close(self) -> None:
+        await self.shipper.close()  # first: it reads the log, and may need a snapshot
         await self.snapshotter.close()
         applying, self._applying = self._applying, None
         await cancel_all(self._tasks - {applying})

@@ -68,6 +68,8 @@ class Snapshotter:
     ) -> None:
         self._is_visitor = is_visitor
         self.newest: PublishedSnapshot | None = None
+        self.purgeable: Callable[[int], int] = lambda index: index
+        """Returns how far the log may be purged, of the entries up to an index."""
         self._history = history
         self._purges = 0
         """How many blocks of `least_history` are running."""
@@ -157,7 +159,8 @@ class Snapshotter:
         due_bytes = min(max(self._min_log_bytes, self.size_bytes), self._log.max_bytes / 3)
         return self._log.bytes_since(self.index) > due_bytes or self._is_due_by_age()
 
-    def _limits(self) -> HistorySection:
+    def retention(self) -> HistorySection:
+        """Return the limits of the history that apply now."""
         if self._purges:
             return HistorySection()
         if self._stored is None:
@@ -165,7 +168,7 @@ class Snapshotter:
         return covering(self._history(), HistorySection(*self._stored.retention[1:]))
 
     def _is_due_by_age(self) -> bool:
-        if self._log.last_log_id.index > self.index and (max_age_s := self._limits().max_age_s):
+        if self._log.last_log_id.index > self.index and (max_age_s := self.retention().max_age_s):
             with suppress(OSError):  # the directory changes with each snapshot
                 age_s = time.time() - self._store.directory.stat().st_mtime
                 return age_s > max_age_s / _PER_AGE
@@ -288,11 +291,11 @@ class Snapshotter:
         listed, count = await in_thread(self._store.list), LEAST
         if not self._log.is_shared:  # whose servers have the history
             with storage_errors(self._store.directory, "read"):
-                count = kept_count(self._limits(), self._starts(listed))
+                count = kept_count(self.retention(), self._starts(listed))
         if count > len(listed):
             return
         if index := await in_thread(self._store.keep, LEAST, listed[count - 1]):
-            await self._log.purge(index)
+            await self._log.purge(self.purgeable(index))
 
     def _starts(self, listed: Sequence[PublishedSnapshot]) -> Iterator[tuple[float, int]]:
         now_s, size_bytes = time.time(), 0
@@ -310,7 +313,7 @@ class Snapshotter:
         size_bytes = self.size_bytes + max(self.size_bytes, self._min_log_bytes)
         ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
         return kept_count(
-            self._limits(), ((age, size_bytes * n) for n, age in enumerate(ages_s, 1))
+            self.retention(), ((age, size_bytes * n) for n, age in enumerate(ages_s, 1))
         )
 
 

@@ -16,6 +16,7 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsSyncTimes
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
+from dengine_sm.node._shipper import BackupStatus
 
 
 class _Counted:
@@ -46,6 +47,8 @@ class NodeStatus(_Counted):
     """Commands without a result yet."""
     outage: str = attrs.field(default="", eq=False)
     """As `Node.outage`."""
+    backup: BackupStatus | None = attrs.field(default=None, eq=False)
+    """The continuous backup, if the node has one."""
 
 
 @attrs.frozen
@@ -187,6 +190,7 @@ class StatusMethods:
             last_log_id=core.log.last_log_id,
             in_flight=core.front.pending,
             outage=core.outage,
+            backup=core.shipper.status(),
         )
         object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())
         return status

@@ -42,7 +42,11 @@ async def run_timer(applier: Applier, propose: Propose, clock: LogClock) -> None
         remaining_s = (applier.timer_ms - clock.elapsed_ms()) / 1000
         if remaining_s <= 0:
             try:
+                before, is_due = applier.applied.index, applier.next_deadline() <= applier.timer_ms
                 await tick(applier, propose)
+                if not is_due and applier.applied.index == before + 1:
+                    first = applier.heartbeats.start if before in applier.heartbeats else before + 1
+                    applier.heartbeats = range(first, before + 2)
             except DEngineError as exc:
                 if not applier.is_stopping:
                     logger.warning("what is due waits for the log: %s", exc)
