@@ -7,6 +7,7 @@ from dengine_sm.cli import (  # noqa: F401 - each adds its commands to `main`
     _config,
     _conformance,
     _coordination,
+    _dashboard,
     _export,
     _history,
     _jobs,

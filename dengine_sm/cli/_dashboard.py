@@ -1,0 +1,201 @@
+"""`dashboard`: shows the status page of a directory or a shared log on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import itertools
+import json
+import os
+import re
+import secrets
+import shlex
+import signal
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dengine_sm._base.threads import in_thread
+from dengine_sm._connect.target import socket_of
+from dengine_sm.application._internal import masked_urls
+from dengine_sm.cli._app import command, run_async
+from dengine_sm.cli._loading import load_node_config
+from dengine_sm.cli._output import print_result
+from dengine_sm.cli._target import json_option, machine_option
+from dengine_sm.cli._types import url_in, variable_in
+from dengine_sm.config import NodeConfig, is_loopback
+from dengine_sm.errors import ConfigError, DEngineError, ServerError
+
+if TYPE_CHECKING:
+    from dengine_sm.rpc._web import Answer
+
+_VIEWS = re.compile(r"status|machine/(calls|tasks|fields(/[^/]*)?)")
+"""The paths that the page reads. The private socket also runs commands, so no other path passes."""
+_ANSWER_S = 4.0
+"""The page waits a second longer, so it can tell a silent node from a silent dashboard."""
+_JSON = {"content-type": "application/json", "cache-control": "no-store"}
+_PLAIN = {"content-type": "text/plain; charset=utf-8"}
+
+
+@command("dengine-sm dashboard --target data/", "dengine-sm dashboard --target '$DATABASE_URL'")
+@click.option(
+    "--target",
+    metavar="DIR|URL",
+    envvar="DENGINE_SM_TARGET",
+    show_envvar=True,
+    required=True,
+    help="A data directory that programs open with `connect`, or the URL of a shared log.",
+)
+@click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    default="127.0.0.1:0",
+    show_default=True,
+    help="A loopback address; port 0 takes any free one.",
+)
+@machine_option("The class to run if --target is a URL that no process on this computer has open.")
+@json_option
+def dashboard(target: str, listen: str, machine: str | None, as_json: bool) -> None:
+    """Serve the status page, until Ctrl-C.
+
+    Prints the address to open in a browser. The address has a secret token: anyone on this
+    computer who knows it can read the data.
+    """
+    if not is_loopback(listen):
+        raise ConfigError(
+            f"--listen: expected a loopback address such as 127.0.0.1:8000, observed {listen!r}; "
+            "to see the page on another computer, forward the port with `ssh -L`"
+        )
+    if url := url_in(target):
+        pages = _Pages(target if variable_in(target) else "URL", None)  # it may have a password
+    elif machine is not None:
+        raise click.UsageError("--machine: expected the URL of a log as --target")
+    elif os.path.isdir(target):
+        pages = _Pages(os.path.abspath(target), socket_of(Path(target)))
+    else:
+        observed = "" if re.search("[@=]", target) else f", observed {target!r}"  # a password?
+        raise ConfigError(
+            f"--target: expected a data directory or the URL of a log{observed}; a server shows "
+            "the page at its own address"
+        )
+    log = load_node_config(None, url, None) if url else None
+    run_async(_serve(pages, listen, log, machine, as_json))
+
+
+class _Pages:
+    """Serves the page, and passes its requests on to the private socket of a node.
+
+    Args:
+        target: the value of `--target` in the commands that the page suggests.
+        socket: where the node listens; None while a shared log has no node here.
+    """
+
+    def __init__(self, target: str, socket: Path | None) -> None:
+        self.socket, self.obstacle = socket, ""
+        self.about = {"target": shlex.quote(target), "is_directory": bool(socket), "visitor": False}
+        """What the page gets under `dashboard` in the status."""
+        # The token is in the path, because browsers send a cookie to every port of a computer.
+        self.token = secrets.token_urlsafe(24)
+        self._missed = asyncio.Event()
+
+    async def __call__(
+        self, method: str, path: str, headers: Mapping[str, str], body: bytes
+    ) -> Answer:
+        """Answer a request."""
+        from dengine_sm.cli._visit import without_visitor
+        from dengine_sm.rpc._web import url_query
+        from dengine_sm.server._monitoring import status_page
+
+        token, slash, view = path[1:].partition("/")
+        if not (slash and secrets.compare_digest(ascii(token), ascii(self.token))):
+            return 403, _PLAIN, b"open the whole address that `dengine-sm dashboard` has printed\n"
+        if method not in ("GET", "HEAD"):
+            return 405, _PLAIN | {"allow": "GET, HEAD"}, b"the dashboard is read-only\n"
+        if not view:
+            return status_page()
+        if not _VIEWS.fullmatch(view):
+            return 404, _PLAIN, b"no such page\n"
+        code, answer = await in_thread(self._get, f"/{view}?{url_query.get()}")
+        if view == "status":
+            if "lost" in answer or (self.about["visitor"] and answer.get("failure")):
+                self._missed.set()
+            answer = without_visitor({"shared_log": None, **answer, "dashboard": self.about})
+        return code, _JSON, json.dumps(answer).encode()
+
+    def _get(self, path: str) -> tuple[int, dict[str, Any]]:
+        """Connect for each request, so that it reaches whichever process hosts the node now."""
+        from dengine_sm.rpc import _unix
+
+        if (socket := self.socket) is None:
+            return 503, {"lost": "log", "message": self.obstacle}
+        try:
+            with closing(http.client.HTTPConnection("localhost")) as connection:
+                connection.sock = _unix.connect(str(socket))
+                connection.sock.settimeout(_ANSWER_S)
+                connection.request("GET", path)
+                response = connection.getresponse()
+                return response.status, json.load(response)
+        except (FileNotFoundError, ConnectionRefusedError):  # a killed host leaves its socket
+            return 503, {"lost": "closed", "message": "no process hosts the node"}
+        except (OSError, ValueError, http.client.HTTPException) as exc:
+            return 503, {"lost": "silent", "message": str(exc)}
+
+    async def follow(
+        self, log: NodeConfig, machine: str | None, announce: Callable[[], None]
+    ) -> None:
+        """Keep a node on a shared log, and announce the first one or raise its failure."""
+        from dengine_sm.cli._visit import node_on
+
+        for attempt in itertools.count():
+            try:
+                async with node_on(log, machine, runs_code=False) as address:
+                    self.socket = Path(address.removeprefix("unix:"))
+                    self.about["visitor"] = self.socket != socket_of(log.node.data_dir)
+                    self.about["needs_code"] = self.about["visitor"] and machine is None
+                    if not attempt:
+                        announce()
+                    await self._until_node_is_missed()
+                    self.socket, self.obstacle = None, "the dashboard is connecting again"
+            except DEngineError as exc:
+                if self.socket is None and not attempt:
+                    raise
+                self.socket, self.obstacle = None, masked_urls(str(exc))
+                await self._until_node_is_missed()
+
+    async def _until_node_is_missed(self) -> None:
+        self._missed.clear()
+        await self._missed.wait()
+
+
+async def _serve(
+    pages: _Pages, listen: str, log: NodeConfig | None, machine: str | None, as_json: bool
+) -> None:
+    from dengine_sm.rpc import Server
+    from dengine_sm.server._access import refuse_foreign
+
+    def announce() -> None:
+        address = f"http://{server.address}/{pages.token}/"
+        print_result(as_json, {"url": address}, [[address]])
+
+    server = Server({}, address=listen, web=refuse_foreign(pages, listen, ""))
+    try:
+        await server.start()
+    except (OSError, ValueError, OverflowError) as exc:
+        raise ServerError(f"cannot listen on {listen!r}: {exc}", address=listen) from exc
+    # A temporary node must get to delete its copy of the data, also when the terminal closes.
+    work = asyncio.create_task(
+        pages.follow(log, machine, announce) if log else asyncio.Event().wait()
+    )
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        if signal.getsignal(number) != signal.SIG_IGN:  # as by `nohup`
+            asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+    if log is None:
+        announce()
+    with suppress(asyncio.CancelledError):
+        try:
+            await work
+        finally:
+            await server.stop(grace_s=0)

@@ -1,0 +1,209 @@
+"""`dengine-sm dashboard`, and the status page that it shows in a real browser."""
+
+import http.client
+import json
+import shlex
+import subprocess
+import sys
+import uuid
+from contextlib import closing, contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Annotated
+from urllib.parse import urlsplit
+
+import pytest
+from click.testing import CliRunner
+from support.browser import open_tab
+from support.polling import until
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+
+from dengine_sm import Machine, PermanentError, Secret, after_commit, command, connect, query, task
+from dengine_sm.cli import main
+
+MARKUP = "<img src=x onerror=alert(1)>"
+PIN = "pin-4711"
+FAILING = "1 task is failing"
+PHONE = {"width": 320, "height": 640, "deviceScaleFactor": 1, "mobile": False}
+
+
+@task
+def send_receipt(to: str, pin: Annotated[str, Secret]) -> None:
+    raise OSError(f"no route to {to}")
+
+
+@task
+def charge() -> None:
+    if not Path("new-card").exists():
+        raise PermanentError("the card has expired")
+
+
+class Shop(Machine):
+    pins: dict[str, Annotated[str, Secret]]
+
+    @command
+    def join(self, name: str, pin: Annotated[str, Secret]) -> None:
+        self.pins[name] = pin
+
+    @command
+    def order(self, name: str) -> None:
+        after_commit(send_receipt, name, self.pins[name])
+        after_commit(charge)
+        self.call_later(timedelta(0), Shop.send_invoice, name)
+
+    @command
+    def send_invoice(self, name: str) -> None:
+        raise ZeroDivisionError("no tax rate")
+
+    @query
+    def members(self) -> int:
+        return len(self.pins)
+
+
+class NewShop(Shop, version=2):
+    rating: int = 0
+
+
+@pytest.fixture(autouse=True)
+def _own_place(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.delenv("DENGINE_SM_TARGET", raising=False)
+
+
+@pytest.fixture(scope="module")
+def tab(tmp_path_factory):
+    with open_tab(tmp_path_factory.mktemp("browser")) as tab:
+        # The page polls ten times as often, which spares the tests seconds of waiting.
+        faster = "{const wait = setTimeout; setTimeout = (work, ms) => wait(work, ms / 10)}"
+        tab.send("Page.enable")
+        tab.send("Page.addScriptToEvaluateOnNewDocument", source=faster)
+        yield tab
+
+
+@contextmanager
+def dashboard(target):
+    """Run the command, and yield the address that it prints."""
+    line = [sys.executable, "-m", "dengine_sm.cli", "dashboard", "--target", target]
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process.stdout.readline().strip()
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+
+
+def ask(url, method="GET", **headers):
+    place = urlsplit(url)
+    with closing(http.client.HTTPConnection(place.netloc)) as connection:
+        connection.request(method, url.partition(place.netloc)[2], headers=headers)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def status_at(address):
+    return json.loads(ask(f"{address}status")[1])
+
+
+def titles(tab):
+    return tab.evaluate("[...document.querySelectorAll('#problems h2')].map(h => h.innerText)")
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "message"),
+    [
+        ("--target . --listen 0.0.0.0:0", 3, "expected a loopback address"),
+        ("--target . --listen :0", 3, "expected a loopback address"),
+        ("--target . --listen 127.0.0.1:x", 3, "cannot listen on '127.0.0.1:x'"),
+        ("--target absent", 3, "the URL of a log, observed 'absent'"),
+        ("--target 127.0.0.1:9081", 3, "a server shows the page at its own address"),
+        ("--target postgresql:/ann:hunter2@db/shop", 3, "the URL of a log;"),
+        ("--target . --machine a:B", 2, "--machine: expected the URL of a log"),
+    ],
+)
+def test_refuses_a_wrong_command_line(line, code, message):
+    result = CliRunner().invoke(main, f"dashboard {line}")
+
+    assert (result.exit_code, message in result.stderr) == (code, True), result.output
+
+
+@pytest.mark.slow
+def test_only_reads_and_only_for_the_holder_of_the_token():
+    with connect(Shop, "data/") as shop, dashboard("data") as address:
+        shop.execute(Shop.join, "ann", PIN)
+        root, pins = address.rsplit("/", 2)[0], f"{address}machine/fields/pins"
+
+        code, items = ask(pins)
+        assert (code, "ann" in items, PIN in items) == (200, True, False)
+        for path in ("/", "/status", "/livez", "//status", f"/{'x' * 32}/status"):
+            assert ask(root + path)[0] == 403, path
+        assert ask(pins, Host="shop.example")[0] == 403
+        assert ask(pins, Origin="http://shop.example")[0] == 403
+        assert ask(f"{address}machine/commands/order", "POST")[0] == 405
+        for path in ("machine/queries/members", "machine/dump", "machine/fields/../dump", "query"):
+            assert ask(address + path)[0] == 404, path
+
+
+@pytest.mark.slow
+def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab):
+    Path("my data").mkdir()
+    with dashboard("my data") as address:
+        tab.open(address)
+        tab.wait_for("No process has this directory open", f"'{Path.cwd()}/my data'")
+        assert [*Path("my data").iterdir()] == []
+
+        with connect(Shop, "my data/") as shop:
+            shop.execute(Shop.join, "ann", PIN)
+            tab.wait_for("No problems found.", "1 item")
+            assert titles(tab) == []
+        assert status_at(address)["lost"] == "closed"
+
+        with connect(Shop, "my data/") as shop:
+            shop.execute(Shop.join, "bob", PIN)
+            assert status_at(address)["running"]
+
+    tab.wait_for("The dashboard does not answer", "The figures below are old.")
+
+
+@pytest.mark.slow
+def test_the_page_leads_with_what_is_wrong_and_its_command_helps(tab):
+    with connect(Shop, "data/") as shop, dashboard("data") as address:
+        shop.execute(Shop.join, MARKUP, PIN)
+        shop.execute(Shop.order, MARKUP)
+        tab.send("Emulation.setDeviceMetricsOverride", **PHONE)
+        tab.open(f"{address}#view=tasks")
+
+        shown = tab.wait_for(
+            "2 errors and 1 warning",
+            "send_invoice, 1 failure: ZeroDivisionError",
+            "charge, 1 failure: PermanentError: the card has expired",
+            f"OSError: no route to {MARKUP}\n",
+            "2 not done",
+        )
+        assert titles(tab) == ["1 timer has failed", "1 task has failed for good", FAILING]
+        assert (PIN in shown, tab.evaluate("document.images.length")) == (False, 0)
+        assert tab.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
+
+        Path("new-card").touch()
+        retry = shlex.split(tab.text("#problems li:nth-child(2) code"))
+        assert CliRunner().invoke(main, retry[1:]).exit_code == 0
+        tab.wait_for("1 error and 1 warning")
+
+
+@pytest.mark.slow
+def test_a_url_shows_the_cluster_and_holds_up_no_deploy(tab, postgres_dsn, monkeypatch):  # noqa: F811 - the fixture
+    url = f"{postgres_dsn}?schema=log_{uuid.uuid4().hex}"
+    monkeypatch.setenv("SHOP_URL", url)
+    with connect(Shop, url) as shop:
+        shop.execute(Shop.join, "ann", PIN)
+        monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("laptop").absolute()))
+        with dashboard("$SHOP_URL") as address:
+            tab.open(address)
+            shown = tab.wait_for("Cluster", "No problems found.", "up to date", "--machine")
+            assert ("visitor" in shown, "Time per command" in shown) == (False, False)
+            shop.close()
+
+            monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("server").absolute()))
+            with connect(NewShop, url) as new:
+                new.execute(NewShop.join, "bob", PIN)
+                until(lambda: status_at(address)["machine"]["version"] == 2)
