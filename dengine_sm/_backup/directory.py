@@ -105,9 +105,10 @@ class DirectoryTarget:
             raise TargetUnavailableError(text, path=self._root) from exc
 
     def _require_present(self) -> None:
+        has_existed = self._has_existed  # read first: another thread may be creating the folder
         if self._incoming.is_dir():
             self._has_existed = True
-        elif self._has_existed:
+        elif has_existed:
             raise OSError("the backup is gone; its directory was deleted or unmounted")
         elif not self._root.parent.is_dir():
             raise OSError(f"the directory {self._root.parent} is missing; mount or create it")
