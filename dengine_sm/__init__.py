@@ -74,7 +74,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.node import Node, NodeBuilder, NodeStatus
 from dengine_sm.node._session import Once, Session, open_session
-from dengine_sm.plugins import Backend, CliCommand, LogBackend, NoOptions, hookimpl
+from dengine_sm.plugins import Backend, BackupBackend, CliCommand, LogBackend, NoOptions, hookimpl
 
 __all__ = [
     "CONTRACT_VERSION",
@@ -82,6 +82,7 @@ __all__ = [
     "AsyncConnection",
     "AsyncKeyed",
     "Backend",
+    "BackupBackend",
     "BaseStateMachine",
     "CliCommand",
     "ClientError",

@@ -12,32 +12,39 @@ from dengine_sm.cli._target import json_option
 from dengine_sm.config import parse_options
 from dengine_sm.errors import PluginError
 from dengine_sm.node._builder import backend_source
-from dengine_sm.plugins import Backend, LogBackend, installed
+from dengine_sm.plugins import Backend, BackupBackend, Installed, LogBackend, installed
 
 
 @command("dengine-sm backends")
 @json_option
 def backends(as_json: bool) -> None:
-    """List the installed backends and commit logs.
+    """List the installed backends, commit logs and backup targets.
 
     Exit code 3 if a plugin does not load.
     """
     logs = [one for one in installed(LogBackend) if one.error is None]
     found = [("state_machine.backend", one) for one in installed(Backend)]
     found += [("log.engine", one) for one in logs]
+    found += [("backup", one) for one in installed(BackupBackend) if one.error is None]
     rows = [
         {
             "name": one.name,
             "setting": None if one.error else setting,
             "distribution": one.distribution,
             "survives": one.plug.survives.value if isinstance(one.plug, Backend) else None,
-            "summary": str(one.error or one.plug.summary),
+            "summary": _summary(one),
         }
         for setting, one in found
     ]
     print_result(as_json, rows, [list(rows[0]), *(list(row.values()) for row in rows)])
     if any(one.error for _, one in found):
         raise click.exceptions.Exit(_exit_codes.CONFIG)
+
+
+def _summary(one: Installed) -> str:
+    if isinstance(one.plug, BackupBackend):
+        return f"{one.plug.summary} ({', '.join(f'{name}://' for name in one.plug.schemes)})"
+    return str(one.error or one.plug.summary)
 
 
 @command(

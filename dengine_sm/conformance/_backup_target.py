@@ -1,0 +1,135 @@
+"""`BackupTargetTests`: a test class with all checks of a backup target."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from typing import Any, ClassVar
+
+import pytest
+
+from dengine_sm.backup import MAX_OBJECT_BYTES, BackupTarget, ObjectExistsError, ObjectMissingError
+from dengine_sm.conformance._harness.base_trial import refuse_replacing
+
+Open = Callable[[str], BackupTarget]
+_WRITERS = 3
+
+
+def _expect(rule: str, expected: object, observed: object) -> None:
+    __tracebackhide__ = True
+    if expected != observed:
+        pytest.fail(f"{rule}\n  expected  {expected!r:.200}\n  observed  {observed!r:.200}")
+
+
+class BackupTargetTests:
+    """Checks the promises of `BackupTarget`. A subclass overrides `open_backup_target`."""
+
+    fork_timeout_s: ClassVar[int] = 30
+    """The time after which a forked child counts as hanging."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Refuse to replace a check: it would pass unseen."""
+        super().__init_subclass__(**kwargs)
+        refuse_replacing(cls, [one for one in vars(BackupTargetTests) if one.startswith("test_")])
+
+    @pytest.fixture
+    def open_backup_target(self) -> Open:
+        """Return a function that opens the backup of a name, such as `shop`, in an empty store."""
+        text = "override the fixture open_backup_target: it returns a function from name to target"
+        pytest.fail(text, pytrace=False)
+
+    @pytest.fixture
+    def opened(self, open_backup_target: Open) -> Iterator[Open]:
+        """Return that function, and close its targets after the test."""
+        with ExitStack() as stack:
+            yield lambda name: stack.enter_context(closing(open_backup_target(name)))
+
+    def test_objects_outlive_their_writer(self, opened: Open) -> None:
+        writer, reader = opened("shop"), opened("shop")
+        _expect("a new backup is empty", [], list(reader.list("")))
+        objects = {"empty": b"", "a/b.c/largest": random.Random(0).randbytes(MAX_OBJECT_BYTES)}  # noqa: S311
+        for name, data in objects.items():
+            writer.create(name, data)
+        writer.close()
+        for name, data in objects.items():
+            _expect(f"read({name!r}) returns what was created", data, reader.read(name))
+
+    def test_create_overwrites_nothing(self, opened: Open) -> None:
+        first, second = opened("shop"), opened("shop")
+        first.create("log/1", b"first")
+        for target in first, second:
+            with pytest.raises(ObjectExistsError):
+                target.create("log/1", b"second")
+        _expect("a refused create changes nothing", b"first", second.read("log/1"))
+
+    def test_one_of_several_writers_wins(self, opened: Open) -> None:
+        shared, start = opened("shop"), threading.Barrier(_WRITERS)
+
+        def race(target: BackupTarget, name: str, number: int) -> bytes | None:
+            start.wait()
+            with suppress(ObjectExistsError):
+                target.create(name, data := bytes([number]) * 100_000)
+                return data
+            return None
+
+        targets = [shared, shared, opened("shop")]
+        with ThreadPoolExecutor(_WRITERS) as pool:
+            for name in (f"log/{number}" for number in range(10)):
+                won = list(
+                    filter(None, pool.map(race, targets, [name] * _WRITERS, range(_WRITERS)))
+                )
+                _expect("one of several concurrent creates succeeds", 1, len(won))
+                _expect("the object is the winner's", won[0], shared.read(name))
+
+    def test_list_returns_the_sorted_names_with_a_prefix(self, opened: Open) -> None:
+        target, names = opened("shop"), ["log/2", "log/10", "logs", "log-a", "log/1/x", "a"]
+        for name in names:
+            target.create(name, b"x")
+        for prefix in "", "log", "log/", "log/1", "log/2", "log/3", "none/", "og":
+            expected = sorted(name for name in names if name.startswith(prefix))
+            _expect(f"list({prefix!r})", expected, list(target.list(prefix)))
+
+    def test_a_backup_does_not_reach_its_neighbour(self, opened: Open) -> None:
+        target, neighbour = opened("shop"), opened("shop2")
+        neighbour.create("a", b"theirs")
+        _expect("shop lists nothing of shop2", [], list(target.list("")))
+        for name in "a", "2a", "2/a":
+            target.create(name, b"ours")
+            target.delete(name)
+        _expect("shop deletes nothing of shop2", b"theirs", neighbour.read("a"))
+
+    def test_delete_removes_one_object(self, opened: Open) -> None:
+        target = opened("shop")
+        for name in "log/1", "log/10":
+            target.create(name, b"x")
+        for name in "log/1", "log/1", "never/there":
+            target.delete(name)
+            with pytest.raises(ObjectMissingError):
+                target.read(name)
+        _expect("only the deleted object is gone", ["log/10"], list(target.list("")))
+        target.create("log/1", b"again")
+
+    def test_a_forked_child_can_use_it(self, opened: Open) -> None:
+        target = opened("shop")
+        target.create("before", b"x")
+        if not (child := os.fork()):
+            try:
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(self.fork_timeout_s)
+                for name, one in ("inherited", target), ("new", opened("shop")):
+                    one.create(name, one.read("before"))
+                    one.close()
+                os._exit(0)
+            except BaseException:
+                traceback.print_exc()
+            finally:
+                os._exit(1)
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        _expect(f"the child exits with 0 ({-signal.SIGALRM} means that it hung)", 0, code)
+        _expect("the parent goes on", ["before", "inherited", "new"], list(target.list("")))
