@@ -23,7 +23,7 @@ _CORE = "dengine-sm"
 
 def bundled_plugins() -> tuple[str, ...]:
     """Return the short names of the plugins in this project's repository."""
-    return ("etcd", "lmdb", "nats", "postgres", "rocksdb", "sqlite")
+    return ("etcd", "lmdb", "nats", "postgres", "rocksdb", "s3", "sqlite")
 
 
 def installed_entry_points(group: str) -> EntryPoints:
