@@ -89,7 +89,7 @@ def test_all_problems_are_told_at_once(tmp_path: Path) -> None:
         "server.listen: listen: expected HOST:PORT such as 127.0.0.1:9081, observed '9081'",
         "snapshot.min_log_bytes: 'min_log_bytes' must be >= 1: 0",
         "unknown name 'nod' (did you mean 'node'?); accepted: node, state_machine, log, snapshot, "
-        "server, history",
+        "server, history, backup",
     ]
     with pytest.raises(ConfigError, match=r"^the configuration \(.*node.toml, DENGINE_SM__SERVER"):
         load_config(path, environ=environ)

@@ -160,20 +160,22 @@ class Shipper:
             return
         if not (where or old.target):
             return
-        note, place = old, await in_thread(self._place)
+        note, name, is_new = old, old.target, self._directory.is_new
         if where:
             self._target = open_target(where)
             is_url = inputs.scheme(self._target.name)
             name = masked(inputs.unquote(where)) if is_url else self._target.name
-            note = note if (name, place) == (old.target, old.place) else note.with_target(name)
-            note = attrs.evolve(note, token=note.token or secrets.token_hex(16), place=place)
+        if is_new:
+            note = Note(name)
+            await self._refuse_lost_disk(note)
+        place = await in_thread(self._place)
+        self._is_first = is_new or (bool(where) and (name, place) != (old.target, old.place))
+        if self._is_first:
+            token = note.token or secrets.token_hex(16)
+            note = attrs.evolve(note.with_target(name), token=token, place=place)
         elif place != old.place:
             self._refusal = f"this is a copy of the directory that is backed up to {old.target}"
-        self._is_first = note != old
-        if self._directory.is_new:
-            await self._refuse_lost_disk(note)
-            note = note.with_target(note.target)
-        elif self._is_first:
+        if self._is_first and not is_new:
             with suppress(StorageError, TimeoutError):  # the thread reports an outage
                 await self._ask(lambda target: newest_branch(target, note), note, _START_S)
         if note != old:

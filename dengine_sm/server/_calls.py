@@ -16,6 +16,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
+import attrs
+
 from dengine_sm.api import client_pb2 as client_pb
 from dengine_sm.api import cluster_pb2 as cluster_pb
 from dengine_sm.api import encode_long
@@ -446,6 +448,7 @@ class Calls:
             failure=status.failure,
             shared_log_json=json.dumps(shared_log) if shared_log else None,
             machine_json=json.dumps(machine) if machine else None,
+            backup_json=json.dumps(attrs.asdict(status.backup)) if status.backup else None,
             legacy_failure=status.failure,
             legacy_shared_log_json=json.dumps(shared_log) if shared_log else None,
             last_log_id=_log_id(status.last_log_id),

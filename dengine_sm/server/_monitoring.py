@@ -231,6 +231,13 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
             counted.snapshot_time,
         ),
     }
+    if backup := status.backup:
+        gauges |= {
+            "dengine_sm_backup_shipped_index": ("What a restore reaches.", backup.shipped_index),
+            "dengine_sm_backup_lag_seconds": ("Age of the oldest unshipped commit.", backup.lag_s),
+            "dengine_sm_backup_lag_entries": ("Entries that are not shipped.", backup.lag_entries),
+            "dengine_sm_backup_failing": ("Whether the backup has an error.", bool(backup.error)),
+        }
     if quota := node.config.server.quota_bytes:  # alerts divide by it
         gauges["etcd_server_quota_backend_bytes"] = ("Quota of the stored state.", quota)
     for name, (text, value) in gauges.items():
