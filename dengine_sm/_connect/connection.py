@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import ssl
@@ -10,7 +11,8 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Generator
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Self, TypeVar
+from operator import methodcaller
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Self, TypeVar, cast
 
 import attrs
 
@@ -23,11 +25,13 @@ from dengine_sm._connect.target import Directory, Where, resolve
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application._internal import (
     CURRENT,
+    CallMetrics,
     ReadableState,
     ReadSet,
     check_key,
     decimals,
     own_method,
+    spans,
 )
 from dengine_sm.application.failures import InvalidCallError
 from dengine_sm.config import HistorySection
@@ -35,6 +39,8 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
+    from prometheus_client.registry import Collector
+
     from dengine_sm._connect.dispatcher import Dispatcher
     from dengine_sm._connect.local_reads import LocalReader
     from dengine_sm.client import Client
@@ -47,6 +53,15 @@ _OWN_THREAD = (
     "a blocking connection cannot be used in a command or an async task: the node would wait for "
     "itself. In an async task, use connect_async"
 )
+_PROBE_S = 2.0
+"""How long a scrape or a health check waits for the node; Prometheus waits 10 s by default."""
+_DOWN = """\
+# HELP dengine_sm_up Whether the node answers.
+# TYPE dengine_sm_up gauge
+dengine_sm_up 0.0
+"""
+
+logger = logging.getLogger("dengine_sm.connect")
 
 
 def connect(
@@ -251,6 +266,36 @@ class _Base(Generic[M]):
 
     def __init__(self, machine: type[M], opener: Opener, timeout_s: float) -> None:
         self._machine, self._opener, self._timeout_s = machine, opener, timeout_s
+        self._metrics = CallMetrics()
+        """Counts local queries; `_local` replaces it with that of the present dispatcher."""
+
+    def collector(self) -> Collector:
+        """Return a collector of `metrics`, for a registry of `prometheus_client`."""
+        from dengine_sm._connect import metrics
+
+        self._require_node("metrics")
+        return cast("Collector", metrics.Collector(self._scrape))
+
+    def _require_node(self, what: str) -> None:
+        if self._opener.is_readonly:
+            text = f"a connection with readonly=True has no node, and so no {what}"
+            raise ClientError(text, code="FAILED_PRECONDITION")
+
+    def _scrape(self) -> str:
+        self._require_node("metrics")
+        dispatcher = self._dispatcher()
+        router, limit_s = dispatcher.router, min(_PROBE_S, self._timeout_s)
+        try:
+            return dispatcher.run(router.probe(router.local_queries.scrape, limit_s), limit_s)
+        except Exception as exc:  # also the reason why this process cannot start the node
+            logger.warning("the node's metrics are not available: %s", exc)
+            return _DOWN
+
+    def _status(self) -> dict[str, Any]:
+        self._require_node("status")
+        dispatcher = self._dispatcher()
+        router, limit_s = dispatcher.router, min(_PROBE_S, self._timeout_s)
+        return dispatcher.run(router.probe(router.client.status, limit_s), limit_s)
 
     def _dispatcher(self) -> Dispatcher:
         return self._opener.dispatcher()
@@ -263,17 +308,22 @@ class _Base(Generic[M]):
             text = f"a connection with readonly=True cannot execute {call!r:.80}"
             raise ClientError(f"{text}; nothing was changed", code="FAILED_PRECONDITION")
         fields = own_method(Command, call, self._machine).fields(args, kwargs)
-        return fields, key, decimals.suffix(), CURRENT.get(None) is not None
+        return fields, key, decimals.suffix() + spans.suffix(), CURRENT.get(None) is not None
 
     def _local_query(
         self, call: Query[Any, Any, R], args: Any, kwargs: Any
     ) -> Callable[[ReadableState], R]:
         call = own_method(Query, call, self._machine)
         if call.versions.get(call.version) is self._machine.versions.get(call.version):
-            return lambda state: state.call(call, args, kwargs)
+            run = methodcaller("call", call, args, kwargs)
+            return partial(self._metrics.run_query, call.name, run)
         # A notebook has defined the class again, and with it those of arguments and results.
-        query = call.to_bytes(args, kwargs)
-        return lambda state: self._result(call, _answer(state, query, None))
+        query = call.to_bytes(args, kwargs)  # with a read set, it gets no second span
+        return partial(
+            self._metrics.run_query,
+            call.name,
+            lambda state: self._result(call, _answer(state, query, ReadSet())),
+        )
 
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
         value: R = result_of(call, result, self._machine.versions)
@@ -320,6 +370,7 @@ class Connection(_Base[M]):
             raise NotLocalError
         if not hosting.has_looked.is_set():
             dispatcher.run(hosting.has_looked.wait(), self._timeout_s)
+        self._metrics = dispatcher.router.local_queries.metrics
         return dispatcher.local
 
     def open(self) -> None:
@@ -337,13 +388,25 @@ class Connection(_Base[M]):
             raise RuntimeError(_OWN_THREAD)
         self._opener.close()
 
+    def metrics(self) -> str:
+        """Return the node's metrics in Prometheus's text format, for the service's `/metrics`.
+
+        If the node does not answer within 2 s, the text has only `dengine_sm_up 0`.
+        """
+        return self._scrape()
+
+    def status(self) -> dict[str, Any]:
+        """Return the node's status, as `Client.status` does; raise `ClientError` after 2 s."""
+        return self._status()
+
     def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at most once, also across a restart or takeover."""
         return self._execute(call, args, kwargs)
 
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
-        return self._answered(dispatcher, call, dispatcher.execute(*command))
+        with spans.of_call(call, "caller"):
+            command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
+            return self._answered(dispatcher, call, dispatcher.execute(*command))
 
     def once(self, key: str) -> Keyed[M]:
         """Bind an idempotency key for a command: `once(key).execute(...)`."""
@@ -351,14 +414,15 @@ class Connection(_Base[M]):
 
     def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query; it sees every command that has returned, in any process."""
-        try:
-            return self._local().run(self._local_query(call, args, kwargs))
-        except NotLocalError as exc:
-            schema_error = exc.schema_error
-        call = own_method(Query, call, self._machine)
-        query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
-        work = dispatcher.router.query(query, partial(self._result, call), schema_error)
-        return self._answered(dispatcher, call, dispatcher.run(work, self._timeout_s))
+        with spans.of_call(call, "caller"):
+            try:
+                return self._local().run(self._local_query(call, args, kwargs))
+            except NotLocalError as exc:
+                schema_error = exc.schema_error
+            call = own_method(Query, call, self._machine)
+            query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
+            work = dispatcher.router.query(query, partial(self._result, call), schema_error)
+            return self._answered(dispatcher, call, dispatcher.run(work, self._timeout_s))
 
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -424,21 +488,31 @@ class AsyncConnection(_Base[M]):
             raise NotLocalError
         if not hosting.has_looked.is_set():
             await dispatcher.run_async(hosting.has_looked.wait(), self._timeout_s)
+        self._metrics = dispatcher.router.local_queries.metrics
         return dispatcher.local
 
     async def close(self) -> None:
         """Finish the calls under way, and hand the node over. A later call opens it again."""
         await asyncio.shield(in_daemon(self._opener.close, "dengine_sm close"))
 
+    async def metrics(self) -> str:
+        """Return the node's metrics; see `Connection.metrics`."""
+        return await in_daemon(self._scrape, "dengine_sm metrics")
+
+    async def status(self) -> dict[str, Any]:
+        """Return the node's status; see `Connection.status`."""
+        return await in_daemon(self._status, "dengine_sm status")
+
     async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at most once, also across a restart or takeover."""
         return await self._execute(call, args, kwargs)
 
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
-        command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
-        work = dispatcher.router.execute(*command)
-        result = await dispatcher.run_async(work, self._timeout_s, writes=True)
-        return self._answered(dispatcher, call, result)
+        with spans.of_call(call, "caller"):
+            command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
+            work = dispatcher.router.execute(*command)
+            result = await dispatcher.run_async(work, self._timeout_s, writes=True)
+            return self._answered(dispatcher, call, result)
 
     def once(self, key: str) -> AsyncKeyed[M]:
         """Bind an idempotency key for a command: `once(key).execute(...)`."""
@@ -446,15 +520,18 @@ class AsyncConnection(_Base[M]):
 
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query; it sees every command that has returned, in any process."""
-        try:
-            local = await self._local()
-            return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
-        except NotLocalError as exc:
-            schema_error = exc.schema_error
-        call = own_method(Query, call, self._machine)
-        query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
-        work = dispatcher.router.query(query, partial(self._result, call), schema_error)
-        return self._answered(dispatcher, call, await dispatcher.run_async(work, self._timeout_s))
+        with spans.of_call(call, "caller"):
+            try:
+                local = await self._local()
+                return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
+            except NotLocalError as exc:
+                schema_error = exc.schema_error
+            call = own_method(Query, call, self._machine)
+            query, dispatcher = call.to_bytes(args, kwargs), self._dispatcher()
+            work = dispatcher.router.query(query, partial(self._result, call), schema_error)
+            return self._answered(
+                dispatcher, call, await dispatcher.run_async(work, self._timeout_s)
+            )
 
     async def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs

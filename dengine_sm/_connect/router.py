@@ -9,10 +9,12 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.codec import encode
+from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.retries import Backoff
 from dengine_sm._connect.election import Action, Happened
 from dengine_sm._connect.fingerprint import GivesWay
 from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.metrics import LocalQueries
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
 from dengine_sm.client._client import (
@@ -52,6 +54,8 @@ class Router:
         self.hosting = hosting
         self.client, self.sessions = client, sessions_of(client)
         self.timeout_s = client.servers.timeout_s
+        self.local_queries = LocalQueries(client)
+        self._reporting: asyncio.Task[None] | None = None
         self._calls = 0
         self._is_closing = False
         self._watches: set[Any] = set()
@@ -62,6 +66,7 @@ class Router:
         self.client.servers.open()
         if self.hosting is not None:
             self._hosting_task = asyncio.create_task(self.hosting.run())
+            self._reporting = asyncio.create_task(self.local_queries.run())
 
     async def close(self) -> None:
         """Let the calls finish that are under way, and hand the node over."""
@@ -73,6 +78,10 @@ class Router:
             for watch in [*self._watches]:  # otherwise the loop's end closes them in any order
                 with suppress(RuntimeError):  # a caller waits in it, and is cancelled later
                     await watch.aclose()
+            if self._reporting is not None:
+                if self.hosting and self.hosting.own.host:  # the counts of its own node end here
+                    await self.local_queries.report_last()
+                self._reporting.cancel()
             await self.client.__aexit__()
         finally:
             if self.hosting is not None and self._hosting_task is not None:
@@ -92,6 +101,14 @@ class Router:
             except ClientError:
                 if self._is_closing or not (self.hosting and self.hosting.own.is_starting):
                     raise
+
+    async def probe(self, ask: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+        """Ask the node for a scrape or a health check, which cannot wait as long as a call."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._retry(lambda _: ask())
+        except TimeoutError:
+            raise too_late(timeout_s, False) from None
 
     def is_direct(self) -> bool:
         """Tell whether a command may use the command socket; any thread may ask."""
@@ -113,7 +130,7 @@ class Router:
         Args:
             fields: the call, ready for CBOR.
             key: the idempotency key, or empty.
-            suffix: follows the encoded call, and carries the caller's decimal context.
+            suffix: follows the encoded call, and carries the caller's decimal and trace contexts.
             is_task: whether a task makes the call. Its process still counts as one that reads.
         """
         hosting = self.hosting

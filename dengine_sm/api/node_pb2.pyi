@@ -285,6 +285,38 @@ class PurgeResponse(_message.Message):
     others: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, index: _Optional[int] = ..., others: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class MetricsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class MetricsResponse(_message.Message):
+    __slots__ = ("text",)
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    text: str
+    def __init__(self, text: _Optional[str] = ...) -> None: ...
+
+class QueryDurations(_message.Message):
+    __slots__ = ("name", "outcome", "counts", "sum_s")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
+    SUM_S_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    outcome: str
+    counts: _containers.RepeatedScalarFieldContainer[int]
+    sum_s: float
+    def __init__(self, name: _Optional[str] = ..., outcome: _Optional[str] = ..., counts: _Optional[_Iterable[int]] = ..., sum_s: _Optional[float] = ...) -> None: ...
+
+class ReportQueriesRequest(_message.Message):
+    __slots__ = ("queries",)
+    QUERIES_FIELD_NUMBER: _ClassVar[int]
+    queries: _containers.RepeatedCompositeFieldContainer[QueryDurations]
+    def __init__(self, queries: _Optional[_Iterable[_Union[QueryDurations, _Mapping]]] = ...) -> None: ...
+
+class ReportQueriesResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class ListJobsRequest(_message.Message):
     __slots__ = ("kind", "after")
     KIND_FIELD_NUMBER: _ClassVar[int]

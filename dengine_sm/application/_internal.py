@@ -11,7 +11,7 @@ from dengine_sm.application._inspect.history import History
 from dengine_sm.application._inspect.masking import masked_command, masked_urls
 from dengine_sm.application._json.exclusions import with_numbers
 from dengine_sm.application._json.text import dumps
-from dengine_sm.application._model import decimals, migration, periodic
+from dengine_sm.application._model import decimals, migration, periodic, spans
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.migration import Declarations, declarations_of
 from dengine_sm.application._model.operations import Parsed, own_method
@@ -20,6 +20,7 @@ from dengine_sm.application._model.scope import OwnRows, Scope
 from dengine_sm.application._model.tasks import CURRENT
 from dengine_sm.application._model.timers import ArgumentReader, Scheduled
 from dengine_sm.application._runtime import calls, effects, purge
+from dengine_sm.application._runtime.call_metrics import OUTCOMES, CallMetrics, Series
 from dengine_sm.application._runtime.calls import check_key, close_sessions
 from dengine_sm.application._runtime.effects import Effect, notes_of
 from dengine_sm.application._runtime.executor import Answer, Evaluation

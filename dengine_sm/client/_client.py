@@ -20,7 +20,7 @@ from dengine_sm._base.deprecation import loaded, old_parameters
 from dengine_sm._base.points_in_time import shown
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import Command, Part, Query, require, result_of
-from dengine_sm.application._internal import close_sessions
+from dengine_sm.application._internal import close_sessions, spans
 from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client._batches import Batcher
 from dengine_sm.client._servers import Response, Servers
@@ -374,7 +374,8 @@ class Client:
         require(Command, call)
         self.servers.check_loop()
         send = partial(self._sessions.execute, partial(call.to_bytes, args, kwargs))
-        return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
+        with spans.of_call(call, "caller"):
+            return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
 
     def once(self, key: str) -> Once:
         """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
@@ -388,7 +389,8 @@ class Client:
             ClientError: no server has answered in time.
         """
         require(Query, call)
-        return cast("R", result_of(call, await self._query(call.to_bytes(args, kwargs))))
+        with spans.of_call(call, "caller"):
+            return cast("R", result_of(call, await self._query(call.to_bytes(args, kwargs))))
 
     async def _query(self, query: bytes) -> ApplyResult:
         request = node_pb.CallMachineRequest(query=query)

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
+from dengine_sm._base import tracing
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm.application import Part, Query
 from dengine_sm.application._internal import decimals
@@ -60,12 +61,13 @@ def _blocking(
 
     @functools.wraps(method)
     def call(self: _Blocking[T], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        if (context := decimals.own_context()) is None:
+        context, trace = decimals.own_context(), tracing.current()
+        if context is None and not trace:
             return self._loop.run(method(self._inner, *args, **kwargs))
 
         async def in_callers_context() -> R:
-            decimal.setcontext(context)  # for this task alone
-            return await method(self._inner, *args, **kwargs)
+            with decimal.localcontext(context), tracing.under(trace):
+                return await method(self._inner, *args, **kwargs)
 
         return self._loop.run(in_callers_context())
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
+from dengine_sm._base import tracing
 from dengine_sm._base.deprecation import warn
 from dengine_sm._base.signatures import offered
 from dengine_sm.contract import ApplyResult, ReadConsistency
@@ -97,7 +98,7 @@ class ProposalMethods:
             return cast("R", await cast("Any", self._old_query)(request, *args, **kwargs))
         value: R = await self._core.reads.run(
             _LINEARIZABLE,
-            lambda can: self._core.operations(can).run_query(call, args, kwargs),
+            tracing.bound(lambda can: self._core.operations(can).run_query(call, args, kwargs)),
             is_query=True,
         )
         return value

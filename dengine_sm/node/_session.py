@@ -16,7 +16,7 @@ from typing import ParamSpec, TypeAlias, TypeVar, cast
 
 from dengine_sm._base.retries import Backoff
 from dengine_sm.application import Command, Part, require, result_of
-from dengine_sm.application._internal import check_key, is_deploy_pending
+from dengine_sm.application._internal import check_key, is_deploy_pending, spans
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import (
     ClientError,
@@ -321,15 +321,16 @@ class Once:
             ProposalOutcomeUnknown: no answer in time; repeat the call with the same key.
         """
         require(Command, call)
-        command = call.to_bytes(args, kwargs, self._key)
 
-        async def send() -> ApplyResult:
+        async def send(command: bytes) -> ApplyResult:
             result, was_repeated = await _send_until_known(self._propose, command, self._timeout_s)
             if was_repeated and is_purged_key(result):
                 raise ProposalOutcomeUnknown(PURGED_IN_FLIGHT)
             return result
 
-        return cast("R", result_of(call, await until_deployed(send, self._timeout_s)))
+        with spans.of_call(call, "caller"):
+            sending = partial(send, call.to_bytes(args, kwargs, self._key))
+            return cast("R", result_of(call, await until_deployed(sending, self._timeout_s)))
 
 
 async def until_deployed(

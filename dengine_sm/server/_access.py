@@ -168,6 +168,7 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/dengine_sm.v1.NodeService/CallMachine": _of_call_machine,
     "/dengine_sm.v1.NodeService/WatchQuery": lambda request: [_of_operation(request.query)],
     "/dengine_sm.v1.NodeService/Status": no_rights,
+    "/dengine_sm.v1.NodeService/Metrics": no_rights,
 }
 """The rights that a request needs. Calls that are not listed are for the role `root`."""
 _LOGIN = "/etcdserverpb.Auth/Authenticate"

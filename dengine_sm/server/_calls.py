@@ -18,12 +18,14 @@ from typing import Any, TypeVar
 
 import attrs
 
+from dengine_sm._base import tracing
+from dengine_sm._base.histogram import BOUNDS_S
 from dengine_sm.api import client_pb2 as client_pb
 from dengine_sm.api import cluster_pb2 as cluster_pb
 from dengine_sm.api import encode_long
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.application import CommandFailed, Query, Rejected
-from dengine_sm.application._internal import Parsed, ReadSet
+from dengine_sm.application._internal import OUTCOMES, Parsed, ReadSet, Series
 from dengine_sm.application.text import describe, message_of, parse_arguments, shown_result, to_json
 from dengine_sm.contract import ApplyResult, LogId, ReadConsistency, ScanResult, SnapshotMetadata
 from dengine_sm.errors import (
@@ -48,10 +50,10 @@ from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
-from dengine_sm.node._internal import core_of, read_machine
+from dengine_sm.node._internal import core_of, machine_of, read_machine
 from dengine_sm.node._session_table import Refusal
 from dengine_sm.rpc import Later, RpcError, Status
-from dengine_sm.server import _history, _jobs
+from dengine_sm.server import _history, _jobs, _monitoring
 
 T = TypeVar("T")
 
@@ -458,6 +460,24 @@ class Calls:
             history=await _history.history_start(self._node) if status.running else None,
         )
 
+    async def Metrics(self, _: node_pb.MetricsRequest) -> node_pb.MetricsResponse:
+        """Return the node's metrics."""
+        return node_pb.MetricsResponse(text=await _monitoring.Monitoring(self._node).node_metrics())
+
+    async def ReportQueries(self, request: node_pb.ReportQueriesRequest) -> Any:
+        """Count the queries that another process has run."""
+        self._node.machine_class  # noqa: B018 - refuses another kind of state machine
+        state = machine_of(self._node).state
+        state.metrics.merge(
+            Series("query", one.name, one.outcome, one.counts[:], one.sum_s)
+            for one in request.queries
+            # The sender may have other code, and the labels must stay bounded.
+            if isinstance(state.newest.operations.get(one.name), Query)
+            and one.outcome in OUTCOMES
+            and len(one.counts) == len(BOUNDS_S) + 1
+        )
+        return node_pb.ReportQueriesResponse()
+
     async def _count(self) -> int | None:
         """Count the entries, unless the state is closed or busy: the status must still answer."""
         with suppress(DEngineError, TimeoutError):
@@ -502,7 +522,7 @@ async def show_query(node: Node, call: Any, arguments: list[Any], show: Callable
     """Run a query whose arguments were made from text; `show` gets its result, in a thread."""
     try:
         return await read_machine(
-            node, lambda application: show(application.run_query(call, [Parsed(arguments)], {}))
+            node, tracing.bound(lambda one: show(one.run_query(call, [Parsed(arguments)], {})))
         )
     except Exception as exc:
         if isinstance(exc, DEngineError) and not isinstance(exc, CommandFailed):

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
+from dengine_sm._base import tracing
 from dengine_sm.application import (
     Application,
     CommandFailed,
@@ -156,7 +157,8 @@ class MachinePages:
             if kind == _CALLS[False] and name not in machine.operations:
                 machine = await read_machine(self._node, _newest_class)  # its deploy may be pending
             call = _operation(machine, kind, name)
-            return 200, _JSON, await self._call(call, method, headers, body)
+            with tracing.under(tracing.carrier_in(headers)):
+                return 200, _JSON, await self._call(call, method, headers, body)
         if kind not in (*_VIEWS, _OPENAPI) or (name and kind != "fields"):
             known = " ".join([*(f"{one}/NAME" for one in _CALLS), _OPENAPI, *_VIEWS])
             raise _HttpError(404, "NotFound", f"no such page; {_PREFIX} has {known}")

@@ -31,8 +31,11 @@ from prometheus_client.core import (
 )
 
 from dengine_sm._base.histogram import BOUNDS_S, Durations
+from dengine_sm.application import Application
+from dengine_sm.application._internal import OUTCOMES, CallMetrics
 from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node
+from dengine_sm.node._internal import machine_of
 from dengine_sm.rpc import Status
 from dengine_sm.rpc._web import Answer
 
@@ -162,15 +165,23 @@ class Monitoring:
         return 200, _JSON, json.dumps(facts).encode()
 
     async def _metrics(self) -> Answer:
-        is_ready = await self.is_ready()
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
         GCCollector(registry=registry)
-        families = [*_node_metrics(self._node, is_ready), *_calls(self._traffic)]
-        families += _tasks(await self._node.describe_machine())
-        registry.register(_Families(families))
+        registry.register(_Families([*await self._node_families(), *_calls(self._traffic)]))
         kind = "text/plain; version=0.0.4; charset=utf-8"
         return 200, {**_PLAIN, "content-type": kind}, generate_latest(registry)
+
+    async def node_metrics(self) -> str:
+        """Return the text of `/metrics`, without the metrics of the process and the server."""
+        return generate_latest(_Families(await self._node_families())).decode()
+
+    async def _node_families(self) -> list[Metric]:
+        is_ready, described = await asyncio.gather(self.is_ready(), self._node.describe_machine())
+        families = [*_node_metrics(self._node, is_ready), *_tasks(described)]
+        if isinstance(application := machine_of(self._node), Application):
+            families += _application_calls(application)
+        return families
 
 
 def status_page() -> Answer:
@@ -208,6 +219,7 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         {"name": status.name, "backend": status.backend, "version": version("dengine-sm")},
     )
     gauges = {
+        "dengine_sm_up": ("Whether the node answers.", 1),
         "etcd_server_has_leader": ("Whether commands are committed now.", is_ready),
         "dengine_sm_cut_off": ("Whether the shared log is out of reach.", bool(status.outage)),
         "etcd_server_proposals_committed_total": (
@@ -273,10 +285,35 @@ def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
             yield gauge
 
 
+def _application_calls(application: Application) -> Iterator[Metric]:
+    series = application.state.metrics.series()
+    totals = {
+        ("query" if one.is_read_only else "command", name): dict.fromkeys(OUTCOMES, 0)
+        for name, one in application.state.newest.operations.items()
+    }  # counters begin at 0, because `increase` would miss a first failure otherwise
+    for one in series:
+        totals.setdefault(one[:2], dict.fromkeys(OUTCOMES, 0))[one.outcome] = sum(one.counts)
+    text = "Commands, queries, timers and attempts at tasks that have ended."
+    calls = CounterMetricFamily("dengine_sm_calls", text, labels=["kind", "name", "outcome"])
+    for labels, counts in totals.items():
+        for outcome, count in counts.items():
+            calls.add_metric([*labels, outcome], count)
+    yield calls
+    text, by_name = "How long these calls took.", CallMetrics()
+    by_name.merge(one._replace(outcome="") for one in series)
+    took = HistogramMetricFamily("dengine_sm_call_duration_seconds", text, labels=["kind", "name"])
+    for one in by_name.series():
+        took.add_metric([one.kind, one.name], _buckets(one.counts), one.sum_s)
+    yield took
+
+
 def _histogram(name: str, text: str, durations: Durations) -> Metric:
-    bounds = [*map(str, BOUNDS_S), "+Inf"]
-    buckets = list(zip(bounds, accumulate(durations.counts), strict=True))
+    buckets = _buckets(durations.counts)
     return HistogramMetricFamily(name, text, buckets=buckets, sum_value=durations.sum_s)
+
+
+def _buckets(counts: list[int]) -> list[tuple[str, float]]:
+    return list(zip([*map(str, BOUNDS_S), "+Inf"], accumulate(counts), strict=True))
 
 
 def _calls(traffic: Traffic) -> Iterator[Metric]:

@@ -49,8 +49,8 @@ _CUT_OFF = "this node is cut off from the log"
 """`Client` compares it. It has no cause, because the caller may not be authenticated yet."""
 _NEED_LEADER = {"Watch", "WatchMembership", "WatchQuery", "GetClusterMetadata", "DiscoverLeader"}
 """Of our own services: a node that is cut off refuses them, so that clients go to another one."""
-_OF_APPLICATIONS = ("/CallMachine", "/WatchQuery", "/ListJobs", "/ChangeJobs")
-"""Released servers answered these on any machine; UNIMPLEMENTED would say that they are gone."""
+_OF_APPLICATIONS = ("/CallMachine", "/WatchQuery", "/ListJobs", "/ChangeJobs", "/ReportQueries")
+"""On another machine these answer NOT_FOUND; UNIMPLEMENTED would say that the route is gone."""
 
 logger = logging.getLogger("dengine_sm.server")
 

@@ -178,6 +178,8 @@ ROUTES = {
     "CallMachine": (CALLS, {"name": "total"}),
     "WatchQuery": (CALLS, {}),
     "ListJobs ChangeJobs": (CALLS, {"kind": "tasks", "action": "retry"}),
+    "ReportQueries": (CALLS, {}),
+    "Metrics": (ALL, {}),
     "Query": (NONE, {}),
     "ApplyInSession": (ALL - BUILT_IN, {}),
     "AuthEnable AuthDisable AuthStatus UserAdd UserGet UserList UserDelete UserChangePassword "

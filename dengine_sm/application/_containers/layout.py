@@ -6,6 +6,7 @@
     01 name                     the node's own: a value, or the header of a container
     01 "#" name                 the highest integer key that a table has given out or deleted
     01 "call " id               the parameters of a command; see `commit_metadata.py`
+    01 "task trace " id         the trace context of a task, if its command's span was sampled
     02 name                     a field: its value, or the header of its container
     03 generation "k" identity  an item of a dict or set: position, stamp, value
     03 generation "o" position  its place in the insertion order; or an item of a list
@@ -56,6 +57,7 @@ TASK_COUNT = b"\x01task count"
 TASK_RUNNER = b"\x01task runner"
 TASK_DEATHS = b"\x01task deaths"
 TASK_RETRY = b"\x01task retry"
+TASK_TRACE = b"\x01task trace "
 ITEMS = b"\x03"
 
 LONGEST_IDENTITY = 64

@@ -36,7 +36,7 @@ import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.log_once import warn_once
-from dengine_sm.application._model import decimals
+from dengine_sm.application._model import decimals, spans
 from dengine_sm.application._types import records
 from dengine_sm.application._types.record_origins import TASK_ORIGINS
 from dengine_sm.application._types.scalars import Codec
@@ -213,8 +213,8 @@ class Operation(Generic[M_contra, P, R_co]):
         return [self.version, self.name, values, self.data_name]
 
     def to_bytes(self, args: tuple[Any, ...], kwargs: dict[str, Any], *session: int | str) -> bytes:
-        """Return `fields` encoded, with the present `decimal` context."""
-        return encode([*self.fields(args, kwargs), *session]) + decimals.suffix()
+        """Return `fields` encoded, with the present `decimal` and trace contexts."""
+        return encode([*self.fields(args, kwargs), *session]) + decimals.suffix() + spans.suffix()
 
     def plainest(self, values: Sequence[Any]) -> list[Any]:
         """Return encoded arguments without the defaults that an edit may have added."""

@@ -29,6 +29,7 @@ from uuid import UUID
 
 import attrs
 
+from dengine_sm._base import tracing
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict
@@ -40,6 +41,7 @@ from dengine_sm.application._containers.layout import (
     TASK_RETRY,
     TASK_RUNNER,
     TASK_SIGNATURES,
+    TASK_TRACE,
     Column,
 )
 from dengine_sm.application._containers.table import Table
@@ -327,6 +329,9 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
     call._store_signature(StateDict(rows, TASK_SIGNATURES))
     rows.update({TASK_COUNT: encode(number)})
     Table[int, Any](rows, NEW_TASKS)[number] = stored
+    if trace := tracing.current(only_sampled=True):
+        # The context has a row of its own, because 0.3.0 expects six items in that of the task.
+        rows.update({TASK_TRACE + id.encode(): encode(trace)})
     return id
 
 
@@ -368,7 +373,9 @@ def cancel_task(machine: Any, id: str) -> bool:
     """Delete a task in a command; return False if it is not pending. It may be running."""
     tasks = Tasks(machine.__scope__.rows)
     key = tasks.keys_of([id]).get(id)
-    return key is not None and tasks.table_of(key).pop(key) is not None
+    if key is not None:
+        tasks.delete(key)
+    return key is not None
 
 
 def run_tasks(machine: Any) -> None:
@@ -382,7 +389,7 @@ def run_tasks(machine: Any) -> None:
                 asyncio.run(result)
         finally:
             CURRENT.reset(token)
-        del tasks.table_of(key)[key]
+        tasks.delete(key)
 
 
 class Tasks:
@@ -446,6 +453,18 @@ class Tasks:
         """Return the table that a key belongs to."""
         return self.new if type(key) is int else self.failing
 
+    def delete(self, key: Any) -> None:
+        """Delete a task."""
+        self._delete_trace(self.table_of(key).pop(key)[0])
+
+    def trace_of(self, id: str) -> tracing.Carrier:
+        """Return the trace context of the command that has stored a task."""
+        return tracing.carrier_in(layout.read(self._rows, TASK_TRACE + id.encode()))
+
+    def _delete_trace(self, id: str) -> None:
+        if self._rows.get(key := TASK_TRACE + id.encode()) is not None:
+            self._rows.update({key: None})
+
     def runner(self) -> tuple[str, int]:
         """Return the node of a cluster that runs tasks, and until which elapsed time."""
         node, until_ms = layout.read(self._rows, TASK_RUNNER, ["", 0])
@@ -474,7 +493,9 @@ class Tasks:
             if was_parked and is_parked:  # a retry begins, and the task stays where it is
                 continue
             stored = self.table_of(key).pop(key, None)
-            if stored is not None and error is not None:
+            if stored is not None and error is None:
+                self._delete_trace(stored[0])
+            elif stored is not None:
                 due_ms = now_ms + (pause_ms or backoff_ms(stored[4]))
                 self.failing[max(due_ms, verdict), number] = [
                     *stored[:4],

@@ -14,13 +14,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from decimal import Context
+from time import perf_counter
 from typing import Any
 
 import attrs
 
 from dengine_sm._base.codec import encode, split_first
 from dengine_sm._base.deprecation import adapter
-from dengine_sm.application._model import decimals
+from dengine_sm._base.tracing import Carrier
+from dengine_sm.application._model import decimals, spans
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Operation, Query, of_part
 from dengine_sm.application._model.tasks import TASK_REPORT
@@ -68,6 +70,10 @@ class Call:
     """The caller's `decimal` context, unless it is the default one."""
     spare: Sequence[Any] | None = None
     """The arguments as they were decoded to be checked, until an evaluation takes them."""
+    trace: Carrier | None = None
+    """The caller's trace context. It is not among the `fields`, so it is not logged."""
+    began_s: float = attrs.field(factory=perf_counter)
+    """When the node received the call."""
 
     @property
     def codec_of(self) -> Callable[[Type], Codec]:
@@ -181,6 +187,7 @@ def parse(newest: MachineClass, data: bytes) -> Call | bytes:
         if call.version <= newest.version or call.data_name not in (None, newest.data_name):
             call.spare = arguments_of(newest, call)
             call.context = decimals.context_in(suffix)
+            call.trace = spans.parent_in(suffix) if suffix else None
         else:
             call.values = []  # not checked, so not logged; it is rejected
     except TypeError as exc:
@@ -199,6 +206,7 @@ def query_in(machine: MachineClass, data: bytes) -> tuple[Call, Sequence[Any]]:
     if call.name not in getattr(machine.versions.get(call.version), "operations", ()):
         call.version = machine.version
     call.context = decimals.context_in(suffix)
+    call.trace = spans.parent_in(suffix) if suffix else None
     return call, arguments_of(machine, call)
 
 

@@ -241,13 +241,18 @@ class Evaluator:
             raise
         if result.succeeded and timers.failures:
             timers.log_failures()
+        if result.succeeded and timers.metrics:
+            self._evaluated.metrics.merge(timers.metrics.series())
         return result
 
     def _outcome(self, index: int, request: Call | bytes, answer: Answer) -> Any:
         succeeded, value = answer
+        operations = self._evaluation.newest.operations
+        if not isinstance(request, bytes) and request.name in operations:
+            # Counted here, because a command that loses a conflict is evaluated again.
+            self._evaluated.metrics.add_answer("command", request.name, answer, request.began_s)
         if isinstance(request, bytes) or not request.is_local:
             return ApplyResult(index, _OUTCOMES[succeeded], value)
-        operations = self._evaluation.newest.operations
         return value if succeeded else operations[request.name].error_in(value)
 
     # Evaluating

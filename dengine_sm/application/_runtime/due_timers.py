@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dengine_sm._base.codec import decode_prefix
 from dengine_sm.application._containers.layout import FAILED_TIMERS, NEXT_DUE
-from dengine_sm.application._model import failed_timers, periodic
+from dengine_sm.application._model import failed_timers, periodic, spans
 from dengine_sm.application._model.timers import ArgumentReader, Backlog, Scheduled
+from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import CommandFailed, DeployPending
@@ -47,6 +49,8 @@ class DueTimers:
         """The signatures of the timers that this batch could not run."""
         self.failures: list[tuple[str, int, Exception]] = []
         """Command, number and error of the timers that have failed in this batch."""
+        self.metrics: CallMetrics | None = None
+        """The timers that this batch has run, if any. They count once the batch is committed."""
         self._warned: set[str] = set()
         self._log = FailureLog()
 
@@ -99,8 +103,10 @@ class DueTimers:
                 self.park(number)
 
         def run() -> None:
-            evaluation.run(operation, reader.decode(values), seed, None, timer[2])
+            with spans.of_call(operation, "timer", {}):
+                evaluation.run(operation, reader.decode(values), seed, None, timer[2])
 
+        began_s = time.perf_counter()
         try:
             succeeded, answer = operation.attempt(check, run)
         except _NEEDS_OTHER_CODE as exc:
@@ -113,6 +119,8 @@ class DueTimers:
                 evaluation.needs_deploy |= not isinstance(exc, NewerDataError)
                 self._postpone(number, timer, name, exc)
             return
+        self.metrics = self.metrics or CallMetrics()
+        self.metrics.add_answer("timer", name, (succeeded, answer), began_s)
         if number in timers or evaluation.rows.is_replaying:
             return
         if not succeeded:

@@ -19,7 +19,7 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import NEXT_DUE, OLD_CALLS, SCHEMA
-from dengine_sm.application._model import periodic, schema, wall_clock
+from dengine_sm.application._model import periodic, schema, spans, wall_clock
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.decimals import run_in
 from dengine_sm.application._model.definition import MachineClass
@@ -86,6 +86,7 @@ class Evaluation:
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
         self.timers.backlog = self.timers.without_due = None
         self.timers.postponed.clear()
+        self.timers.metrics = None
         self.timers.failures.clear()
         self.runs: list[Run] = []
         self.follow_schema()
@@ -179,7 +180,8 @@ class Evaluation:
         def run() -> Any:
             args = self.arguments_of(call) if call.args is None else call.args
             codec_of = None if call.is_local else call.codec_of
-            return run_in(call.context, self.run, operation, args, seed, codec_of)
+            with spans.of_call(operation, "node", call.trace or {}):
+                return run_in(call.context, self.run, operation, args, seed, codec_of)
 
         def check(error: BaseException) -> None:
             if isinstance(error, NotInForceError):

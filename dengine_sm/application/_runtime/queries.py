@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import cached_property, partial
 from threading import current_thread, main_thread
+from time import perf_counter
 from typing import Any, TypeVar, cast
 
 from dengine_sm._base.clock import PRESENT
@@ -14,13 +15,14 @@ from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import SCHEMA
 from dengine_sm.application._deploy.dry_run import Rehearsal
-from dengine_sm.application._model import decimals, schema, schema_agreement, wall_clock
+from dengine_sm.application._model import decimals, schema, schema_agreement, spans, wall_clock
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.operations import Operation, Query, require_own
 from dengine_sm.application._model.scope import Scope, first_rows
 from dengine_sm.application._runtime import calls
+from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.read_set import ReadSet, Recording, has_changed
 from dengine_sm.application.failures import InvalidCallError, SchemaError, outdated
@@ -52,6 +54,8 @@ class ReadableState:
         """The dry run of this program's deploy, until the deploy has taken effect."""
         self.is_private = False
         """Whether the state belongs to one reader, so a preview needs no other node's agreement."""
+        self.metrics = CallMetrics()
+        """What has run on this state; a node serves those of its own state."""
         self._rehearsed_on: Binding | None = None
         self._bindings: dict[bytes | None, Binding] = {}
         self._known: tuple[bytes | None, Progress] = (None, Progress())
@@ -206,6 +210,7 @@ class ReadableState:
         Raises:
             TypeError: the query is not compatible with the class in effect.
         """
+        began_s, is_watch = perf_counter(), read is not None
 
         def run(scope: Scope) -> ApplyResult:
             call, args = calls.query_in(scope.binding.cls, data)
@@ -213,11 +218,21 @@ class ReadableState:
             invoke = partial(
                 decimals.run_in, call.context, query.invoke, scope, args, call.codec_of
             )
-            succeeded, answer = query.attempt(raise_if_foreign, invoke, codec_of=call.codec_of)
+
+            def traced() -> Any:
+                with spans.of_call(query, "node", call.trace or {}):
+                    return invoke()
+
+            succeeded, answer = query.attempt(
+                raise_if_foreign, invoke if is_watch else traced, codec_of=call.codec_of
+            )
             return ApplyResult(0, Outcome.APPLIED if succeeded else Outcome.REJECTED, answer)
 
         sent = calls.call_in(calls.decoded(data))
-        return self.query(run, min(sent.version, self.newest.version) if sent else 0, read)
+        result = self.query(run, min(sent.version, self.newest.version) if sent else 0, read)
+        if sent and not is_watch:  # `run` has checked the name
+            self.metrics.add_answer("query", sent.name, (result.succeeded, result.value), began_s)
+        return result
 
     def call(
         self, call: Operation[Any, Any, T], args: Sequence[Any], kwargs: Mapping[str, Any]

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from dengine_sm._base import tracing
 from dengine_sm._base.codec import decode_prefix
 from dengine_sm._base.deprecation import adapter
 from dengine_sm.application._containers import layout
@@ -20,6 +21,7 @@ from dengine_sm.application._model import (
     migration,
     periodic,
     schema_agreement,
+    spans,
     timers,
     wall_clock,
 )
@@ -222,6 +224,7 @@ class Application(MachineOnEngine):
             True,
             "",
             decimals.own_context(),
+            trace=tracing.current(),
         )
 
     def run_query(
@@ -243,7 +246,10 @@ class Application(MachineOnEngine):
                 raise_if_foreign(exc)
                 raise in_force.failure_of(exc) from exc
 
-        return self.state.query(run, 0, read)
+        if read is not None:
+            return self.state.query(run, 0, read)
+        with spans.of_call(query, "node"):
+            return self.state.metrics.run_query(query.name, self.state.query, run)
 
     def answer_query(self, data: bytes, read: ReadSet | None = None) -> ApplyResult:
         """Run an encoded query; see `ReadableState.answer`."""

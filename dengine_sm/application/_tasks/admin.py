@@ -157,7 +157,7 @@ def _change_tasks(scope: Scope, action: str, ids: list[str]) -> list[str]:
         if action == "retry":
             tasks.retry(key, scope.elapsed_ms)
         else:
-            del tasks.table_of(key)[key]
+            tasks.delete(key)
     return problems
 
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Any, TypeAlias
 
+from dengine_sm._base import tracing
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_SIGNATURES
 from dengine_sm.application._model import schema_agreement
@@ -65,6 +66,8 @@ class TaskRunner:
         self._next_new = 0
         self._retries: list[tuple[Any, list[Any]]] = []
         """The quarantined task that the next report announces, if any."""
+        self._traces: dict[Any, tracing.Carrier] = {}
+        """The trace contexts of the tasks that are about to begin, by their keys."""
         self._is_finishing = False
         self._has_lease = False
         """Whether this run took the lease last; an earlier run may have had the same name."""
@@ -142,6 +145,7 @@ class TaskRunner:
         """Start what this node may run; return whether it has to report, as for the lease."""
         state: ApplicationState = self._context.machine().state
         state.on_tasks, state.waiting_tasks = self._wake.set, self._waiting
+        self._attempts.metrics = state.metrics  # a rebuild replaces the state
         if self._is_finishing or not state.has_tasks():
             return False
         now_ms = max(self._context.stamp()[1], state.progress.elapsed_ms)
@@ -166,10 +170,12 @@ class TaskRunner:
                 return self._gives_up or renews
             due, has_suspects = self._without_suspects(tasks, due)
             noted = tasks.deaths() if node else []
+            if tracing.is_on():
+                self._traces = {key: tasks.trace_of(one[0]) for key, one in due + retries}
         for key, stored in due:
             if node and key not in self._announced and self._needs_announcement(key):
                 break
-            self._attempts.add(key, stored)
+            self._attempts.add(key, stored, self._traces.get(key, {}))
             if type(key) is int and not has_suspects:  # these run out of order
                 self._next_new = key + 1
         if retries and not has_suspects and "parked" not in map(state_of, self._attempts.keys):
@@ -243,7 +249,7 @@ class TaskRunner:
         if node := self._context.node:
             self._has_lease = self._lease()[0] == node and not has_given_up
         for key, stored in retries:
-            self._attempts.add(key, stored)
+            self._attempts.add(key, stored, self._traces.get(key, {}))
         for key, *_ in outcomes:
             self._attempts.forget(key)
             self._announced.pop(key, None)

@@ -18,6 +18,8 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.greenlets import stay_in
+from dengine_sm._base.tracing import Carrier
+from dengine_sm.application._model import spans
 from dengine_sm.application._model.tasks import (
     CURRENT,
     DEFERRED,
@@ -31,6 +33,7 @@ from dengine_sm.application._model.tasks import (
     is_edited,
     stored_call,
 )
+from dengine_sm.application._runtime import call_metrics
 from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
 from dengine_sm.application._types.record_origins import (
@@ -78,8 +81,11 @@ class Attempts:
         self.outcomes: dict[Any, tuple[str | None, int, int]] = {}
         """For each attempt that has ended: its error or None, verdict and pause, as reported."""
         self._failures = FailureLog()
+        self.metrics = call_metrics.CallMetrics()
         self._on_outcome, self._loop = on_outcome, asyncio.get_running_loop()
-        self._waiting: queue.SimpleQueue[tuple[Any, list[Any]] | None] = queue.SimpleQueue()
+        self._waiting: queue.SimpleQueue[tuple[Any, list[Any], Carrier] | None] = (
+            queue.SimpleQueue()
+        )
         self._running: dict[Any, _Running] = {}
         self._lock = threading.Lock()
         """An attempt ends once, by itself or at its timeout."""
@@ -128,13 +134,13 @@ class Attempts:
                 self.outcomes[key] = error, PARKED + code, 0
                 report_parked(stored)
 
-    def add(self, key: Any, stored: list[Any]) -> None:
+    def add(self, key: Any, stored: list[Any], trace: Carrier) -> None:
         """Attempt a task when a thread is free."""
         if noted := self._note.deaths.get(key):
             text = "the process has died while the task %s %s ran; it runs again%s"
             logger.warning(text, stored[2], stored[0], ", alone" * (noted[0] >= ALONE_AFTER))
         self.keys.add(key)
-        self._waiting.put((key, stored))
+        self._waiting.put((key, stored, trace))
         self._add_thread()
 
     def _add_thread(self) -> None:
@@ -175,14 +181,16 @@ class Attempts:
         pid = os.getpid()
         while (job := self._waiting.get()) and not self._is_closed:
             stay_in(pid)
-            key, stored = job
+            key, stored, trace = job
             running = _Running(PendingTask._of(key, stored), time.monotonic(), float("inf"))
             self._running[key], error = running, None
             if running.pending.state != "parked":  # its back-off already allows for a crash
                 with self._lock:
                     self._note.begin(key, code_in(stored))
             try:
-                self._call(running, stored)
+                one = running.pending
+                with spans.of_task(one.name, one.id, one.failures + 1, trace):
+                    self._call(running, stored)
             except BaseException as exc:
                 error = exc
             if not self._end(key, running, error):
@@ -222,6 +230,9 @@ class Attempts:
             else:
                 self.outcomes[key] = text, FAILED * is_final, running.pause_ms
         one = running.pending
+        if not (is_deferred or running.is_missing):
+            outcome = call_metrics.OK if error is None else call_metrics.FAILED
+            self.metrics.add("task", one.name, outcome, time.monotonic() - running.began_s)
         if is_deferred:
             logger.info("the task %s %s waits for a deploy: %s", one.name, one.id, error)
         elif error is not None and not running.is_missing:

@@ -1,0 +1,73 @@
+"""Carries OpenTelemetry's trace context between threads and processes, in the W3C format.
+
+OpenTelemetry is used only once the program has imported it and has set a tracer provider.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, TypeAlias, TypeVar
+
+F = TypeVar("F", bound=Callable[..., Any])
+Carrier: TypeAlias = Mapping[str, str]
+"""The headers `traceparent` and `tracestate`. Baggage is left out, since it may have user data."""
+
+API, PROVIDER = "opentelemetry.trace", "_TRACER_PROVIDER"
+"""The module, and its variable for the provider; `get_tracer_provider` would slow each call."""
+_HEADERS = ("traceparent", "tracestate")
+_LONGEST_HEADER = 512
+
+
+def is_on() -> bool:
+    """Tell whether the program has set a tracer provider."""
+    api = sys.modules.get(API)
+    return api is not None and getattr(api, PROVIDER, api) is not None
+
+
+def current(*, only_sampled: bool = False) -> Carrier:
+    """Return the context of the current span; it is empty if there is none."""
+    if not is_on():
+        return {}
+    carrier: dict[str, str] = {}
+    if (
+        not only_sampled
+        or sys.modules[API].get_current_span().get_span_context().trace_flags.sampled
+    ):
+        _propagator().inject(carrier)
+    return carrier
+
+
+def carrier_in(headers: object) -> Carrier:
+    """Return the trace context in what a client has sent. W3C says to ignore a malformed one."""
+    if not isinstance(headers, Mapping):
+        return {}
+    found = {name: headers.get(name) for name in _HEADERS}
+    return {k: one for k, one in found.items() if type(one) is str and len(one) <= _LONGEST_HEADER}
+
+
+@contextmanager
+def under(parent: Carrier) -> Iterator[None]:
+    """Make a carried span the current one; with an empty carrier, new spans begin a trace."""
+    if not is_on():
+        yield
+        return
+    from opentelemetry import context
+
+    token = context.attach(_propagator().extract(parent, context.Context()))
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
+def bound(function: F) -> F:
+    """Return a function that runs under the current span, also in another thread."""
+    return under(current())(function) if is_on() else function
+
+
+def _propagator() -> Any:
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    return TraceContextTextMapPropagator()

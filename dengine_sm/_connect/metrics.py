@@ -1,0 +1,83 @@
+"""The metrics of a connection. The node has the totals, so that every process serves the same."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm.application._internal import CallMetrics, Series
+from dengine_sm.client._client import call_service
+from dengine_sm.errors import ClientError
+
+if TYPE_CHECKING:
+    from dengine_sm.client import Client
+
+_REPORT_S = 1.0
+
+
+class LocalQueries:
+    """Counts the queries that run in this process, and reports them to the node."""
+
+    def __init__(self, client: Client) -> None:
+        self.metrics, self._client = CallMetrics(), client
+        self._reporting = asyncio.Lock()
+        """A scrape waits for a report that is under way, so that it includes those queries."""
+
+    async def run(self) -> None:
+        """Report regularly, until it is cancelled."""
+        while True:
+            await asyncio.sleep(_REPORT_S)
+            await self.report()
+
+    async def report(self) -> None:
+        """Send what was counted since the last report; keep it if the node has not received it."""
+        async with self._reporting:
+            if not (series := self.metrics.series(resets=True)):
+                return
+            request = node_pb.ReportQueriesRequest(queries=map(_message, series))
+            try:
+                await call_service(
+                    self._client, request, node_pb.ReportQueriesResponse, timeout_s=_REPORT_S
+                )
+            except ClientError as exc:
+                if exc.outcome_known:
+                    self.metrics.merge(series)
+
+    async def report_last(self) -> None:
+        """Report before the connection closes, without delaying that for long."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.report(), _REPORT_S / 4)
+
+    async def scrape(self) -> str:
+        """Return the node's metrics, which include this process's queries."""
+        await self.report()
+        request, kind = node_pb.MetricsRequest(), node_pb.MetricsResponse
+        return (await call_service(self._client, request, kind, writes=False)).text
+
+
+def _message(one: Series) -> node_pb.QueryDurations:
+    return node_pb.QueryDurations(
+        name=one.name, outcome=one.outcome, counts=one.counts, sum_s=one.sum_s
+    )
+
+
+@attrs.frozen(eq=False)
+class Collector:
+    """Hands the metrics of a connection to a registry of `prometheus_client`."""
+
+    _scrape: Callable[[], str]
+
+    def describe(self) -> Iterable[Any]:
+        """Return nothing. Without this method, registering would open the connection."""
+        return []
+
+    def collect(self) -> Iterable[Any]:
+        """Return the metric families."""
+        from prometheus_client.parser import text_string_to_metric_families
+
+        return text_string_to_metric_families(self._scrape())

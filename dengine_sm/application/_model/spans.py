@@ -1,0 +1,120 @@
+"""The spans of commands, queries, timers and tasks.
+
+They follow OpenTelemetry's conventions for databases and for messaging. They never have arguments,
+results, or the text of an exception, since each of these may hold user data.
+
+The caller's trace context follows an encoded call as a CBOR map, after the `decimal` context if
+there is one. Earlier releases ignore it, and it is not logged.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Literal
+
+from dengine_sm._base import tracing
+from dengine_sm._base.codec import decode_any, encode, split_first
+from dengine_sm._base.tracing import API, PROVIDER, Carrier
+from dengine_sm.application.failures import Rejected
+
+_SYSTEM = "dengine_sm"
+_KINDS = {"caller": "CLIENT", "node": "SERVER", "timer": "INTERNAL"}
+
+
+class _NoSpan:
+    """A `nullcontext` that calls no Python function: `"".format` takes anything, and returns ""."""
+
+    __enter__: Any = "".format
+    __exit__: Any = "".format
+
+
+_NO_SPAN: Any = _NoSpan()
+
+
+def suffix() -> bytes:
+    """Return the trace context that follows an encoded call, if there is one."""
+    return encode(carrier) if API in sys.modules and (carrier := tracing.current()) else b""
+
+
+def parent_in(suffix: bytes) -> Carrier:
+    """Return the trace context in what follows a call."""
+    try:
+        item, rest = split_first(suffix)
+        return tracing.carrier_in(decode_any(rest) if type(item) is list else item)
+    except ValueError:
+        return {}
+
+
+def of_call(
+    call: Any, role: Literal["caller", "node", "timer"], parent: Carrier | None = None
+) -> AbstractContextManager[None]:
+    """Return the span of a command or query, under `parent` or else under the current span."""
+    api = sys.modules.get(API)  # `tracing.is_on`, inlined because every local query comes here
+    if api is None or getattr(api, PROVIDER, api) is None or not hasattr(call, "data_name"):
+        return _NO_SPAN  # type: ignore[no-any-return]  # it has the methods
+    kind = "timer" if role == "timer" else "query" if call.is_read_only else "command"
+    attributes = {
+        "db.system.name": _SYSTEM,
+        "db.namespace": call.data_name,
+        "db.operation.name": call.name,
+        "dengine_sm.kind": kind,
+    }
+    return _span(f"{call.name} {call.data_name}", _KINDS[role], attributes, parent)
+
+
+def of_task(name: str, id: str, attempt: int, parent: Carrier) -> AbstractContextManager[None]:
+    """Return the span of one attempt at a task."""
+    if not tracing.is_on():
+        return nullcontext()
+    attributes = {
+        "messaging.system": _SYSTEM,
+        "messaging.operation.name": "process",
+        "messaging.operation.type": "process",
+        "messaging.destination.name": name,
+        "messaging.message.id": id,
+        "dengine_sm.kind": "task",
+        "dengine_sm.attempt": attempt,
+    }
+    return _span(f"process {name}", "CONSUMER", attributes, parent)
+
+
+@contextmanager
+def _span(
+    name: str, kind: str, attributes: dict[str, Any], parent: Carrier | None
+) -> Iterator[None]:
+    from opentelemetry import trace
+
+    with (
+        nullcontext() if parent is None else tracing.under(parent),
+        trace.get_tracer(_SYSTEM).start_as_current_span(
+            name,
+            kind=trace.SpanKind[kind],
+            attributes=attributes,
+            record_exception=False,  # both would record the exception's text
+            set_status_on_exception=False,
+        ) as span,
+    ):
+        try:
+            yield
+        except BaseException as exc:
+            error = type(exc).__qualname__
+            if isinstance(exc, Rejected) and kind != "CONSUMER":  # an answer, like HTTP's 409
+                span.set_attribute("db.response.status_code", error)
+            else:
+                span.set_attribute("error.type", error)
+                span.set_status(trace.StatusCode.ERROR)
+                event = {"exception.type": error, "exception.stacktrace": _frames(exc)}
+                span.add_event("exception", event)
+            raise
+
+
+def _frames(error: BaseException) -> str:
+    """Return a traceback without its message, and without source lines, which may have literals."""
+    lines = [
+        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
+        for frame, line in traceback.walk_tb(error.__traceback__)
+    ]
+    return "\n".join(["Traceback (most recent call last):", *lines, type(error).__qualname__])

@@ -1,0 +1,88 @@
+"""Counts and times an application's commands, queries, timers and tasks, by name."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from time import perf_counter
+from typing import Any, NamedTuple, TypeVar
+
+from dengine_sm._base.histogram import BOUNDS_S
+from dengine_sm.application.failures import CommandFailed, Rejected, is_deploy_pending
+
+T = TypeVar("T")
+
+OUTCOMES = OK, REJECTED, FAILED = "ok", "rejected", "failed"
+_ANSWER, _FAILURE = b"\x82", b"\x82\xf6"
+"""How `answer_of` begins: with a pair, whose first item is null unless it is a rejection."""
+
+
+class Series(NamedTuple):
+    """The calls with one kind, name and outcome."""
+
+    kind: str
+    name: str
+    outcome: str
+    counts: list[int]
+    """For each bucket of `BOUNDS_S`, and then for longer calls."""
+    sum_s: float
+
+
+class CallMetrics:
+    """Counters for any thread. Callers add only names that the code defines, which bounds them."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # a signal handler may run a query
+        self._rows: dict[tuple[str, str, str], list[Any]] = {}
+        """The counts of the buckets, and then the sum."""
+
+    def add(self, kind: str, name: str, outcome: str, duration_s: float) -> None:
+        """Count one call."""
+        with self._lock:
+            row = self._rows.get(key := (kind, name, outcome)) or self._new_row(key)
+            row[bisect_left(BOUNDS_S, duration_s)] += 1
+            row[-1] += duration_s
+
+    def _new_row(self, key: tuple[str, str, str]) -> list[Any]:
+        return self._rows.setdefault(key, [0] * (len(BOUNDS_S) + 2))
+
+    def add_answer(self, kind: str, name: str, answer: tuple[bool, Any], began_s: float) -> None:
+        """Count a call by its answer, unless the caller will send it again."""
+        succeeded, value = answer
+        if succeeded:
+            self.add(kind, name, OK, perf_counter() - began_s)
+        elif value.startswith(_ANSWER) and not is_deploy_pending(value):  # nor a session's refusal
+            outcome = FAILED if value.startswith(_FAILURE) else REJECTED
+            self.add(kind, name, outcome, perf_counter() - began_s)
+
+    def run_query(self, name: str, query: Callable[[Any], T], state: Any) -> T:
+        """Call a function that runs a query, and count it."""
+        began_s = perf_counter()
+        try:
+            result = query(state)
+        except (Rejected, CommandFailed) as exc:
+            outcome = FAILED if isinstance(exc, CommandFailed) else REJECTED
+            self.add("query", name, outcome, perf_counter() - began_s)
+            raise
+        duration_s = perf_counter() - began_s
+        with self._lock:  # `add`, inlined because every local query comes here
+            row = self._rows.get(key := ("query", name, OK)) or self._new_row(key)
+            row[bisect_left(BOUNDS_S, duration_s)] += 1
+            row[-1] += duration_s
+        return result
+
+    def series(self, *, resets: bool = False) -> list[Series]:
+        """Return what was counted."""
+        with self._lock:
+            rows = self._rows.copy()
+            if resets:
+                self._rows = {}
+            return [Series(*key, row[:-1], row[-1]) for key, row in rows.items()]
+
+    def merge(self, others: Iterable[Series]) -> None:
+        """Add what was counted elsewhere."""
+        with self._lock:
+            for kind, name, outcome, counts, sum_s in others:
+                row = self._new_row((kind, name, outcome))
+                row[:] = map(sum, zip(row, [*counts, sum_s], strict=True))
