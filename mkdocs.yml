@@ -83,6 +83,7 @@ nav:
       - howto/write-a-log.md
   - Operate:
       - howto/operate-a-node.md
+      - howto/observe.md
       - howto/undo-a-mistake.md
       - howto/one-off-fix.md
       - howto/erase-data.md
