@@ -100,6 +100,7 @@ class _Pages:
         # The token is in the path, because browsers send a cookie to every port of a computer.
         self.token = secrets.token_urlsafe(24)
         self._missed = asyncio.Event()
+        """A request that finds no node sets this, so the page sets the pace of reconnecting."""
 
     async def __call__(
         self, method: str, path: str, headers: Mapping[str, str], body: bytes
@@ -120,7 +121,8 @@ class _Pages:
             return 404, _PLAIN, b"no such page\n"
         code, answer = await in_thread(self._get, f"/{view}?{url_query.get()}")
         if view == "status":
-            if "lost" in answer or (self.about["visitor"] and answer.get("failure")):
+            has_failed = self.about["visitor"] and answer.get("failure")
+            if has_failed or answer.get("lost") in ("closed", "log"):
                 self._missed.set()
             answer = without_visitor({"shared_log": None, **answer, "dashboard": self.about})
         return code, _JSON, json.dumps(answer).encode()

@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -145,7 +146,7 @@ def test_only_reads_and_only_for_the_holder_of_the_token():
 
 
 @pytest.mark.slow
-def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab):
+def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab, monkeypatch):
     Path("my data").mkdir()
     with dashboard("my data") as address:
         tab.open(address)
@@ -158,9 +159,10 @@ def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab):
             assert titles(tab) == []
         assert status_at(address)["lost"] == "closed"
 
-        with connect(Shop, "my data/") as shop:
-            shop.execute(Shop.join, "bob", PIN)
-            assert status_at(address)["running"]
+        with connect(NewShop, "my data/") as shop:
+            assert shop.query(NewShop.members) == 1
+            monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=100 << 20))
+            tab.wait_for("nearly full: 100.0 MiB free", "A deploy is waiting", "rating: adds")
 
     tab.wait_for("The dashboard does not answer", "The figures below are old.")
 
@@ -201,6 +203,12 @@ def test_a_url_shows_the_cluster_and_holds_up_no_deploy(tab, postgres_dsn, monke
             tab.open(address)
             shown = tab.wait_for("Cluster", "No problems found.", "up to date", "--machine")
             assert ("visitor" in shown, "Time per command" in shown) == (False, False)
+
+            shop.execute(Shop.order, "ann")
+            tab.wait_for("1 timer has failed", "no route to ann", "--target '$SHOP_URL'")
+            for view in ("status", "machine/tasks", "machine/calls"):
+                code, answer = ask(address + view)
+                assert (code, PIN in answer, url in answer) == (200, False, False)
             shop.close()
 
             monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("server").absolute()))
