@@ -20,6 +20,7 @@ from opentelemetry.util._once import Once
 from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 from support.polling import until
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import (
     ClientError,
@@ -315,6 +316,20 @@ def test_every_worker_serves_the_same_totals(tmp_path):
         assert samples(text)["dengine_sm_call_duration_seconds_count", "query", "share"] == 6
         assert samples(text)["dengine_sm_calls_total", "command", "sell", "failed"] == 0
         assert samples(text)["dengine_sm_up",] == samples(text)["etcd_server_has_leader",] == 1
+
+
+@pytest.mark.slow
+def test_traces_and_metrics_on_a_url(postgres_dsn, tmp_path, monkeypatch, start_tracing):  # noqa: F811
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path))
+    finished = start_tracing()
+    with connect(Stall, postgres_dsn) as first, connect(Stall, postgres_dsn) as second:
+        with tracer().start_as_current_span("request"):
+            second.execute(Stall.sell, "a")
+        assert second.query(Stall.share, 1) == 1
+        expected = [("command", "sell"), ("query", "share"), ("task", "mail_buyer")]
+        until(lambda: calls(first.metrics()) == {(*one, "ok"): 1 for one in expected})
+        assert second.status()["shared_log"]
+    assert lineages(finished(), "smtp") == [SALE]
 
 
 def test_a_collector_opens_nothing_until_it_is_scraped(tmp_path):
