@@ -21,8 +21,11 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
     """
     # The exception's own stack comes after those of its causes. Its message is cut off first,
     # because that may quote a user's input which looks like a stack.
-    before, message, _ = text.rpartition(error.partition(": ")[2].rstrip() or "\n")
-    stacks = _STACK.findall(before + "\n")[-1:] if message else _STACK.findall(text)[:1]
+    message = error.partition(": ")[2].rstrip() or "\n"
+    end = text.rfind(message)
+    if end < 0:  # the text was shortened
+        end = text.find(message[:200])
+    stacks = _STACK.findall(text[:end] + "\n")[-1:] if end >= 0 else _STACK.findall(text)[:1]
     found = None
     for path, number, name in reversed(_FRAME.findall("".join(stacks)) or [(file, line, "?")]):
         code = _template.__code__.replace(

@@ -15,7 +15,7 @@ logger = logging.getLogger("dengine_sm.application")
 class FailureLog:
     """Logs at most 10 failures of one kind in a minute; any thread may use it.
 
-    Failures are of one kind if they have the same message, job, exception class and line.
+    Failures are of one kind if they have the same message, job, exception class and lines.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class FailureLog:
             is_crash: False for a rejection.
         """
         lines = [(one.f_code.co_filename, at) for one, at in traceback.walk_tb(error.__traceback__)]
-        kind, now_s = (text, name, type(error), *lines[-1:]), monotonic()
+        kind, now_s = (text, name, type(error), frozenset(lines)), monotonic()
         with self._lock:
             began_s, count = self._windows.get(kind, (now_s, 0))
             skipped = 0
