@@ -23,7 +23,7 @@ import attrs
 
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.deprecation import adapter
-from dengine_sm.application._remote_traceback import rebuilt
+from dengine_sm._base.remote_traceback import rebuilt
 from dengine_sm.application._types.coercion import coerced
 from dengine_sm.application._types.hints import require_distinct, stored_name
 from dengine_sm.application._types.scalars import Codec
