@@ -6,7 +6,7 @@ from typing import Any
 
 from dengine_sm.application._inspect.browse import PAGE_ITEMS, Json, _cut, _shown
 from dengine_sm.application._model.scope import Scope
-from dengine_sm.application._model.tasks import Tasks, stored_call
+from dengine_sm.application._model.tasks import Tasks, state_of, stored_call
 from dengine_sm.application._types.secret import secret_parameters
 
 
@@ -20,7 +20,8 @@ def tasks(scope: Scope, after: str) -> Json:
     rows, cursor = stored.page(PAGE_ITEMS, after)
     signatures = stored.signatures()
     counts = {"pending": len(stored.new) + len(stored.failing), "failing": len(stored.failing)}
-    return counts | {"items": [_task(row, signatures) for _, row in rows], "cursor": cursor}
+    items = [_task(row, signatures) | {"state": state_of(key)} for key, row in rows]
+    return counts | {"items": items, "cursor": cursor}
 
 
 def _task(stored: list[Any], signatures: list[list[Any]]) -> Json:

@@ -485,7 +485,7 @@ class Tasks:
             if deaths != self.deaths():
                 self._rows.update({TASK_DEATHS: encode(deaths) if deaths else None})
         for key, error, *rest in outcomes:
-            verdict, pause_ms, *_ = *rest, 0, 0
+            verdict, pause_ms = [*rest, 0, 0][:2]
             number, key = (key, key) if type(key) is int else (key[1], tuple(key))
             was_parked, is_parked = state_of(key) == "parked", verdict >= PARKED
             if was_parked or is_parked:
