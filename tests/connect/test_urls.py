@@ -291,7 +291,7 @@ def test_a_wrong_url_is_refused_without_its_password(url, where, cause):
 
 
 def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
-    points = _urls.installed.__globals__["installed_entry_points"]("dengine_sm")
+    points = _urls.find_by_scheme.__globals__["installed_entry_points"]("dengine_sm")
     monkeypatch.setattr(
         "dengine_sm.plugins.installed_entry_points", lambda _: points.select(name="file")
     )
