@@ -32,7 +32,8 @@ from dengine_sm import (
     query,
     task,
 )
-from dengine_sm.application._model.tasks import Tasks, backoff_ms
+from dengine_sm.application._model.scope import OwnRows
+from dengine_sm.application._model.tasks import FAILED, PARKED, Tasks, backoff_ms
 from dengine_sm.application._runtime import failure_log
 from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.application._tasks import admin, scheduler
@@ -40,6 +41,7 @@ from dengine_sm.application.failures import answer_of, error_of
 from dengine_sm.cli import main
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.server._monitoring import Monitoring
+from dengine_sm.storage._overlay import Overlay
 
 SECOND, MONTH_S = timedelta(seconds=1), 31 * 86400
 
@@ -269,6 +271,21 @@ async def test_operators_retry_and_dismiss_failed_timers(tmp_path):
     with connect(Billing, tmp_path) as billing:
         await asyncio.to_thread(billing.execute, Billing.add, "basic")
         await asyncio.to_thread(operate)
+
+
+@pytest.mark.parametrize("common", ["failing", "failed"])
+def test_the_counts_do_not_read_the_most_common_state(common, monkeypatch):
+    def reads(count):
+        tasks, keys = Tasks(rows := Overlay(OwnRows())), []
+        states = {"failing": 2, "failed": 3, "parked": 1} | {common: count}
+        for due, size in zip((1, FAILED, PARKED), states.values(), strict=True):
+            for number in range(size):
+                tasks.failing[due, number] = ["id", "module", "mail", {}, 1, "OSError"]
+        monkeypatch.setattr(rows, "get", lambda key, get=rows.get: keys.append(key) or get(key))
+        assert tasks.describe({})["states"] == {"pending": 0} | states
+        return len(keys)
+
+    assert reads(3000) < reads(100) + 30
 
 
 def waiting(node):

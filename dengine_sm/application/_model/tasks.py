@@ -392,6 +392,16 @@ def run_tasks(machine: Any) -> None:
         tasks.delete(key)
 
 
+def _is_longer(one: Any, other: Any) -> bool:
+    """Tell roughly whether a range has more rows than another, at the cost of the shorter."""
+    offset = 0
+    while one.page(1, offset=offset).items:
+        if not other.page(1, offset=offset).items:
+            return True
+        offset = 4 * offset + 64
+    return False
+
+
 class Tasks:
     """The rows of all tasks."""
 
@@ -516,7 +526,10 @@ class Tasks:
             "failed": self.failing.range((FAILED,), (PARKED,)),
             "parked": parked,
         }
-        states = {"pending": len(self.new)} | {name: one.count() for name, one in ranges.items()}
+        # Counting a range reads a page for every few dozen tasks, so the largest is left out.
+        largest = "failing" if _is_longer(ranges["failing"], ranges["failed"]) else "failed"
+        counts = {name: 0 if name == largest else one.count() for name, one in ranges.items()}
+        states = {"pending": len(self.new)} | counts | {largest: failing - sum(counts.values())}
         if not any(states.values()):
             return {}
         # Every user may read the status, so it has only the class of an error.
