@@ -1,0 +1,118 @@
+"""Continuous backup into a directory: its cost, its lag, its idle requests and its memory."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import os
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from benchmarks.measure import compare
+from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
+from dengine_sm._backup.directory import DirectoryTarget
+from dengine_sm.cli import main
+from dengine_sm.config import BackupSection, NodeSection
+from dengine_sm.kv import Put, encode_command
+
+_WRITE_S, _LAG_S, _IDLE_S = 2.5, 8.0, 10.0
+_ROWS, _BATCH = (100_000, 1_000_000), 1000
+
+
+class Notes(Machine):
+    texts: Table[int, str]
+
+    @command
+    def write(self, first: int, count: int = 1) -> None:
+        for number in range(first, first + count):
+            self.texts[number] = f"{number:100}"
+
+
+def _clear(directory: Path) -> None:
+    shutil.rmtree(directory)
+    directory.mkdir()
+
+
+def _rate(directory: Path, has_backup: bool) -> float:
+    backup = directory / "backup" if has_backup else None
+    with connect(Notes, directory / "data", backup=backup) as notes:
+        notes.execute(Notes.write, 0)
+        count, began_s = 0, time.perf_counter()
+        while (taken_s := time.perf_counter() - began_s) < _WRITE_S:
+            notes.execute(Notes.write, (count := count + 1) % 2000)
+    _clear(directory)
+    return count / taken_s
+
+
+async def _lag_and_idle(directory: Path) -> None:
+    backup = BackupSection(directory / "backup")
+    config = NodeConfig(NodeSection(data_dir=directory / "data"), backup=backup)
+    puts = [encode_command(Put(b"%d" % number, bytes(100))) for number in range(_BATCH)]
+    async with NodeBuilder(config).build() as node:
+        count, worst_s, end_s = 0, 0.0, time.monotonic() + _LAG_S
+        while (is_writing := time.monotonic() < end_s) or node.status().backup.lag_entries:
+            count += len(await node.propose_many(puts)) if is_writing else 0
+            await asyncio.sleep(0 if is_writing else 0.01)
+            worst_s = max(worst_s, node.status().backup.lag_s)
+        print(f"worst lag at {count / _LAG_S:,.0f} puts/s for {_LAG_S:g} s: {worst_s:.2f} s")
+    _clear(directory)
+    async with NodeBuilder(config).build() as node:
+        expiring = Put(b"key", b"value", 86_400)
+        await node.propose(encode_command(expiring))
+        await asyncio.sleep(2)
+        requests: list[str] = []
+        methods = {name: _counted(name, requests) for name in ("create", "read", "list", "delete")}
+        with patch.multiple(DirectoryTarget, **methods):
+            await asyncio.sleep(_IDLE_S)
+        print(f"requests of an idle node in {_IDLE_S:g} s: {len(requests)}")
+    _clear(directory)
+
+
+def _counted(name: str, requests: list[str]) -> Callable[..., Any]:
+    method = getattr(DirectoryTarget, name)
+    return lambda *arguments: requests.append(name) or method(*arguments)
+
+
+def _fill(directory: Path, rows: int, has_backup: bool) -> None:
+    backup = directory / "backup" if has_backup else None
+    with connect(Notes, directory / f"data-{has_backup}", backup=backup) as notes:
+        for first in range(0, rows, _BATCH):
+            notes.execute(Notes.write, first, _BATCH)
+
+
+def _restore(directory: Path) -> None:
+    with open(os.devnull, "w") as sys.stdout:
+        arguments = ["restore", str(directory / "backup"), "--data-dir", str(directory / "new")]
+        main(arguments, standalone_mode=False)
+
+
+def _measured(work: Callable[[], None]) -> float:
+    work()
+    status = Path("/proc/self/status").read_text()  # `ru_maxrss` may be the parent's
+    return int(status.partition("VmHWM:")[2].split()[0]) / 1024
+
+
+def _peak_mib(work: Callable[[], None]) -> float:
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        return pool.apply(_measured, [work])
+
+
+def run(directory: Path) -> None:
+    """Print the figures; memory is measured on Linux only."""
+    shipping, plain = (partial(_rate, directory, one) for one in (True, False))
+    compare("commands, with a backup", shipping, plain, "without")
+    asyncio.run(_lag_and_idle(directory))
+    for rows in _ROWS if sys.platform == "linux" else ():
+        without, with_ = (_peak_mib(partial(_fill, directory, rows, one)) for one in (False, True))
+        restoring = _peak_mib(partial(_restore, directory))
+        print(
+            f"peak memory at {rows:9,} rows: {with_:.0f} MiB with a backup, {without:.0f} MiB "
+            f"without; restore {restoring:.0f} MiB"
+        )
+        _clear(directory)
