@@ -134,8 +134,8 @@ class BranchWriter:
         branch = branch or self.branch.number
         return layout.list_branches(self._target, f"{kind}/{branch:08}/").get(branch, Listing())
 
-    def ship(self) -> Iterator[None]:
-        """Copy the new entries of the synced log; yield after each range."""
+    def ship(self) -> Iterator[int]:
+        """Copy the new entries of the synced log; yield the last index of each range."""
         blocks: list[EntryBlock] = []
         size_bytes = 0
         for block in self._tail.read():
@@ -149,9 +149,10 @@ class BranchWriter:
         if blocks:
             yield self._append(blocks)
 
-    def _append(self, blocks: list[EntryBlock]) -> None:
+    def _append(self, blocks: list[EntryBlock]) -> int:
         layout.write_range(self._target, self.branch.number, blocks)
         self.end = blocks[-1].last_id.index
+        return self.end
 
     def confirm(self) -> None:
         """Raise unless a restore would still choose this branch."""
@@ -165,7 +166,7 @@ class BranchWriter:
         """Copy a snapshot that the ranges have reached, read it back, and write its manifest."""
         target, metadata, count = self._target, snapshot.metadata, 0
         last, time_ms = metadata.last_included, 0
-        with suppress(PurgedError):
+        with suppress(PurgedError, StorageError):  # the log may be purged meanwhile
             time_ms = time_at(self._log, last.index)
         prefix = layout.new_parts_prefix(self.branch.number, last.index)
         for count, content in enumerate(_in_parts(send_files(snapshot.directory)), 1):

@@ -5,6 +5,7 @@ CLUSTER_ID     identifies the store, unless its log is shared
 STATE          which state is in use, and how it was left
 MOVED          keeps nodes out; see `_admin/move.py`
 STATES         the state directories that a node created; it deletes no others
+.backup        the target of the continuous backup; see `_backup/note.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots.py`
@@ -317,8 +318,9 @@ def hand_to_owner(data_dir: Path) -> None:
     if os.geteuid() or not owner.st_uid:
         return
     digits = "[0-9]" * 20
-    names = "LOCK", "STATE", "STATES", "log", "log/SYNCED", f"log/{digits}.log", "snapshots"
-    for pattern in (*names, f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"):
+    names = ["LOCK", "STATE", "STATES", ".backup", "log", "log/SYNCED", f"log/{digits}.log"]
+    names += ["snapshots", f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"]
+    for pattern in names:
         for path in data_dir.glob(pattern):
             if not path.lstat().st_uid:
                 with storage_errors(path, "change the owner"):

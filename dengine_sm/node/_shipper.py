@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import secrets
 import shlex
@@ -47,8 +48,8 @@ _IDLE_S = 61.0
 """The time between two requests of an idle node."""
 _RETRY_SNAPSHOT_S = 30.0
 _START_S, _EMPTY_START_S = 3.0, 20.0
-_CLOSE_S, _FAILING_CLOSE_S = 10.0, 1.0
-"""How long a close waits for the target, and how long if it has failed already."""
+_CLOSE_S, _BRIEF_CLOSE_S = 10.0, 1.0
+"""How long a close waits for the target, and how long in an outage or for a snapshot."""
 _SILENT_S = 10.0
 """A request that takes longer counts as an outage."""
 
@@ -138,7 +139,9 @@ class Shipper:
         self._busy_since_s: float | None = None
         self._flushes: deque[tuple[bool, Future[Exception | None]]] = deque()
         self._wake = threading.Event()
-        self._is_flushing = self._is_closing = self._is_abandoned = False
+        self._is_flushing = self._is_abandoned = False
+        self._closing_s = math.inf
+        """When the node began to close."""
 
     # On the event loop
 
@@ -239,9 +242,9 @@ class Shipper:
         thread, self._thread = self._thread, None
         try:
             if thread is not None:
-                self._is_closing = True
+                self._closing_s = time.monotonic()
                 self._wake.set()
-                await asyncio.wait([thread], timeout=_FAILING_CLOSE_S if self._error else _CLOSE_S)
+                await asyncio.wait([thread], timeout=_BRIEF_CLOSE_S if self._error else _CLOSE_S)
                 if (status := self.status()) and status.lag_entries and not self._refusal:
                     text = "the node stops with %d entries that are not in the backup %s"
                     logger.error(text, status.lag_entries, status.target)
@@ -314,7 +317,7 @@ class Shipper:
         with suppress(_Abandoned):
             while True:
                 self._wake.clear()
-                is_last = self._is_closing
+                is_last = self._closing_s < math.inf
                 flushes = [self._flushes.popleft() for _ in range(len(self._flushes))]
                 self._is_flushing = bool(flushes)
                 error = self._pass(is_last or bool(flushes), any(one for one, _ in flushes))
@@ -348,6 +351,8 @@ class Shipper:
             elif is_due:
                 writer.expire(partial(kept_count, self._snapshotter.retention()), self._request)
         except Exception as exc:
+            if not erases and snapshot and not snapshot.directory.exists():
+                return None  # newer snapshots have replaced it meanwhile
             self._writer, self._next_snapshot_s = None, time.monotonic() + _RETRY_SNAPSHOT_S
             self._report("snapshot", exc)
             return exc
@@ -395,8 +400,8 @@ class Shipper:
         # An idle node alternates between its two requests: it ships heartbeats, or it confirms.
         ships_idly = is_idle_due and self._confirmed == writer.end < self._log.last_log_id.index
         if is_urgent or ships_idly:
-            for _ in writer.ship():
-                self._reached = writer.end
+            for end in writer.ship():
+                self._reached = end
                 self._progress()
         if is_urgent or (is_idle_due and not ships_idly):
             writer.confirm()
@@ -429,14 +434,18 @@ class Shipper:
     def _request(self, request: Callable[[], T]) -> T:
         """Make a request for a snapshot; a long upload neither delays the log nor starts over."""
         while True:
-            if time.monotonic() >= self._next_round_s:
+            # The next host need not wait for a snapshot, unless a restore depends on it.
+            gives_up = bool(self._shipped) and time.monotonic() > self._closing_s + _BRIEF_CLOSE_S
+            if gives_up or time.monotonic() >= self._next_round_s:
                 with suppress(Exception):  # the round has reported it
-                    self._round()
+                    self._round(gives_up)
+            if gives_up and self._writer and self._writer.is_restorable:
+                raise _Abandoned
             self._progress()
             try:
                 return request()
             except TargetUnavailableError as exc:
-                if self._is_closing or self._is_flushing or self._flushes:
+                if self._closing_s < math.inf or self._is_flushing or self._flushes:
                     raise
                 self._report("snapshot", exc)
             finally:

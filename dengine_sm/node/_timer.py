@@ -29,6 +29,20 @@ async def tick(applier: Applier, propose: Propose) -> None:
         await propose([b""] * _TICKS_AT_ONCE)
 
 
+async def _heartbeat(applier: Applier, propose: Propose) -> None:
+    """Note the time in an entry that a backup need not ship at once."""
+    # The index is marked first, because the backup's thread may see the entry before this task.
+    index, earlier = applier.applied.index + 1, applier.heartbeats
+    applier.heartbeats = range(earlier.start if index - 1 in earlier else index, index + 1)
+    is_alone = False
+    try:
+        await tick(applier, propose)
+        is_alone = applier.applied.index == index
+    finally:
+        if not is_alone:  # a command may have that index
+            applier.heartbeats = range(0)
+
+
 async def run_timer(applier: Applier, propose: Propose, clock: LogClock) -> None:
     """Tick whenever something is due.
 
@@ -42,11 +56,8 @@ async def run_timer(applier: Applier, propose: Propose, clock: LogClock) -> None
         remaining_s = (applier.timer_ms - clock.elapsed_ms()) / 1000
         if remaining_s <= 0:
             try:
-                before, is_due = applier.applied.index, applier.next_deadline() <= applier.timer_ms
-                await tick(applier, propose)
-                if not is_due and applier.applied.index == before + 1:
-                    first = applier.heartbeats.start if before in applier.heartbeats else before + 1
-                    applier.heartbeats = range(first, before + 2)
+                is_due = applier.next_deadline() <= applier.timer_ms
+                await (tick if is_due else _heartbeat)(applier, propose)
             except DEngineError as exc:
                 if not applier.is_stopping:
                     logger.warning("what is due waits for the log: %s", exc)

@@ -9,6 +9,9 @@ from collections import Counter
 
 import pytest
 from click.testing import CliRunner
+from support import counter
+from support.polling import until, until_async
+from support.s3 import SECRET, S3Server
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
 from dengine_sm._admin.purge import others_in, purge
@@ -29,9 +32,6 @@ from dengine_sm.node import _shipper, _timer
 from dengine_sm.server import NodeServer
 from dengine_sm.server._monitoring import Monitoring
 from dengine_sm.snapshots import verify_archive
-from support import counter
-from support.polling import until, until_async
-from support.s3 import SECRET, S3Server
 
 
 class Notes(Machine):
@@ -158,6 +158,7 @@ async def test_a_close_ships_the_rest_and_a_start_without_the_setting_goes_on(
     assert others_in(data, data / "state-3") == [one.name for one in data.glob("state-[12]")]
 
 
+@pytest.mark.slow
 def test_a_range_keeps_envelopes_and_commands_larger_than_an_object(target):
     commands = [Envelope.of(1, 2, b"a"), bytes(MAX_OBJECT_BYTES), b""]
     blocks = [
@@ -237,7 +238,7 @@ async def test_an_outage_keeps_the_log_and_is_logged_once(data, target, faults, 
 
 async def test_a_silent_target_delays_no_commit_close_or_start(data, target, faults, monkeypatch):
     monkeypatch.setattr(_shipper, "_SILENT_S", 0.02)
-    monkeypatch.setattr(_shipper, "_FAILING_CLOSE_S", 0.01)
+    monkeypatch.setattr(_shipper, "_BRIEF_CLOSE_S", 0.01)
     async with node_on(data, target) as node:
         await shipped(node)
         faults.answering.clear()
@@ -248,6 +249,24 @@ async def test_a_silent_target_delays_no_commit_close_or_start(data, target, fau
         faults.answering.set()  # the first node's request takes effect now
         await shipped(node, last)
     assert entries_in(target) == local_entries(data)
+
+
+async def test_the_log_is_shipped_during_an_upload_that_a_close_gives_up(data, target, monkeypatch):
+    write_object = layout.write_object
+
+    def without_parts(target, name, content):
+        if name.startswith("parts/"):
+            raise TargetUnavailableError("too large")
+        write_object(target, name, content)
+
+    monkeypatch.setattr(layout, "write_object", without_parts)
+    async with node_on(data, target) as node:
+        await put(node)
+        await node.take_snapshot()
+        assert await failing(node) == "too large"
+        await shipped(node)
+        await put(node)
+    assert (entries_in(target), listing(target).snapshots) == (local_entries(data), [])
 
 
 async def test_too_long_an_outage_leaves_a_recorded_gap(data, target, faults, caplog):
@@ -323,6 +342,7 @@ async def test_a_second_directory_and_a_copy_are_refused(data, target):
 
 
 @pytest.mark.parametrize("own_writes", [0, 1, 5])
+@pytest.mark.slow
 async def test_a_rolled_back_directory_is_refused(data, target, faults, own_writes):
     async with node_on(data, target) as node:
         await put(node)
