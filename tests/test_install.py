@@ -151,11 +151,11 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
     def files(folder):
         return {path.relative_to(folder) for path in folder.glob("dengine_sm/**/*.*")}
 
-    user.link(EXTRAS["conformance"] + EXTRAS["uvloop"] + ["psycopg", "psycopg-binary"])
+    user.link(EXTRAS["conformance"] + EXTRAS["uvloop"] + ["obstore", "psycopg", "psycopg-binary"])
 
     output = user.in_clone(
         "pip install '.[server,conformance,uvloop,rocksdb,lmdb,sqlite,nats,all]' "
-        "./plugins/dengine-sm-postgres"
+        "./plugins/dengine-sm-postgres ./plugins/dengine-sm-s3"
     )
 
     assert "does not provide" not in output
@@ -164,6 +164,7 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
         assert (user.packages / "dengine_sm_postgres" / script).is_file()
     log = "DENGINE_SM__LOG__ENGINE=postgres DENGINE_SM__LOG__OPTIONS__DSN=host=127.0.0.1"
     user.run(f"{log} dengine-sm config check")
+    assert "s3://" in user.run("dengine-sm backends --json")
 
 
 def test_no_install_line_takes_our_names_from_an_index():
