@@ -138,7 +138,7 @@ gevent.sleep(0)
 if not (child := os.fork()):
     reading.join()  # this copy must not take the parent's answer
     target.create("b", b"y")
-    os._exit(reading.successful())
+    os._exit("helper process failed" not in str(reading.exception))
 assert os.waitpid(child, 0)[1] == 0
 assert reading.get() + target.read("b") == b"xy" and "obstore" not in sys.modules
 print(target._idle[0].process.pid, flush=True)
