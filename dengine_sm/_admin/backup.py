@@ -16,6 +16,7 @@ import attrs
 
 from dengine_sm._admin import bolt, etcd_import
 from dengine_sm._admin.recover import copy_files, scratch_for
+from dengine_sm._backup.note import NOTE_FILE, mark_restored
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
@@ -118,6 +119,7 @@ def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> Sn
             snapshot = with_bumped_revision(
                 snapshot, bump_revision, store.directory, is_entry=False
             )
+        mark_restored(data_dir)
         create_log(directory.log, snapshot.metadata.last_included, (0, 0))
         return snapshot.metadata
 
@@ -138,12 +140,16 @@ def filling(data_dir: Path) -> Iterator[tuple[DataDirectory, SnapshotStore]]:
         try:
             yield directory, store
         except BaseException:
-            (data_dir / "STATE").unlink(missing_ok=True)
+            for name in ("STATE", NOTE_FILE):
+                (data_dir / name).unlink(missing_ok=True)
             for path in store.paths():
                 remove_directory(path)
             store.open()
             with suppress(OSError):  # it is a link or a mount point, or has others' files
                 store.directory.rmdir()
+            for path in data_dir.glob("log-*.new"):
+                with suppress(OSError):
+                    path.rmdir()
             raise
         finally:
             hand_to_owner(data_dir)

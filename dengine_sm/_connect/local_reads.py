@@ -213,8 +213,8 @@ class LocalReader:
                 machine, path, own.state.view, lambda: own.state.is_open, self._tail
             )
             return lambda: state
-        if at := self._directory.at:
-            return PastReplica(machine, self._directory.config, at).current
+        if self._directory.at or self._directory.read_backup:
+            return PastReplica(machine, self._directory).current
         if self._follower is not None:
             return self._follower.current
         if self._hosting is None:

@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from dengine_sm._base.greenlets import separate_loops
-from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._connect.errors import TooLargeError
 from dengine_sm._connect.follower_view import LogTail
 from dengine_sm._connect.host_link import HostLink, HostTail
+from dengine_sm._connect.target import Directory
 from dengine_sm._history import source as past
+from dengine_sm._history.continuous import in_target
 from dengine_sm._history.replay import replay
 from dengine_sm._history.shared_log import configured_source
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ApplicationState
-from dengine_sm.config import NodeConfig
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.log._embedded import Tail
@@ -62,11 +62,12 @@ def replayed(
     snapshot: PublishedSnapshot | None = None,
     blocks: Iterable[EntryBlock] = (),
     max_bytes: float = math.inf,
+    format: str = "",
 ) -> Application:
     """Return a private state in memory, after a snapshot and some entries."""
     application = Application(machine, path, _LimitedEngine(path, max_bytes))
     names = [*stored_formats(path).values()] if path.is_dir() else []
-    for name in (*names, snapshot.metadata.format if snapshot else ""):
+    for name in (*names, snapshot.metadata.format if snapshot else format):
         if name and not application.reads(name):
             expected = application.snapshot_format
             raise ConfigError(f"{path}: has the format {name!r}, expected {expected!r}")
@@ -188,19 +189,26 @@ class HostReplica(Replica):
 
 
 class PastReplica(Replica):
-    """A replica that stays at a point in time in a directory, a backup or a shared log."""
+    """A replica that stays at a point in time, or at the end that a continuous backup had."""
 
-    def __init__(self, machine: type[Machine], config: NodeConfig, at: Moment) -> None:
-        super().__init__(machine, config.node.data_dir)
-        self._config, self._at = config, at
+    def __init__(self, machine: type[Machine], directory: Directory) -> None:
+        super().__init__(machine, directory.path)
+        self._directory = directory
 
     def _load(self) -> _Loaded:
-        with scratch_directory() as scratch, configured_source(self._config, scratch) as source:
-            log_range = past.range_of(source, None, self._at)
-            logger.info("%s: %s is %s", self._path, self._at, log_range.last.shown(self._at.zone))
-            if log_range.warning:
-                logger.warning("%s: at %s, %s", self._path, self._at, log_range.warning)
-            return replayed(self._machine, self._path, log_range.snapshot, log_range.blocks()), None
+        path, at, config = self._path, self._directory.at, self._directory.config
+        where = self._directory.read_backup
+        with (
+            scratch_directory() as scratch,
+            in_target(where, scratch) if where else configured_source(config, scratch) as source,
+        ):
+            found = past.range_of(source, None, at)
+            position = found.last.shown(at.zone if at else None)
+            logger.info("%s: %s is %s", path, at or "the end of the backup", position)
+            if found.warning:
+                logger.warning("%s: at %s, %s", path, at, found.warning)
+            blocks = found.blocks()
+            return replayed(self._machine, path, found.snapshot, blocks, format=found.format), None
 
 
 def _finish(work: Coroutine[Any, Any, Any]) -> None:

@@ -7,11 +7,14 @@ import math
 import os
 import re
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TypeAlias
 
 import attrs
 
+from dengine_sm._backup.detect import is_continuous
+from dengine_sm._backup.targets import open_target
 from dengine_sm._base import inputs
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.codec import decode_prefix, encode
@@ -61,6 +64,8 @@ class Directory:
     """The source of the time for its node and for local queries; a test may move it."""
     is_visitor: bool = False
     """Whether its node deploys nothing and runs no timers or tasks: `host=False` on a URL."""
+    read_backup: str = attrs.field(default="", repr=False)
+    """The continuous backup that a read-only connection reads; `path` then only names it."""
 
     def with_roles(self, host: bool | None, create: bool) -> Directory:
         """Apply these arguments of `connect`."""
@@ -155,6 +160,8 @@ def resolve(where: Where, *, may_be_file: bool = False) -> Directory | tuple[str
     if isinstance(where, NodeConfig):
         return _configured(where)
     if isinstance(where, str):
+        if is_continuous(where):
+            return _in_backup(where, may_be_file)
         if is_url(where):
             return _configured(with_url(_unconfigured(NodeSection()), where))
         if ":" in where and not where.startswith(("/", "./", "../")):
@@ -166,12 +173,25 @@ def resolve(where: Where, *, may_be_file: bool = False) -> Directory | tuple[str
             return _configured(load_config(path))
         if re.match(r"[a-z+]+:/[^/]*@", str(path)):  # do not create a directory with a password
             raise ConfigError("expected a URL as a str, observed one that was made a Path")
+        if is_continuous(path):
+            return _in_backup(str(path.absolute()), may_be_file)
         return Directory(_unconfigured(NodeSection(data_dir=path.absolute())), False)
     if isinstance(where, Sequence) and where and all(isinstance(one, str) for one in where):
         return tuple(where)
     raise TypeError(
         f"expected a path, a URL, addresses or a NodeConfig, observed {masked(repr(where)):.80}"
     )
+
+
+def _in_backup(where: str, is_readonly: bool) -> Directory:
+    with closing(open_target(where)) as target:
+        if not is_readonly:
+            raise ConfigError(
+                f"{target.name}: is a backup, expected a data directory; read it with "
+                "readonly=True, restore it, or pass it as backup="
+            )
+        config = _unconfigured(NodeSection(data_dir=Path(target.name)))
+    return Directory(config, False, read_backup=where)
 
 
 def _unconfigured(node: NodeSection) -> NodeConfig:

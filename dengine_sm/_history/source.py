@@ -88,6 +88,8 @@ class LogRange:
     """The number of entries after `last`, if a clock that was ahead has dated the first of them."""
     snapshot_ms: int = 0
     """The time of the snapshot's position; 0 if that is not known."""
+    source: Source | None = None
+    """None if a node has sent the range."""
 
     @property
     def warning(self) -> str:
@@ -148,7 +150,7 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
         misdated = _misdated(source, starts, last) if until and until.time_ms is not None else 0
         blocks = partial(_blocks, source, start, last.index)
         return LogRange(
-            snapshot, blocks, format, first, last, oldest, misdated, source.time_at(start)
+            snapshot, blocks, format, first, last, oldest, misdated, source.time_at(start), source
         )
 
 
@@ -200,9 +202,12 @@ def _position(source: Source, starts: list[LogId], moment: Moment | None) -> Log
         is_undated = moment and moment.time_ms is not None and start.index and not found[1]
         if is_undated or has_passed(*found):
             continue
-        for block in source.blocks(start):
+        # Nothing after a position is read, because that may be damaged.
+        for block in () if moment and moment.index == start.index else source.blocks(start):
             if not has_passed(block.last_id.index, block.times[-1][0]):
                 found = block.last_id.index, block.times[-1][0]
+                if moment and moment.index == found[0]:
+                    break
                 continue
             for index, (time_ms, _) in enumerate(block.times, block.first_index):
                 if has_passed(index, time_ms):

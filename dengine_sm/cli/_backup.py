@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, run_async
@@ -106,16 +106,37 @@ def verify_backup(file: Path) -> SnapshotMetadata:
         return check_backup(stream)
 
 
-@command("dengine-sm verify monday.tar", "dengine-sm verify /var/lib/dengine")
-@click.argument("path", type=InputFile(exists=True))
+_branch_option = click.option(
+    "--branch",
+    type=click.IntRange(min=1),
+    metavar="NUMBER",
+    help="Read this branch of a continuous backup in place of the current one.",
+)
+
+
+@command(
+    "dengine-sm verify monday.tar",
+    "dengine-sm verify /var/lib/dengine",
+    "dengine-sm verify s3://bucket/shop",
+)
+@click.argument("path", type=InputFile(exists=True, takes_url=True))
+@_branch_option
 @json_option
-def verify(path: Path, as_json: bool) -> None:
+def verify(path: Path | LogUrl, branch: int | None, as_json: bool) -> None:
     """Check every byte of a backup (- for standard input), or of a stopped node's data directory.
 
-    Changes nothing. Exit code 4 if something is damaged, or of an unknown format.
+    Of a continuous backup, it reads every object that a restore would, and says up to which
+    position and time they reach. Changes nothing. Exit code 4 if something is missing, damaged, or
+    of an unknown format.
     """
     from dengine_sm._admin.backup import verify_directory
 
+    if where := Past(path).continuous:
+        _verify_continuous(where, branch, as_json)
+        return
+    if branch or isinstance(path, LogUrl):
+        expected = "a continuous backup" if branch else "a path or a backup's URL, not a log's"
+        raise ConfigError(f"{'--branch' if branch else 'PATH'}: expected {expected}")
     findings: Iterable[Finding]
     if path.is_dir():
         findings = verify_directory(path)
@@ -133,6 +154,29 @@ def verify(path: Path, as_json: bool) -> None:
         print_result(as_json, {"path": name, "last_applied": last, "problem": problem}, text)
     if problems:
         raise click.exceptions.Exit(_exit_codes.STORAGE)
+
+
+def _verify_continuous(where: str | Path, branch: int | None, as_json: bool) -> None:
+    from dengine_sm._admin.verify_continuous import verify_continuous
+
+    with progress_bar("verifying") as advance:
+        found = verify_continuous(where, branch, advance)
+    for note in found.notes:
+        click.echo(f"note: {note}", err=True)
+    last, problem = found.last, "\n".join(found.problems)
+    facts = {
+        "path": found.name,
+        "last_applied": last and last.index,
+        "time": shown(last.time_ms) if last and last.time_ms else None,
+        "branch": found.branch,
+        "problem": problem or None,
+    }
+    if not problem and last and found.oldest:
+        reach = f"from {found.oldest.shown()} to {last.shown()}"
+        print_result(as_json, facts, f"{found.name}: sound, can be restored {reach}")
+        return
+    print_result(as_json, facts, problem)
+    raise click.exceptions.Exit(_exit_codes.STORAGE)
 
 
 _bump_option = click.option(
@@ -158,9 +202,14 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
     "dengine-sm restore monday.tar --data-dir /var/lib/dengine",
     "dengine-sm restore monday.tar --config node.toml",
     "dengine-sm restore ./data --until '10m ago' --data-dir ./before",
+    "dengine-sm restore s3://bucket/shop --data-dir ./data",
 )
 @click.argument("file", type=InputFile(exists=True, takes_url=True))
 @moment_option("--until", "Restore the state of this moment in the history.")
+@moment_option(
+    "--since", "Of a continuous backup, copy only the history that reaches back to this."
+)
+@_branch_option
 @click.option(
     "--cancel-timer",
     "timers",
@@ -175,6 +224,8 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
 def restore(
     file: Path | LogUrl,
     until: Moment | None,
+    since: Moment | None,
+    branch: int | None,
     timers: tuple[str, ...],
     data_dir: Path | None,
     config_file: Path | None,
@@ -184,12 +235,18 @@ def restore(
     """Make a data directory of a backup, a snapshot of etcd, or a .dsnap snapshot file.
 
     FILE may be a pipe, or - for standard input. It may also be a data directory, in use or not, a
-    URL, or the .toml file of a node: that is only read, now or --until a point in time. The new
-    directory is for a single node; `dengine-sm cluster seed` restores a cluster.
+    URL, or the .toml file of a node: that is only read, now or --until a point in time. A
+    continuous backup, by its path or URL, is restored with its history. The new directory is for a
+    single node; `dengine-sm cluster seed` restores a cluster.
     """
     from dengine_sm._admin.backup import open_backup, unopened_log
     from dengine_sm._admin.backup import restore as restore_from
 
+    source = Past(file, branch=branch)
+    if (since or branch) and not source.continuous:
+        raise ConfigError(f"{'--since' if since else '--branch'}: expected a continuous backup")
+    if since and bump_revision:
+        raise ConfigError("--since: a restore with --bump-revision keeps no history")
     seed = ["dengine-sm", "cluster", "seed", "--archive"]
     seed += ["BACKUP" if isinstance(file, LogUrl) else as_typed(file)]
     seed += [] if bump_revision is None else ["--bump-revision", str(bump_revision)]
@@ -218,9 +275,12 @@ def restore(
         or file.is_dir()
         or file.suffix.lower() == ".toml"
     ):
+        from dengine_sm._history.continuous import despite_expiry
         from dengine_sm.cli._point_in_time import rewind
 
-        facts, lines, format = rewind(Past(file), until, data_dir, bump_revision, timers)
+        facts, lines, format = despite_expiry(
+            partial(rewind, source, since, until, data_dir, bump_revision, timers)
+        )
     else:
         with open_backup(file, open_with_progress) as stream:
             metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)

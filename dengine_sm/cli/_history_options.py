@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
+from dengine_sm._backup.detect import is_continuous
 from dengine_sm._base.points_in_time import Moment, moment
 from dengine_sm.cli._loading import load_node_config
 from dengine_sm.cli._output import progress_bar
@@ -39,23 +40,33 @@ class Past:
     path: Path | LogUrl | None
     ask: Ask | None = None
     config: NodeConfig | None = None
+    branch: int | None = None
+    """The branch of a continuous backup; None for the current one."""
+
+    @property
+    def continuous(self) -> str | Path | None:
+        """The path or the URL, if it names a continuous backup."""
+        where = self.path.text if isinstance(self.path, LogUrl) else self.path
+        return where if where and is_continuous(where) else None
 
     @contextmanager
     def log_range(
         self, since: Moment | None, until: Moment | None
     ) -> Iterator[tuple[LogRange, Path]]:
         """Yield `past.range_of`, and a temporary directory; say on stderr what `until` means."""
-        from dengine_sm._history import shared_log, wire
+        from dengine_sm._history import continuous, shared_log, wire
         from dengine_sm._history import source as past
 
         with ExitStack() as stack:
             scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
-            config = self.config
-            if isinstance(self.path, LogUrl):
-                config = load_node_config(None, self.path, None)
-            elif self.path and self.path.suffix.lower() == ".toml":
-                config = load_node_config(self.path, None, None)
-            if config is not None:
+            source: past.Source
+            if where := self.continuous:
+                source = stack.enter_context(continuous.in_target(where, scratch, self.branch))
+                with progress_bar("downloading") as source.report:
+                    log_range = past.range_of(source, since, until)
+                if note := source.other_branches():
+                    click.echo(f"note: {note}", err=True)
+            elif (config := self._configured()) is not None:
                 source = stack.enter_context(shared_log.configured_source(config, scratch))
                 log_range = past.range_of(source, since, until)
             elif isinstance(self.path, Path):
@@ -73,6 +84,13 @@ class Past:
             if log_range.warning:
                 click.echo(f"warning: {log_range.warning}", err=True)
             yield log_range, scratch
+
+    def _configured(self) -> NodeConfig | None:
+        if isinstance(self.path, LogUrl):
+            return load_node_config(None, self.path, None)
+        if self.path and self.path.suffix.lower() == ".toml":
+            return load_node_config(self.path, None, None)
+        return self.config
 
 
 async def _receive(
@@ -95,8 +113,8 @@ def past_options(command: Callable[..., None]) -> Callable[..., None]:
         "path",
         type=InputFile(exists=True, takes_url=True),
         metavar="PATH|URL",
-        help="Read a data directory, in use or not, a backup, or the log that a URL or a node's "
-        ".toml file names, in place of a running node.",
+        help="Read a data directory, in use or not, a backup, continuous or not, or the log that a "
+        "URL or a node's .toml file names, in place of a running node.",
     )
     @node_options
     @functools.wraps(command)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._backup.targets import is_backup_url
 from dengine_sm._base import inputs
 from dengine_sm._urls import with_url
 from dengine_sm.cli._types import LogUrl
@@ -25,6 +26,11 @@ def load_node_config(
 ) -> NodeConfig:
     """Load the configuration that `config_options` and others ask for."""
     url = data_dir.text if isinstance(data_dir, LogUrl) else None
+    if is_backup_url(url):
+        raise ConfigError(
+            "expected a data directory or the URL of a log, observed the URL of a backup; restore "
+            "it, or read it with --from"
+        )
     config = load_config(
         config_file,
         overrides={

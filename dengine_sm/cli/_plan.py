@@ -66,7 +66,7 @@ def plan(
     context = click.get_current_context()
     has_target = context.get_parameter_source("target") is ParameterSource.COMMANDLINE
     path = source or context.params["path"]
-    is_place = isinstance(path, LogUrl) or (path and path.is_dir())
+    is_place = (isinstance(path, LogUrl) or (path and path.is_dir())) and not Past(path).continuous
     # With a directory or a URL as the source, --config only says which log and limits it has.
     is_configured = options["data_dir"] or (options["config_file"] and not is_place)
     if sum(map(bool, [source, context.params["path"], has_target, is_configured])) > 1:

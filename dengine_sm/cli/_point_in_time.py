@@ -15,6 +15,7 @@ from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._history import replay
 from dengine_sm._history import source as past
+from dengine_sm._history.continuous import DAMAGE
 from dengine_sm.application._internal import admin
 from dengine_sm.cli._history_options import Past
 from dengine_sm.cli._output import progress_bar
@@ -24,6 +25,7 @@ from dengine_sm.node._directory import stored_by
 
 def rewind(
     source: Past,
+    since: Moment | None,
     until: Moment | None,
     data_dir: Path,
     bump_revision: int | None,
@@ -58,7 +60,15 @@ def rewind(
             raise ConfigError(text)
         if bump_revision:
             log_range = _bumped(log_range, bump_revision, scratch)
-        restore_range(log_range, data_dir, backend, advance)
+        try:
+            restore_range(log_range, data_dir, backend, advance, since or past.OLDEST)
+        except DAMAGE as exc:
+            if source.continuous and log_range.snapshot:  # the entries after it were read before
+                index = log_range.snapshot.metadata.last_included.index
+                exc.args = (f"{exc}. To restore with less history, add --since {index}",)
+            raise
+        if source.continuous:
+            lines.insert(0, f"that is the state of {when or 'its last snapshot'}")
     return facts, lines, log_range.format
 
 
@@ -87,7 +97,10 @@ def _bumped(log_range: past.LogRange, amount: int, scratch: Path) -> past.LogRan
     replayed = replay.keys_at(log_range, scratch)
     snapshot = with_bumped_revision(replayed, amount, scratch / "bumped", is_entry=False)
     last_ms = log_range.last.time_ms
-    return attrs.evolve(log_range, snapshot=snapshot, blocks=lambda: iter(()), snapshot_ms=last_ms)
+    # The entries of the source do not lead to this state, so it continues no history.
+    return attrs.evolve(
+        log_range, snapshot=snapshot, blocks=lambda: iter(()), snapshot_ms=last_ms, source=None
+    )
 
 
 def _described(pending: dict[str, list[dict[str, Any]]]) -> list[str]:

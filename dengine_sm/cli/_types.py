@@ -27,7 +27,7 @@ _TYPED = "dengine_sm.typed"
 
 @attrs.frozen
 class LogUrl:
-    """The URL of a shared log. It is no `str`, so that no message shows its password."""
+    """The URL of a log or a backup. It is no `str`, so that no message shows its password."""
 
     text: str = attrs.field(repr=False)
 
