@@ -43,7 +43,8 @@ from dengine_sm.node._snapshotter import Snapshotter
 
 T = TypeVar("T")
 
-_INTERVAL_S = 1.0
+_INTERVAL_S = 0.8
+"""The lag is at most this time between two rounds, plus the duration of a round."""
 _IDLE_S = 61.0
 """The time between two requests of an idle node."""
 _RETRY_SNAPSHOT_S = 30.0
