@@ -24,7 +24,6 @@ from dengine_sm.cli import main
 
 MARKUP = "<img src=x onerror=alert(1)>"
 PIN = "pin-4711"
-FAILING = "1 task is failing"
 PHONE = {"width": 320, "height": 640, "deviceScaleFactor": 1, "mobile": False}
 
 
@@ -169,25 +168,33 @@ def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab, 
 
 @pytest.mark.slow
 def test_the_page_leads_with_what_is_wrong_and_its_command_helps(tab):
-    with connect(Shop, "data/") as shop, dashboard("data") as address:
+    with connect(Shop, "data/", backup="backup/") as shop, dashboard("data") as address:
         shop.execute(Shop.join, MARKUP, PIN)
+        until(lambda: status_at(address)["backup"]["lag_entries"] == 0)
+        Path("backup").rename("unmounted")
+        Path("backup").touch()
         shop.execute(Shop.order, MARKUP)
         tab.send("Emulation.setDeviceMetricsOverride", **PHONE)
         tab.open(f"{address}#view=tasks")
 
         shown = tab.wait_for(
-            "2 errors and 1 warning",
+            "3 errors and 1 warning",
+            "the backup is gone",
             "send_invoice, 1 failure: ZeroDivisionError",
             "charge, 1 failure: PermanentError: the card has expired",
             f"OSError: no route to {MARKUP}\n",
             "2 not done",
         )
-        assert titles(tab) == ["1 timer has failed", "1 task has failed for good", FAILING]
+        backup, *jobs = titles(tab)
+        assert backup.startswith("The backup is failing, and is ")
+        assert jobs == ["1 timer has failed", "1 task has failed for good", "1 task is failing"]
         assert (PIN in shown, tab.evaluate("document.images.length")) == (False, 0)
         assert tab.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
 
+        Path("backup").unlink()
+        Path("unmounted").rename("backup")
         Path("new-card").touch()
-        retry = shlex.split(tab.text("#problems li:nth-child(2) code"))
+        retry = shlex.split(tab.text("#problems li:nth-child(3) code"))
         assert CliRunner().invoke(main, retry[1:]).exit_code == 0
         tab.wait_for("1 error and 1 warning")
 
