@@ -67,6 +67,7 @@ nav:
       - howto/split-a-machine.md
       - howto/test-an-application.md
       - howto/deploy.md
+      - howto/go-to-production.md
   - Call a server:
       - howto/inspect-an-application.md
       - howto/export-to-sql.md
@@ -81,8 +82,10 @@ nav:
       - howto/twenty-methods.md
       - howto/prove-a-backend.md
       - howto/write-a-log.md
+      - howto/write-a-backup-target.md
   - Operate:
       - howto/operate-a-node.md
+      - howto/back-up.md
       - howto/observe.md
       - howto/undo-a-mistake.md
       - howto/one-off-fix.md

@@ -80,7 +80,7 @@ def data(tmp_path):
 
 
 def test_each_job_runs_in_order_at_its_own_time_across_daylight_saving(data):
-    diary = connect(Diary, data, create=False)
+    diary = connect(Diary, data, create=False, backup=data.with_name("backup"))
 
     with sandbox(diary, start=START) as clock:
         diary.execute(Diary.note_later, "late", 2 * DAY)
@@ -94,7 +94,7 @@ def test_each_job_runs_in_order_at_its_own_time_across_daylight_saving(data):
             ("morning", datetime(2030, 3, 31, 7, tzinfo=UTC)),
             ("late", START + 2 * DAY),
         ]
-    assert not data.exists()
+    assert [*data.parent.iterdir()] == []
 
 
 @pytest.mark.parametrize("options", [{}, {"local_queries": False}, {"readonly": True}], ids=str)
