@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import traceback
 from collections.abc import Iterator
 from types import FunctionType, TracebackType
 
 _STACK = re.compile(r"^Traceback \(most recent call last\):\n((?:(?:  .*|\.\.\.)\n)*)", re.M)
 _FRAME = re.compile(r'^  File "(.*)", line (\d{1,9}), in (.*)$', re.M)
+_MARKS = re.compile(r"^ +[~^]+\n", re.M)
 
 
 def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None:
@@ -34,6 +36,18 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
         # A generator has a frame before it starts, so nothing runs.
         found = TracebackType(found, FunctionType(code, {})().gi_frame, -1, int(number))
     return found
+
+
+def without_stack(text: str, frames: TracebackType | None) -> str:
+    """Remove from a traceback the stack that its rebuilt frames print.
+
+    The frames show this computer's source lines. If those differ, the text keeps the true ones.
+    """
+    printed = _MARKS.sub("", "".join(traceback.format_tb(frames)))
+    for stack in reversed([*_STACK.finditer(text)]):
+        if _MARKS.sub("", stack[1]) == printed:
+            return text[: stack.start()] + text[stack.end() :]
+    return text
 
 
 def _template() -> Iterator[None]:

@@ -23,7 +23,7 @@ import attrs
 
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.deprecation import adapter
-from dengine_sm._base.remote_traceback import rebuilt
+from dengine_sm._base.remote_traceback import rebuilt, without_stack
 from dengine_sm.application._types.coercion import coerced
 from dengine_sm.application._types.hints import require_distinct, stored_name
 from dengine_sm.application._types.scalars import Codec
@@ -196,6 +196,9 @@ class CommandFailed(DEngineError):  # noqa: N818 - says what happened
 
 class _OriginalError(Exception):
     """As a cause, it makes Python print the traceback of another process."""
+
+    def __str__(self) -> str:
+        return without_stack(self.args[0], self.__traceback__)
 
 
 class _CrashAnswer(bytes):
