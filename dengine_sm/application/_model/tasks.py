@@ -73,6 +73,8 @@ EXAMPLES = 3
 _RETRY_DELAY, _MAX_RETRY_DELAY = timedelta(seconds=1), timedelta(minutes=5)
 _FIRST_QUARANTINE_MS, _LONGEST_QUARANTINE_MS = 30_000, 86_400_000
 _TIMEOUT = timedelta(minutes=5)
+_MOST_AT_START = 1000
+"""How many tasks a node may read to find stray trace contexts, without a slow start."""
 _PAIRS = Column(Codec(list, tuple))
 
 
@@ -474,6 +476,14 @@ class Tasks:
     def _delete_trace(self, id: str) -> None:
         if self._rows.get(key := TASK_TRACE + id.encode()) is not None:
             self._rows.update({key: None})
+
+    def delete_stray_traces(self) -> None:
+        """Delete trace contexts whose tasks have ended on a node of 0.3.0, which leaves them."""
+        if len(self.new) + len(self.failing) <= _MOST_AT_START:  # otherwise a later start does it
+            rows = islice(self._rows.scan(TASK_TRACE, TASK_TRACE + b"\xff"), 10 * _MOST_AT_START)
+            ids = [key.removeprefix(TASK_TRACE).decode() for key, _ in rows]
+            for id in sorted(ids - self.keys_of(ids).keys()):
+                self._delete_trace(id)
 
     def runner(self) -> tuple[str, int]:
         """Return the node of a cluster that runs tasks, and until which elapsed time."""

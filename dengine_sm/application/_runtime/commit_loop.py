@@ -119,7 +119,9 @@ class Evaluator:
             evaluation.timers.park(number)
         for number in timers.parked:
             _report_parked(number, name_in(timers[number]))
-        for stored in Tasks(evaluation.rows).review(evaluation.elapsed_ms):
+        tasks = Tasks(evaluation.rows)
+        tasks.delete_stray_traces()
+        for stored in tasks.review(evaluation.elapsed_ms):
             report_parked(stored)
 
     def parse(self, command: bytes) -> Call | bytes:
