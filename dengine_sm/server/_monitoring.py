@@ -288,8 +288,9 @@ def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
 def _application_calls(application: Application) -> Iterator[Metric]:
     series = application.state.metrics.series()
     totals = {
-        ("query" if one.is_read_only else "command", name): dict.fromkeys(OUTCOMES, 0)
+        (kind, name): dict.fromkeys(["failed"] if kind == "timer" else OUTCOMES, 0)
         for name, one in application.state.newest.operations.items()
+        for kind in (["query"] if one.is_read_only else ["command", "timer"])
     }  # counters begin at 0, because `increase` would miss a first failure otherwise
     for one in series:
         totals.setdefault(one[:2], dict.fromkeys(OUTCOMES, 0))[one.outcome] = sum(one.counts)

@@ -84,6 +84,10 @@ class Billing(Machine):
             self.call_later(SECOND, Billing.charge, name)
 
     @command
+    def charge_in_an_hour(self) -> None:
+        self.call_later(3600 * SECOND, Billing.charge, "gold")
+
+    @command
     def notify(self, is_hopeless: bool = False) -> None:
         after_commit(mail, is_hopeless)
 
@@ -243,6 +247,18 @@ async def test_a_cluster_logs_a_crash_once_despite_a_lost_conflict(tmp_path, eve
     assert (len(lost), [*map(origin, events)]) == (1, [("KeyError", PRICE)])
 
 
+async def test_on_a_shared_log_a_manual_clock_moves_only_the_wall_clock(tmp_path):
+    clock = ManualClock()
+    async with Cluster(tmp_path) as cluster:
+        node = await cluster.start(Billing, clock=clock)
+        await node.execute(Billing.add, "basic")
+        await node.execute(Billing.charge_in_an_hour)
+        await advance(node, clock, MONTH_S)
+
+        observed = {one["name"]: one["state"] for one in listed(node, "timers")}
+        assert observed == {"close_month": "failed", "charge": "pending"}
+
+
 async def test_operators_retry_and_dismiss_failed_timers(tmp_path):
     def cli(*words):
         return CliRunner().invoke(main, [*words, "--target", str(tmp_path)]).output
@@ -271,6 +287,40 @@ async def test_operators_retry_and_dismiss_failed_timers(tmp_path):
     with connect(Billing, tmp_path) as billing:
         await asyncio.to_thread(billing.execute, Billing.add, "basic")
         await asyncio.to_thread(operate)
+
+
+async def test_the_first_crash_of_a_timer_increases_a_counter(tmp_path):
+    async def crashes(name):
+        metrics = await Monitoring(node).node_metrics()
+        series = f'dengine_sm_calls_total{{kind="timer",name="{name}",outcome="failed"}} '
+        return [line.removeprefix(series) for line in metrics.splitlines() if series in line]
+
+    clock = ManualClock()
+    async with builder(Billing, tmp_path).clock(clock).build() as node:
+        assert await crashes("close_month") == await crashes("charge") == ["0.0"]
+        await node.execute(Billing.charge_later, "gold")
+        await advance(node, clock, MONTH_S)
+        assert await crashes("close_month") == await crashes("charge") == ["1.0"]
+
+
+async def test_cancel_is_refused_for_a_quarantined_periodic_command_that_had_failed(tmp_path):
+    class Interrupted(Machine):
+        @cron("@monthly")
+        @command
+        def close_month(self) -> None:
+            raise errors.pop()
+
+    errors, clock = [KeyboardInterrupt(), KeyError()], ManualClock()
+    async with builder(Interrupted, tmp_path).clock(clock).build() as node:
+        for _ in range(2):
+            clock.advance(MONTH_S)
+            await node.tick()
+        assert await states(node, "timers") == {"parked": 1}
+
+        result = await node._core.commit_own(admin.order("timers", "cancel", ["1"]))
+
+        assert b"timer 1 is periodic" in result.value
+        assert listed(node, "timers")[0]["failures"] == 1
 
 
 @pytest.mark.parametrize("common", ["failing", "failed"])
@@ -405,6 +455,28 @@ def test_rebuilt_frames_are_those_of_the_exception(message, has_cause):
 
     assert frames(cause) == frames(caught.value)[1:]
     assert cause.__traceback__.tb_frame.f_locals == {}
+
+
+@pytest.mark.parametrize("is_same_code", [True, False])
+def test_a_stack_of_another_process_is_printed_once(is_same_code):
+    def fail():
+        try:
+            price({}, "gold")
+        except KeyError as exc:
+            raise ValueError("no price") from exc
+
+    with pytest.raises(ValueError) as caught:
+        fail()
+    sent = error_of(bytes(answer_of(caught.value, fail)))
+    source = "raise ValueError(" + ('"no price"' if is_same_code else '"as deployed"')
+    text = sent.traceback.replace('raise ValueError("no price"', source)
+
+    received = CommandFailed(sent.error, sent.file, sent.line, text)
+    printed = "".join(traceback.format_exception(received))
+
+    assert printed.count(source) == printed.count("return plans[name]") == 1
+    assert "KeyError: 'gold'" in printed
+    assert received.traceback == text
 
 
 async def test_the_status_names_the_nodes_that_a_deploy_waits_for(tmp_path):

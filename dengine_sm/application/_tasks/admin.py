@@ -167,7 +167,7 @@ def _change_timers(
     schedules, numbers, problems = periodic.in_force(rows), set(), []
     for id in ids:
         numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
-        if number in failed:
+        if number in failed and number not in timers.parked:
             if action == "retry" and number not in timers:
                 problems.append(f"timer {id} was deleted when it failed; 'cancel' dismisses it")
         elif number not in timers:
