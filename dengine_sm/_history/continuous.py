@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
-from itertools import pairwise
 from pathlib import Path
 from typing import TypeVar
 
@@ -30,8 +29,9 @@ DAMAGE = (ObjectMissingError, CorruptionError, SnapshotCorruptionError)
 """The errors that name a missing or damaged object."""
 _RETRIES = 4
 _READ_AHEAD = 8
-_SMALL_RANGE = 100
-"""A quiet service ships many ranges with fewer entries, so the round trips limit their rate."""
+_MANY_RANGES = 64
+_SMALL_BYTES = 64 << 10
+"""A quiet service ships many ranges below this size, so round trips limit the rate of reading."""
 
 
 class ExpiredError(StorageError):
@@ -211,7 +211,6 @@ class InContinuousBackup:
             return
         number, at = span.branch.number, bisect_right(span.ranges, last + 1) - 1
         first = span.ranges[at] if at >= 0 else last + 1
-        small = (a for a, b in pairwise(span.ranges) if a > first and b - a < _SMALL_RANGE)
         ahead: deque[tuple[int, Future[list[EntryBlock]]]] = deque()
         with ThreadPoolExecutor(_READ_AHEAD, "dengine_sm restore") as threads:
             while first <= span.least_end:
@@ -224,9 +223,12 @@ class InContinuousBackup:
                     if wanted := block[max(0, last + 1 - block.first_index) : stop]:
                         yield EntryBlock.of(wanted)
                 first = blocks[-1].last_id.index + 1
-                while len(ahead) < _READ_AHEAD and (index := next(small, 0)):
-                    read = threads.submit(layout.read_range, self._target, number, index)
-                    ahead.append((index, read))
+                size_bytes = sum(sum(map(len, block.payloads)) for block in blocks)
+                if len(span.ranges) >= _MANY_RANGES and size_bytes < _SMALL_BYTES:
+                    at = bisect_left(span.ranges, first)
+                    for index in span.ranges[at + len(ahead) : at + _READ_AHEAD]:
+                        read = threads.submit(layout.read_range, self._target, number, index)
+                        ahead.append((index, read))
 
     def _require_retained(self, start: LogId) -> None:
         """Raise `ExpiredError` if a start is gone; the writer deletes it before what it needs."""

@@ -33,7 +33,7 @@ class Service:
         self.shipped = 0
         self.counts = {}
         """For some positions, the number of a command that was acknowledged before it."""
-        self.workers = [self.spawn() for _ in range(3)]
+        self.workers = [self.spawn() for _ in range(2 if lines else 3)]
         self.write()
 
     def spawn(self):
@@ -93,7 +93,8 @@ class Service:
         elif name == "lose answers":
             self.s3.answers_to_lose = 2
         elif name == "purge":
-            self.s3.is_down = False
+            self.s3.is_down, self.s3.answers_to_lose = False, 0  # otherwise it has to be repeated
+            until(lambda: not self.look()["error"])
             cli("purge", "--yes", "--target", self.data)
         else:
             self.s3.is_down = False

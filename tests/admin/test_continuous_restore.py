@@ -15,9 +15,12 @@ from support.counter import InMemory
 from support.journal import Journal
 from support.polling import until, until_async
 
-from dengine_sm import ConfigError, DEngineError, NodeBuilder, NodeConfig, connect
+from dengine_sm import ConfigError, DEngineError, LogId, NodeBuilder, NodeConfig, connect
+from dengine_sm._backup import layout
 from dengine_sm._backup.directory import DirectoryTarget
+from dengine_sm._history.continuous import InContinuousBackup
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
+from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node._internal import core_of
@@ -143,6 +146,23 @@ def test_the_positions_before_and_after_a_lost_range_can_be_restored(backup, at,
 
     assert f"sound up to position {at['a']}" in error and f"--since {at['c']}" in error
     assert (lines_in(tmp_path / "before"), lines_in(tmp_path / "after")) == ("a", "abcd")
+
+
+def test_many_small_ranges_are_read_ahead_in_order_and_none_is_skipped(tmp_path):
+    target = DirectoryTarget(backup := tmp_path / "backup")
+    layout.write_branch(target, layout.Branch(1, "id", "owner", "kv/1", 1, LogId.ZERO))
+    for index in range(1, 200, 2):
+        block = EntryBlock(index, 1, [(1, 1)] * 2, [b"%d" % index, b"%d" % (index + 1)])
+        layout.write_range(target, 1, [block])
+
+    def read():
+        blocks = InContinuousBackup(target, tmp_path).blocks(LogId.ZERO)
+        return [int(entry.data) for block in blocks for entry in block]
+
+    assert read() == [*range(1, 201)]
+    (backup / (name := layout.range_name(1, 101))).unlink()
+    with pytest.raises(DEngineError, match=f"{name} is missing.* position 100"):
+        read()
 
 
 @pytest.mark.parametrize("reader", ["restore", "verify", "readonly"])
