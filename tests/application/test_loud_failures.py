@@ -9,11 +9,11 @@ import pickle
 import traceback
 from collections import Counter
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import sentry_sdk
 from click.testing import CliRunner
-from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 from support.applications import application_of, builder, program, python
 from support.polling import until, until_async
@@ -44,6 +44,7 @@ from dengine_sm.server._monitoring import Monitoring
 from dengine_sm.storage._overlay import Overlay
 
 SECOND, MONTH_S = timedelta(seconds=1), 31 * 86400
+GUIDE = Path(__file__).parents[2] / "docs/howto/observe.md"
 
 
 def price(plans, name):
@@ -102,18 +103,18 @@ def quick(monkeypatch):
 
 
 @pytest.fixture
-def events():
-    """Collect what Sentry would send."""
+def events(monkeypatch):
+    """Collect what Sentry would send, if it is set up as the guide says."""
     found = []
 
     class InMemory(Transport):
         def capture_envelope(self, envelope):
             found.extend(filter(None, [envelope.get_event()]))
 
-    integrations = [LoggingIntegration(event_level=logging.ERROR)]
-    client = sentry_sdk.Client(
-        transport=InMemory(), default_integrations=False, integrations=integrations
-    )
+    options, section = {}, GUIDE.read_text().partition("## Sentry")[2]
+    monkeypatch.setattr(sentry_sdk, "init", options.update)
+    exec(section.partition("```py\n")[2].partition("```")[0], {})
+    client = sentry_sdk.Client(transport=InMemory(), default_integrations=False, **options)
     sentry_sdk.get_global_scope().set_client(client)
     yield found
     sentry_sdk.get_global_scope().set_client(None)
