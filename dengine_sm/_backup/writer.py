@@ -154,6 +154,16 @@ class BranchWriter:
         self.end = blocks[-1].last_id.index
         return self.end
 
+    def require_own(self) -> None:
+        """Raise if another backup has replaced this one; its names would not collide with ours."""
+        try:
+            owner = layout.read_branch(self._target, self.branch.number).owner
+        except ObjectMissingError:
+            self.confirm()  # tells the cause
+            raise
+        if owner != self.branch.owner:
+            raise OtherWriterError(self._target, "the backup of another directory is there now")
+
     def confirm(self) -> None:
         """Raise unless a restore would still choose this branch."""
         newest = max(layout.list_branches(self._target, "branches/"), default=0)
@@ -168,6 +178,7 @@ class BranchWriter:
         last, time_ms = metadata.last_included, 0
         with suppress(PurgedError, StorageError):  # the log may be purged meanwhile
             time_ms = time_at(self._log, last.index)
+        request(self.require_own)
         prefix = layout.new_parts_prefix(self.branch.number, last.index)
         for count, content in enumerate(_in_parts(send_files(snapshot.directory)), 1):
             name = layout.part_name(prefix, count - 1)

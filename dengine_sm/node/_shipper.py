@@ -400,6 +400,8 @@ class Shipper:
         is_urgent = is_urgent or bool(self._waiting(writer.end))
         # An idle node alternates between its two requests: it ships heartbeats, or it confirms.
         ships_idly = is_idle_due and self._confirmed == writer.end < self._log.last_log_id.index
+        if is_urgent:
+            writer.require_own()
         if is_urgent or ships_idly:
             for end in writer.ship():
                 self._reached = end

@@ -341,6 +341,23 @@ async def test_a_second_directory_and_a_copy_are_refused(data, target):
     assert not read_note(other).target
 
 
+@pytest.mark.parametrize("takes_snapshot", [False, True])
+async def test_a_backup_that_is_mounted_over_the_target_is_left_alone(data, target, takes_snapshot):
+    other = DirectoryTarget(data.with_name("disk"))
+    async with node_on(data.with_name("other"), other) as node:
+        await put(node)
+    before = objects_in(other)
+    async with node_on(data, target) as node:
+        for _ in range(5):
+            await shipped(node)
+        shutil.move(target.name, data.with_name("hidden"))
+        shutil.move(other.name, target.name)
+        await (node.take_snapshot() if takes_snapshot else put(node))
+        await until_async(lambda: not node.status().backup.shipped_index)
+        assert "This directory is not backed up" in node.status().backup.error
+    assert objects_in(target) == before
+
+
 @pytest.mark.parametrize("own_writes", [0, 1, 5])
 @pytest.mark.slow
 async def test_a_rolled_back_directory_is_refused(data, target, faults, own_writes):
