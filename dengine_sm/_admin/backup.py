@@ -16,7 +16,7 @@ import attrs
 
 from dengine_sm._admin import bolt, etcd_import
 from dengine_sm._admin.recover import copy_files, scratch_for
-from dengine_sm._backup.note import NOTE_FILE, mark_restored
+from dengine_sm._backup.note import NOTE_FILE
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
@@ -119,7 +119,6 @@ def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> Sn
             snapshot = with_bumped_revision(
                 snapshot, bump_revision, store.directory, is_entry=False
             )
-        mark_restored(data_dir)
         create_log(directory.log, snapshot.metadata.last_included, (0, 0))
         return snapshot.metadata
 

@@ -9,7 +9,7 @@ from itertools import chain
 from pathlib import Path
 
 from dengine_sm._admin.backup import filling
-from dengine_sm._backup.note import mark_restored
+from dengine_sm._backup.note import Note, write_note
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._history.continuous import InContinuousBackup
 from dengine_sm._history.source import OLDEST, LogRange, range_of
@@ -28,6 +28,7 @@ def restore_range(
     backend: str,
     report: Callable[[int], object],
     since: Moment = OLDEST,
+    note: Note | None = None,
 ) -> None:
     """Copy the snapshot, and write a log of the entries; a node that starts replays them.
 
@@ -37,6 +38,7 @@ def restore_range(
         backend: the one that stored the state; empty if that is not known.
         report: is called with the size of each part that was written.
         since: the beginning of the history that is copied from a continuous backup.
+        note: lets the directory take a continuous backup over.
     """
     source, snapshot, history = log_range.source, log_range.snapshot, log_range
     backup = source if isinstance(source, InContinuousBackup) else None
@@ -71,6 +73,6 @@ def restore_range(
                     backup.fetch(between, store.directory, report)
                 except SnapshotCorruptionError as exc:
                     logger.warning("%s; the log replaces that snapshot", exc)
-        last = log_range.last.index
-        mark_restored(data_dir, backup.branch_at(last) if backup else None, last)
+        if note:
+            write_note(data_dir, note)
         create_log(directory.log, start, (start_ms, 0), blocks())

@@ -5,11 +5,11 @@ The name begins with a dot, because release 0.3.0 refuses a directory with any o
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import attrs
 
-from dengine_sm._backup.layout import Branch
 from dengine_sm._base.codec import decode, encode
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.files import read_file, write_file
@@ -34,12 +34,15 @@ class Note:
     behind_since_ms: int = 0
     """During an outage, when the backup last had all entries."""
     is_restored: bool = False
-    """Whether the directory may open a branch after that of another directory."""
+    """Whether the directory may open a branch after that of another directory. It ships nothing
+    until it is given a target, so a trial restore leaves the backup to its writer."""
     backup_id: str = ""
     """The backup that it was restored from; empty for any other source."""
     parent: int = 0
     fork: int = 0
     """The branch and the index that it was restored from."""
+    end: Sequence[int] = ()
+    """The branch and the index at which the backup ended then; empty if the restore went back."""
 
     @property
     def owner(self) -> str:
@@ -68,20 +71,3 @@ def read_note(directory: Path) -> Note:
 def write_note(directory: Path, note: Note) -> None:
     """Replace the note of a data directory, durably."""
     write_file(directory / NOTE_FILE, encode([1, attrs.asdict(note)]))
-
-
-def mark_restored(directory: Path, branch: Branch | None = None, index: int = 0) -> None:
-    """Let a restored directory open a new branch at its first start with a backup.
-
-    The directory ships nothing until it is given a target, so a trial restore leaves the backup
-    to its writer.
-
-    Args:
-        directory: the new data directory.
-        branch: the branch that has the restored position; None if the source was no such backup.
-        index: the restored position.
-    """
-    origin = (
-        Note(backup_id=branch.backup_id, parent=branch.number, fork=index) if branch else Note()
-    )
-    write_note(directory, attrs.evolve(origin, is_restored=True))

@@ -40,7 +40,7 @@ class OtherWriterError(ConfigError):
         super().__init__(
             f"{target.name}: {reason}. This directory is not backed up, and has overwritten "
             "nothing. Give it another target, turn its backup off, or replace it with the result "
-            "of 'dengine-sm restore'"
+            "of 'dengine-sm restore' from this backup"
         )
 
 
@@ -59,9 +59,20 @@ def newest_branch(target: BackupTarget, note: Note) -> Branch | None:
     if branch.owner == note.owner:
         return branch
     if not note.is_restored:
-        raise OtherWriterError(target, "another data directory writes this backup")
+        reason = "another data directory writes this backup"
+        if branch.owner.startswith(f"{note.token}-"):
+            reason += "; this one is a copy of it, or was moved to another file system"
+        raise OtherWriterError(target, reason)
     if note.backup_id not in ("", branch.backup_id):
         raise OtherWriterError(target, "this directory was restored from another backup")
+    if note.end and any(
+        (number, index) > tuple(note.end)
+        for number, found in layout.list_branches(target).items()
+        for index in found.ranges[-1:] + found.snapshots[-1:]
+    ):
+        raise OtherWriterError(
+            target, "the backup has grown since this directory was restored; its writer may be live"
+        )
     return branch
 
 

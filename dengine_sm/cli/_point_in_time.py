@@ -11,11 +11,12 @@ from typing import Any
 import attrs
 
 from dengine_sm._admin.point_in_time import restore_range
+from dengine_sm._backup.note import Note
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._history import replay
 from dengine_sm._history import source as past
-from dengine_sm._history.continuous import DAMAGE
+from dengine_sm._history.continuous import DAMAGE, InContinuousBackup
 from dengine_sm.application._internal import admin
 from dengine_sm.cli._history_options import Past
 from dengine_sm.cli._output import progress_bar
@@ -41,6 +42,9 @@ def rewind(
         progress_bar("restoring") as advance,
     ):
         last, lines = log_range.last, []
+        note = _note(
+            log_range, goes_back=bool(until or source.branch), is_bumped=bool(bump_revision)
+        )
         when = shown(last.time_ms, until.zone if until else None) if last.time_ms else None
         facts: dict[str, Any] = {
             "data_dir": str(data_dir),
@@ -61,7 +65,7 @@ def rewind(
         if bump_revision:
             log_range = _bumped(log_range, bump_revision, scratch)
         try:
-            restore_range(log_range, data_dir, backend, advance, since or past.OLDEST)
+            restore_range(log_range, data_dir, backend, advance, since or past.OLDEST, note)
         except DAMAGE as exc:
             if source.continuous and log_range.snapshot:  # the entries after it were read before
                 index = log_range.snapshot.metadata.last_included.index
@@ -69,7 +73,21 @@ def rewind(
             raise
         if source.continuous:
             lines.insert(0, f"that is the state of {when or 'its last snapshot'}")
+            lines.append(
+                "it is not backed up until it starts with a target. With this backup as its "
+                "target, it replaces the present writer; for a rehearsal, give it none"
+            )
     return facts, lines, log_range.format
+
+
+def _note(log_range: past.LogRange, *, goes_back: bool, is_bumped: bool) -> Note | None:
+    """Let the directory take a backup over, but abandon commits only if that was asked for."""
+    if not isinstance(log_range.source, InContinuousBackup):
+        return Note(is_restored=True) if goes_back else None
+    branch = log_range.source.branch_at(index := log_range.last.index)
+    end = () if goes_back else (branch.number, index)
+    note = Note(is_restored=True, backup_id=branch.backup_id, end=end)
+    return note if is_bumped else attrs.evolve(note, parent=branch.number, fork=index)
 
 
 def _pending_after(

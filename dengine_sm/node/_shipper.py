@@ -396,7 +396,9 @@ class Shipper:
                 target, self._directory.log, self._note, self._format, last, self._new_start
             )
             self._reached, is_urgent = writer.end, True
-            self._remember(has_branch=True, is_restored=False, backup_id="", parent=0, fork=0)
+            self._remember(
+                has_branch=True, is_restored=False, backup_id="", parent=0, fork=0, end=()
+            )
         is_urgent = is_urgent or bool(self._waiting(writer.end))
         # An idle node alternates between its two requests: it ships heartbeats, or it confirms.
         ships_idly = is_idle_due and self._confirmed == writer.end < self._log.last_log_id.index

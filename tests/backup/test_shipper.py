@@ -18,7 +18,7 @@ from dengine_sm._admin.purge import others_in, purge
 from dengine_sm._admin.recover import go_on
 from dengine_sm._backup import layout
 from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.note import mark_restored, read_note
+from dengine_sm._backup.note import Note, read_note, write_note
 from dengine_sm.backup import MAX_OBJECT_BYTES, TargetUnavailableError
 from dengine_sm.cli import main
 from dengine_sm.client import Client
@@ -308,7 +308,7 @@ async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(da
         await snapshot_shipped(old, target)
         fork = await shipped(old)
         shutil.copytree(data, restored)
-        mark_restored(restored, layout.read_branch(target, 1), fork)
+        write_note(restored, Note(is_restored=True, parent=1, fork=fork))
         await shipped(old)
         async with node_on(restored) as trial:
             assert trial.status().backup is None
@@ -322,6 +322,34 @@ async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(da
             assert old.status().backup.shipped_index == 0
             await snapshot_shipped(new, target, 2)
     assert [*layout.list_branches(target)] == [2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["backup", "data", "file.tar"])
+def test_only_a_restore_that_goes_back_abandons_commits(data, target, source):
+    def run(*words):
+        result = CliRunner().invoke(main, [*map(str, words)])
+        assert result.exit_code == 0, result.output
+
+    def write(path):
+        with connect(Notes, path, backup=target.name) as notes:
+            notes.execute(Notes.write, 1, "text")
+            if path == data and source == "file.tar":
+                run("backup", origin, "--target", data)
+
+    origin = data.with_name(source)
+    write(data)
+    run("restore", origin, "--data-dir", drill := data.with_name("drill"))
+    end = entries_in(target)[-1].index
+    if source == "backup":
+        write(data)
+    before = objects_in(target)
+    with pytest.raises(ConfigError, match=r"has grown since|another data directory writes"):
+        write(drill)
+    assert objects_in(target) == before
+    run("restore", origin, "--until", end, "--data-dir", earlier := data.with_name("earlier"))
+    write(earlier)
+    assert [*layout.list_branches(target)] == [1, 2]
 
 
 async def test_a_second_directory_and_a_copy_are_refused(data, target):
