@@ -172,7 +172,7 @@ class Shipper:
         if is_new:
             note = Note(name)
             await self._refuse_lost_disk(note)
-        place = await in_thread(self._place)
+        place = await in_thread(self._place) or old.place
         self._is_first = is_new or (bool(where) and (name, place) != (old.target, old.place))
         if self._is_first:
             token = note.token or secrets.token_hex(16)
@@ -195,6 +195,8 @@ class Shipper:
         with storage_errors(self._directory.log, "open"):
             if self._directory.is_new:
                 make_directory(self._directory.log)
+            if not self._directory.log.exists():
+                return ""  # the log reports that loss, and how to recover
             return f"{self._directory.path.stat().st_ino}-{self._directory.log.stat().st_ino}"
 
     def _opened(self, note: Note) -> BackupTarget:

@@ -432,6 +432,15 @@ async def test_an_empty_directory_does_not_start_beside_a_backup(data, target, f
             await node_on(data, given).start()
 
 
+async def test_a_lost_log_is_reported_as_without_a_backup(data, target):
+    async with node_on(data, target) as node:
+        await put(node)
+    shutil.rmtree(data / "log")
+    for given in (target, None):
+        with pytest.raises(DataLossError, match="recover"):
+            await node_on(data, given).start()
+
+
 async def test_a_backup_is_changed_ended_and_not_begun_again_silently(data, target):
     other = DirectoryTarget(data.with_name("other"))
     for given in (target, other, "off", None):
