@@ -88,6 +88,8 @@ class LoopThread:
         self._closed = closed
         self._thread = threading.Thread(target=self._serve, name="dengine_sm client", daemon=True)
         self._is_open = False
+        self._pid = 0
+        """The process in which the thread runs; 0 before its start and after its end."""
         self._lock = threading.RLock()
         """Held to hand a call over: one that reaches the loop after its end is never answered.
 
@@ -104,7 +106,7 @@ class LoopThread:
             self._loop = _EventLoop()
             self._last: asyncio.Future[Coroutine[Any, Any, None]] = self._loop.create_future()
         self._thread.start()
-        self._is_open = True
+        self._pid, self._is_open = os.getpid(), True
 
     def stop(self, last: Coroutine[Any, Any, None]) -> None:
         """Cancel what still runs, run a last coroutine, and end the thread."""
@@ -115,7 +117,8 @@ class LoopThread:
 
     def is_alive(self) -> bool:
         """Return whether the thread runs; a child process has no copy of it after a fork."""
-        return self._thread.is_alive()
+        # Not `Thread.is_alive`: an exception from a signal handler makes that False for good.
+        return self._pid == os.getpid()
 
     def _serve(self) -> None:
         async def until_stopped() -> None:
@@ -128,6 +131,7 @@ class LoopThread:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                 runner.run(until_stopped())
         finally:
+            self._pid = 0
             self._loop.pool.close(wait=False)
 
     def call_soon(self, *functions: Callable[[], object]) -> bool:

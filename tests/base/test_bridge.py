@@ -1,4 +1,7 @@
 import asyncio
+import contextlib
+import itertools
+import sys
 import threading
 from functools import partial
 
@@ -90,3 +93,21 @@ async def test_a_worker_keeps_the_order_and_runs_what_was_cancelled():
     worker.close()
 
     assert done == list(range(50))
+
+
+def test_interrupts_of_the_caller_never_make_the_thread_count_as_ended(thread):
+    """Raises at each point in turn at which a signal handler could, within the check."""
+
+    def interrupt(_frame, event, _argument):
+        if event == "c_return" and not next(countdown):
+            raise KeyboardInterrupt
+
+    for point in range(4):
+        countdown = itertools.count(-point)
+        with contextlib.suppress(KeyboardInterrupt):
+            try:
+                sys.setprofile(interrupt)
+                thread.is_alive()
+            finally:
+                sys.setprofile(None)
+        assert thread.run(asyncio.sleep(0, point)) == point
