@@ -2,6 +2,7 @@
 
     branches/BRANCH                 a `Branch`
     log/BRANCH/FIRST                a range of the log, named by its first index
+    ends/BRANCH/INDEX               empty; shows readers that ranges up to the index have existed
     snapshots/BRANCH/INDEX          a `Manifest`, written after its parts
     parts/BRANCH/INDEX-UPLOAD/N     a piece of a snapshot's tar archive, or of a large range
 
@@ -38,7 +39,7 @@ _INLINE_BYTES = 12 << 20
 """A larger range is stored in parts, because a target takes at most 16 MiB."""
 _HEAD = f"{FORMAT}\n".encode()
 _NAME = re.compile(
-    r"(branches|log|snapshots|parts)/([0-9]{8})(?:/([0-9]{20})(-[0-9a-f]{16}/[0-9]{8})?)?"
+    r"(branches|log|ends|snapshots|parts)/([0-9]{8})(?:/([0-9]{20})(-[0-9a-f]{16}/[0-9]{8})?)?"
 )
 
 
@@ -100,6 +101,7 @@ class Listing:
     has_record: bool = False
     ranges: list[int] = attrs.field(factory=list)
     """The first index of each range."""
+    ends: list[int] = attrs.field(factory=list)
     snapshots: list[int] = attrs.field(factory=list)
     parts: list[tuple[int, str]] = attrs.field(factory=list)
     """The index of its snapshot or range, and the name of each part."""
@@ -113,6 +115,11 @@ def branch_name(branch: int) -> str:
 def range_name(branch: int, first_index: int) -> str:
     """Return the name of a range."""
     return f"log/{branch:08}/{first_index:020}"
+
+
+def end_name(branch: int, last_index: int) -> str:
+    """Return the name of the object that marks how far a branch reaches."""
+    return f"ends/{branch:08}/{last_index:020}"
 
 
 def manifest_name(branch: int, index: int) -> str:
@@ -139,6 +146,8 @@ def list_branches(target: BackupTarget, prefix: str = "") -> dict[int, Listing]:
                 found[int(branch)].has_record = True
             case ("log", branch, str(index), None):
                 found[int(branch)].ranges.append(int(index))
+            case ("ends", branch, str(index), None):
+                found[int(branch)].ends.append(int(index))
             case ("snapshots", branch, str(index), None):
                 found[int(branch)].snapshots.append(int(index))
             case ("parts", branch, str(index), str()):

@@ -92,6 +92,7 @@ class BranchWriter:
         """The index of the last entry in the branch."""
         self.snapshot = max(self._listing("snapshots").snapshots, default=0)
         """The index of the branch's newest snapshot; 0 if it has none."""
+        self._ends = self._listing("ends").ends
         self._tail = Tail(log, end, has_node=True)
         self._manifests: dict[tuple[int, int], Manifest] = {}
 
@@ -164,6 +165,15 @@ class BranchWriter:
         layout.write_range(self._target, self.branch.number, blocks)
         self.end = blocks[-1].last_id.index
         return self.end
+
+    def mark_end(self) -> None:
+        """Record where the ranges end; nothing else would show that the newest one is missing."""
+        if self.end > max(self._ends, default=self.branch.start.index):
+            layout.write_object(self._target, layout.end_name(self.branch.number, self.end), b"")
+            self._ends.append(self.end)
+        while len(self._ends) > 1:
+            self._target.delete(layout.end_name(self.branch.number, self._ends[0]))
+            del self._ends[0]
 
     def require_own(self) -> None:
         """Raise if another backup has replaced this one; its names would not collide with ours."""
@@ -249,7 +259,8 @@ class BranchWriter:
                 if any(at == kept for at, _ in parts):  # some may be those of a large range
                     own = request(partial(layout.parts_of_range, self._target, branch, kept))
                     parts = [one for one in parts if one[1] not in own]
-            names = [layout.manifest_name(number, one) for one in snapshots]
+            names = [layout.end_name(number, one) for one in found.ends if number < branch]
+            names += [layout.manifest_name(number, one) for one in snapshots]
             names += [layout.range_name(number, one) for one in ranges]
             names += [name for _, name in parts]
             self._delete(names + [layout.branch_name(number)] * (number < branch), request)

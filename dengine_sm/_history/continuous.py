@@ -62,13 +62,14 @@ class _Span:
     branch: layout.Branch
     ranges: Sequence[int]
     snapshots: Sequence[int]
+    ends: Sequence[int]
     fork: int | None
     """The last index that counts; None in the branch that is read."""
 
     @property
     def least_end(self) -> int:
         """An index that the ranges have to reach."""
-        known = self.branch.start.index, *self.ranges[-1:], *self.snapshots[-1:]
+        known = self.branch.start.index, *self.ranges[-1:], *self.snapshots[-1:], *self.ends
         return max(known) if self.fork is None else self.fork
 
 
@@ -104,7 +105,7 @@ class InContinuousBackup:
         """Skip the branches whose writer stopped before it had shipped anything."""
         for number in reversed(self.numbers[1:]):
             spans, listing = self._lineage(number), self._listings[number]
-            if listing.ranges or listing.snapshots or len(spans) > 1:
+            if listing.ranges or listing.ends or listing.snapshots or len(spans) > 1:
                 return spans
         return self._lineage(self.numbers[0])
 
@@ -120,7 +121,7 @@ class InContinuousBackup:
                     raise self._expired() from exc
                 raise
             snapshots = [one for one in listing.snapshots if fork is None or one <= fork]
-            spans.insert(0, _Span(branch, listing.ranges, snapshots, fork))
+            spans.insert(0, _Span(branch, listing.ranges, snapshots, listing.ends, fork))
             if branch.fork != branch.start.index:
                 break
             number, fork = branch.parent, branch.fork

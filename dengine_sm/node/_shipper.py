@@ -410,6 +410,8 @@ class Shipper:
             for end in writer.ship():
                 self._reached = end
                 self._progress()
+        if is_urgent:
+            writer.mark_end()
         if is_urgent or (is_idle_due and not ships_idly):
             writer.confirm()
             self._confirmed = writer.end

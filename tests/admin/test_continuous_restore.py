@@ -122,8 +122,8 @@ def damage(path):
 def test_each_missing_or_damaged_object_is_named(backup, harm, tmp_path):
     ranges = objects(backup, "log")
     names = [name for kind in ("branches", "snapshots", "parts") for name in objects(backup, kind)]
-    # Nothing refers to the newest range, and a missing oldest one looks like expiry.
-    for number, name in enumerate(names + (ranges if harm is damage else ranges[1:-1])):
+    # A missing oldest range looks like expiry.
+    for number, name in enumerate(names + (ranges if harm is damage else ranges[1:])):
         copy, data = shutil.copytree(backup, tmp_path / f"copy{number}"), tmp_path / f"{number}"
         harm(copy / name)
         is_harmless = harm is os.unlink and name.startswith("snapshots")
