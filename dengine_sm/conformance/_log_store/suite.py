@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import attrs
 import pytest
 
 from dengine_sm.conformance._harness.base_trial import profile_and_seed, refuse_replacing
@@ -85,10 +86,9 @@ class LogStoreTests:
         self,
         create_store: Callable[[str], LogStore],
         restart_servers: Callable[[], object] | None,
-        create_routed_store: RoutedFactory | None,
     ) -> StoreSubject:
         """Return the store under test."""
-        return StoreSubject(create_store, restart_servers, create_routed=create_routed_store)
+        return StoreSubject(create_store, restart_servers)
 
     @pytest.mark.parametrize("clause", CHECKS, ids=lambda one: one.lower().replace("-", "_"))
     def test_clause(
@@ -100,6 +100,8 @@ class LogStoreTests:
     ) -> None:
         """Run the check of a clause."""
         profile, seed = profile_and_seed(request)
+        if routed := request.getfixturevalue("create_routed_store"):
+            store_subject = attrs.evolve(store_subject, create_routed=routed)
         trial = StoreTrial(store_subject, profile, tmp_path / "nodes", seed)
         plugin = []
         if name := request.config.getoption("--commit-log"):
