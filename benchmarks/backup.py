@@ -1,20 +1,24 @@
-"""Continuous backup into a directory: its cost, its lag, its idle requests and its memory."""
+"""Continuous backup into a directory: its cost, its lag, its idle requests and its memory.
+
+python -m benchmarks.backup [--rows 100000 1000000] [--seconds 2.5] [--scratch DIR]
+"""
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import multiprocessing
 import os
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.measure import compare
+from benchmarks.measure import command_line, compare
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm.cli import main
@@ -39,12 +43,12 @@ def _clear(directory: Path) -> None:
     directory.mkdir()
 
 
-def _rate(directory: Path, has_backup: bool) -> float:
+def _rate(directory: Path, has_backup: bool, round_s: float) -> float:
     backup = directory / "backup" if has_backup else None
     with connect(Notes, directory / "data", backup=backup) as notes:
         notes.execute(Notes.write, 0)
         count, began_s = 0, time.perf_counter()
-        while (taken_s := time.perf_counter() - began_s) < _WRITE_S:
+        while (taken_s := time.perf_counter() - began_s) < round_s:
             notes.execute(Notes.write, (count := count + 1) % 2000)
     _clear(directory)
     return count / taken_s
@@ -104,12 +108,12 @@ def _peak_mib(work: Callable[[], None]) -> float:
         return pool.apply(_measured, [work])
 
 
-def run(directory: Path) -> None:
+def run(directory: Path, sizes: Sequence[int] = _ROWS, round_s: float = _WRITE_S) -> None:
     """Print the figures; memory is measured on Linux only."""
-    shipping, plain = (partial(_rate, directory, one) for one in (True, False))
-    compare("commands, with a backup", shipping, plain, "without")
+    shipping, plain = (partial(_rate, directory, one, round_s) for one in (True, False))
+    compare("commands, with a backup", shipping, plain, "no backup")
     asyncio.run(_lag_and_idle(directory))
-    for rows in _ROWS if sys.platform == "linux" else ():
+    for rows in sizes if sys.platform == "linux" else ():
         without, with_ = (_peak_mib(partial(_fill, directory, rows, one)) for one in (False, True))
         restoring = _peak_mib(partial(_restore, directory))
         print(
@@ -117,3 +121,11 @@ def run(directory: Path) -> None:
             f"without; restore {restoring:.0f} MiB"
         )
         _clear(directory)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.backup", description=__doc__)
+    parser.add_argument("--rows", nargs="*", type=int, default=_ROWS, help="for the memory")
+    parser.add_argument("--seconds", type=float, default=_WRITE_S, help="of each round")
+    with command_line(parser) as (scratch, asked):
+        run(scratch, asked.rows, asked.seconds)

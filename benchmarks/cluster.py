@@ -1,6 +1,6 @@
-"""Three nodes on each shared log against three members of etcd.
+"""Three nodes on each shared log against three members of etcd, and one node on `file` against one.
 
-    python -m benchmarks.cluster [--logs etcd postgres nats] [--clients 1 100] [--scratch DIR]
+    python -m benchmarks.cluster [--logs file etcd postgres nats] [--clients 1 100] [--scale 1]
 
 `etcd` must be on PATH. The load comes from etcd's own `benchmark` if that is on PATH too, and else
 from this process. All programs share the cores of this machine, and clients are spread over the
@@ -15,7 +15,6 @@ import json
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
@@ -28,8 +27,8 @@ from dengine_sm_etcd._local import LocalCluster
 from dengine_sm_nats.cluster import configure_server, local_options, start_server
 from dengine_sm_postgres._local import LocalServer
 
-from benchmarks.measure import compare
-from benchmarks.peers import ETCD_LOADS, put_key, rate
+from benchmarks.measure import command_line, compare
+from benchmarks.peers import ETCD_LOADS, put_key, rate, server
 from dengine_sm import NodeConfig
 from dengine_sm.cli._app import run_async
 from dengine_sm.config import LogSection, NodeSection, ServerSection, config_to_toml
@@ -47,8 +46,8 @@ def _own(stack: ExitStack, process: subprocess.Popen[bytes]) -> subprocess.Popen
     return process
 
 
-def _etcd(stack: ExitStack, directory: Path, port: int = _PORT) -> dict[str, Any]:
-    members = LocalCluster(directory / f"etcd-{port}", port)
+def _etcd(stack: ExitStack, directory: Path, port: int = _PORT, size: int = 3) -> dict[str, Any]:
+    members = LocalCluster(directory / f"etcd-{port}", port, size)
     for process, _ in members.start():
         _own(stack, process)
     while not members.is_ready():
@@ -65,10 +64,10 @@ def _nats(stack: ExitStack, directory: Path) -> dict[str, Any]:
 def _postgres(stack: ExitStack, directory: Path) -> dict[str, Any]:
     directory.chmod(0o711)  # for root, the servers run as another user
     primary, standby = (LocalServer(directory / f"postgres-{n}", _PORT + 40 + n) for n in (0, 1))
-    for server in (primary, standby):
-        server.create(None if server is primary else primary)
-        stack.callback(server.stop)
-        server.start()
+    for one in (primary, standby):
+        one.create(None if one is primary else primary)
+        stack.callback(one.stop)
+        one.start()
     primary.require_standby()
     return {"dsn": primary.dsn(standby)}
 
@@ -78,15 +77,16 @@ _LOGS: dict[str, tuple[str, Callable[[ExitStack, Path], dict[str, Any]]]] = {
     "postgres": ("2 synced copies", _postgres),
     "nats": ("2 of 3 synced", _nats),
 }
+_NAMES = ("file", *_LOGS)
 
 
 def _nodes(stack: ExitStack, directory: Path, log: LogSection) -> str:
     """Start three nodes, and return their addresses."""
     addresses = []
     for name in (f"{log.engine}-node-{number}" for number in range(3)):
-        node, server = NodeSection(name, directory / name), ServerSection(listen="127.0.0.1:0")
+        node, served = NodeSection(name, directory / name), ServerSection(listen="127.0.0.1:0")
         file = directory / f"{name}.toml"
-        file.write_text(config_to_toml(NodeConfig(node, log=log, server=server)))
+        file.write_text(config_to_toml(NodeConfig(node, log=log, server=served)))
         command = [sys.executable, "-m", "dengine_sm.cli", "run", "--json", "--config", str(file)]
         process = subprocess.Popen([*command, "--log-level", "warning"], stdout=subprocess.PIPE)
         _own(stack, process)
@@ -116,40 +116,53 @@ async def _own_rate(title: str, clients: int, total: int, addresses: str) -> flo
         return total / (time.perf_counter() - began_s)
 
 
-def _rate(title: str, clients: int, addresses: str) -> float:
+def _rate(title: str, clients: int, scale: float, addresses: str) -> float:
+    total = round(_CLIENTS[clients] * scale)
     if shutil.which("benchmark"):
-        return rate("benchmark", ETCD_LOADS[title], clients, addresses, _CLIENTS[clients])
-    return run_async(_own_rate(title, clients, _CLIENTS[clients], addresses))
+        return rate("benchmark", ETCD_LOADS[title], clients, addresses, total)
+    return run_async(_own_rate(title, clients, total, addresses))
+
+
+def _start(stack: ExitStack, directory: Path, log: str) -> tuple[str, str, str]:
+    """Return the synced copies, our addresses, and those of as many members of etcd."""
+    if log == "file":
+        copies, (ours, _) = "1 copy", stack.enter_context(server(directory))
+    else:
+        copies, start = _LOGS[log]
+        ours = _nodes(stack, directory, LogSection(log, start(stack, directory)))
+    (peers := directory / f"peers-{log}").mkdir()
+    members = _etcd(stack, peers, _PORT + 40, len(ours.split(",")))
+    return copies, ours, ",".join(members["endpoints"])
 
 
 def run(
-    directory: Path, logs: Sequence[str] = tuple(_LOGS), numbers: Sequence[int] = tuple(_CLIENTS)
+    directory: Path,
+    logs: Sequence[str] = _NAMES,
+    numbers: Sequence[int] = tuple(_CLIENTS),
+    scale: float = 1,
 ) -> None:
     """Print every figure."""
     if not shutil.which("etcd"):
         print("the program 'etcd' is not installed; skipped")
         return
+    version = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
     print("The load comes from", shutil.which("benchmark") or "this process")
-    with ExitStack() as outer:
-        peer = ",".join(_etcd(outer, directory, _PORT + 40)["endpoints"])
-        for log in logs:
-            with ExitStack() as stack:
-                copies, start = _LOGS[log]
-                ours = _nodes(stack, directory, LogSection(log, start(stack, directory)))
-                for addresses in (ours, peer):
-                    run_async(put_key(addresses.split(",")[0]))
-                for title in ETCD_LOADS:
-                    for clients in numbers:
-                        of = partial(_rate, title, clients)
-                        what = f"{log} ({copies}): {title}, {clients}"
-                        compare(what, partial(of, ours), partial(of, peer), "etcd (2 of 3 synced)")
+    for log in logs:
+        with ExitStack() as stack:
+            copies, ours, peer = _start(stack, directory, log)
+            for addresses in (ours, peer):
+                run_async(put_key(addresses.split(",")[0]))
+            for title in ETCD_LOADS:
+                for clients in numbers:
+                    of = partial(_rate, title, clients, scale)
+                    what = f"{log} ({copies}): {title}, {clients}"
+                    compare(what, partial(of, ours), partial(of, peer), f"etcd {version}")
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.cluster", description=__doc__)
-    parser.add_argument("--logs", nargs="+", choices=_LOGS, default=tuple(_LOGS))
+    parser.add_argument("--logs", nargs="+", choices=_NAMES, default=_NAMES)
     parser.add_argument("--clients", nargs="+", type=int, choices=_CLIENTS, default=tuple(_CLIENTS))
-    parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
-    arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=arguments.scratch) as scratch:
-        run(Path(scratch), arguments.logs, arguments.clients)
+    parser.add_argument("--scale", type=float, default=1, help="multiplies the calls of a round")
+    with command_line(parser) as (scratch, asked):
+        run(scratch, asked.logs, asked.clients, asked.scale)

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks.server import server
+from benchmarks.peers import server
 from dengine_sm.api import node_pb2 as pb
 from dengine_sm.cli._app import run_async
 from dengine_sm.client import Client

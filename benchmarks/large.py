@@ -43,15 +43,26 @@ def random_put(number: int) -> bytes:
     return encode_command(Put(value[:8].hex().encode(), value[8:]))
 
 
-async def _load(node: Node, keys: int) -> Figures:
+async def _fill(node: Node, keys: int) -> Figures:
     await node.start()
     load_s = 0.0
     for first in range(0, keys, BATCH):
         commands = [*map(random_put, range(first, min(first + BATCH, keys)))]
         load_s += await _seconds(node.propose_many(commands))
+    return {"Load, keys/s": keys / load_s}
+
+
+async def _load_only(node: Node, keys: int) -> Figures:
+    figures = await _fill(node, keys)
+    await node.stop()
+    return figures
+
+
+async def _load(node: Node, keys: int) -> Figures:
+    figures = await _fill(node, keys)
     await node.take_snapshot()  # waits for one that is under way
     await node.propose(b"")
-    figures = {"Load, keys/s": keys / load_s, "Snapshot, s": await _seconds(node.take_snapshot())}
+    figures["Snapshot, s"] = await _seconds(node.take_snapshot())
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     figures["Peak memory, MB"] = peak / (1e6 if sys.platform == "darwin" else 1e6 / 1024)
     figures["State, MB"] = node.state_bytes() / 1e6
@@ -87,18 +98,22 @@ def _measure(step: Callable[[Node, int], Any], directory: Path, backend: str, ke
 
 
 def run(
-    scratch: Path | None, sizes: Sequence[int] = KEYS, backends: Sequence[str] = BACKENDS
+    scratch: Path | None,
+    sizes: Sequence[int] = KEYS,
+    backends: Sequence[str] = BACKENDS,
+    load_only: bool = False,
 ) -> None:
     """Print a Markdown table, with a row for each size and backend."""
-    print("| Backend | Keys |", " | ".join(COLUMNS), "|")
-    print("|---|" + "---:|" * (len(COLUMNS) + 1))
+    columns, steps = (COLUMNS[:1], [_load_only]) if load_only else (COLUMNS, [_load, _start])
+    print("| Backend | Keys |", " | ".join(columns), "|")
+    print("|---|" + "---:|" * (len(columns) + 1))
     for keys, backend in product(sizes, backends):
         figures: Figures = {}
         with tempfile.TemporaryDirectory(dir=scratch) as directory:
-            for step in (_load, _start):
+            for step in steps:
                 with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
                     figures |= pool.submit(_measure, step, Path(directory), backend, keys).result()
-        cells = [f"{figures[name]:,.{1 if name.endswith(', s') else 0}f}" for name in COLUMNS]
+        cells = [f"{figures[name]:,.{1 if name.endswith(', s') else 0}f}" for name in columns]
         print(f"| `{backend}` | {keys:,} |", " | ".join(cells), "|", flush=True)
 
 
@@ -107,9 +122,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.large", description=__doc__)
     parser.add_argument("--keys", type=int, nargs="+", default=KEYS)
     parser.add_argument("--backends", nargs="+", default=BACKENDS)
+    parser.add_argument("--load-only", action="store_true", help="measure only the first column")
     parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
     options = parser.parse_args()
-    run(options.scratch, options.keys, options.backends)
+    run(options.scratch, options.keys, options.backends, options.load_only)
 
 
 if __name__ == "__main__":

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import argparse
 import gc
 import statistics
 import sys
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 ROUNDS = 5
 
@@ -13,10 +17,10 @@ Program = Callable[[], float]
 """Runs once, and returns a rate per second."""
 
 
-def compare(title: str, ours: Program, other: Program, other_is: str) -> None:
+def compare(title: str, ours: Program, other: Program, other_is: str, rounds: int = ROUNDS) -> None:
     """Print both median rates and the median ratio, after a round that is not counted."""
     rates: list[tuple[float, float]] = []
-    for number in range(ROUNDS + 1):
+    for number in range(rounds + 1):
         programs = (ours, other) if number % 2 else (other, ours)
         measured = {}
         for program in programs:
@@ -31,3 +35,12 @@ def compare(title: str, ours: Program, other: Program, other_is: str) -> None:
         f"ratio {statistics.median(ratios):.2f}  ({ratios[0]:.2f} to {ratios[-1]:.2f})"
     )
     sys.stdout.flush()
+
+
+@contextmanager
+def command_line(parser: argparse.ArgumentParser) -> Iterator[tuple[Path, argparse.Namespace]]:
+    """Yield an empty directory, and the options of a parser, to which this adds `--scratch`."""
+    parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory(dir=options.scratch) as directory:
+        yield Path(directory), options

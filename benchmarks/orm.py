@@ -1,11 +1,14 @@
 """`connect` against SQLAlchemy's ORM on SQLite: in the hosting process, and in a second one.
 
+    python -m benchmarks.orm [--backends file] [--rows 500000] [--kinds get write] [--seconds 0.5]
+
 Both hold 50,000 orders of about 200 bytes with one index, and sync each commit. The ORM has SQLite
 in WAL mode with `synchronous=full`, and a `Session` for each call. Needs the `bench` extra.
 """
 
 from __future__ import annotations
 
+import argparse
 import multiprocessing
 import os
 import random
@@ -23,11 +26,15 @@ import sqlalchemy as sa
 from pydantic import BaseModel
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from benchmarks.measure import compare
+from benchmarks.measure import ROUNDS, Program, command_line, compare
 from dengine_sm import Connection, Machine, NodeConfig, Table, command, connect, query, table
 from dengine_sm.config import NodeSection, ServerSection, StateMachineSection
 
 _ROWS, _CUSTOMERS, _BATCH, _ROUND_S = 50_000, 500, 1000, 0.5
+_PEER = "SQLAlchemy on SQLite"
+_BACKENDS = ("file", "lmdb")
+_KINDS = ("get", "newest", "total", "two", "write", "eight", "load")
+"""The writes come last, because they add rows."""
 _INT64 = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
 """In SQLite, only an `INTEGER` key is the row id."""
 
@@ -166,15 +173,15 @@ class _Caller:
         self.store = store
         self._firsts = count(os.getpid() << 32, _BATCH)
 
-    def rate(self, kind: str) -> float:
+    def rate(self, kind: str, rows: int, round_s: float) -> float:
         """Return how many calls of a kind are made in a second."""
         size = _BATCH if kind == "load" else 1
         work: Callable[[int], object] = getattr(self.store, kind, None) or (
             lambda _: self.store.place(next(self._firsts), size)
         )
         calls, start = 0, time.perf_counter()
-        while (took_s := time.perf_counter() - start) < _ROUND_S:
-            work(random.randrange(_ROWS))
+        while (took_s := time.perf_counter() - start) < round_s:
+            work(random.randrange(rows))
             calls += 1
         return calls / took_s
 
@@ -187,7 +194,7 @@ def _serve(
     caller.store.get(0)
     pipe.send((time.perf_counter() - start, psutil.Process().memory_info()))
     while work := pipe.recv():
-        pipe.send(caller.rate(work))
+        pipe.send(caller.rate(*work))
     caller.store.close()
 
 
@@ -202,14 +209,15 @@ def _workers(number: int, *arguments: Any) -> Iterator[tuple[list[Pipe], list[An
     try:
         yield [ours for ours, _ in pipes], [ours.recv() for ours, _ in pipes]
     finally:
-        for process, (ours, _) in zip(processes, pipes, strict=True):
+        for ours, _ in pipes:
             ours.send(None)
+        for process in processes:
             process.join()
 
 
-def _rate_of(pipes: Sequence[Pipe], kind: str) -> float:
+def _rate_of(pipes: Sequence[Pipe], *work: object) -> float:
     for pipe in pipes:
-        pipe.send(kind)
+        pipe.send(work)
     return float(sum(pipe.recv() for pipe in pipes))
 
 
@@ -218,26 +226,42 @@ def fill(store: ShopStore | OrmStore, start: int, stop: int) -> None:
         store.place(first, _BATCH)
 
 
-def compare_calls(root: Path, backend: str = "file", kinds: Sequence[str] = ()) -> None:
-    """Print the rates of each kind of call; the writes come last, because they add rows."""
+def compare_calls(
+    root: Path,
+    backend: str,
+    kinds: Sequence[str] = _KINDS,
+    rows: int = _ROWS,
+    round_s: float = _ROUND_S,
+    rounds: int = ROUNDS,
+) -> None:
+    """Print the rates of each kind of call."""
+
+    def here(caller: _Caller, kind: str) -> Program:
+        return partial(caller.rate, kind, rows, round_s)
+
+    def there(pipes: Sequence[Pipe], kind: str) -> Program:
+        return partial(_rate_of, pipes, kind, rows, round_s)
+
+    def report(title: str, one: Program, peer: Program, peer_is: str = _PEER) -> None:
+        compare(f"{backend}, {rows} rows: {title}", one, peer, peer_is, rounds)
+
     ours, orm = _Caller(_ours(root, backend)), _Caller(_orm(root))
     for caller in (ours, orm):
-        fill(caller.store, 0, _ROWS)
+        fill(caller.store, 0, rows)
     with _workers(8, _ours, root, backend) as (own, _), _workers(8, _orm, root, "") as (other, _):
-        for kind in kinds or ("get", "newest", "total", "two", "write", "eight", "load"):
-            title = f"{backend}: {kind}"
+        for kind in kinds:
             if kind == "two":
-                two, one = (partial(_rate_of, own[:number], "get") for number in (2, 1))
-                compare(f"{backend}: get, two processes", two, one, "one process")
-            elif kind == "eight":
-                writers = (partial(_rate_of, pipes, "write") for pipes in (own, other))
-                compare(f"{backend}: write, 8 workers", next(writers), next(writers), "ORM")
-            else:
-                peer = partial(orm.rate, kind)
-                compare(f"{title}, in the host", partial(ours.rate, kind), peer, "ORM")
-                compare(
-                    f"{title}, in another process", partial(_rate_of, own[:1], kind), peer, "ORM"
+                report(
+                    "get, two processes",
+                    there(own[:2], "get"),
+                    there(own[:1], "get"),
+                    "one process",
                 )
+            elif kind == "eight":
+                report("write, 8 workers", there(own, "write"), there(other, "write"))
+            else:
+                report(f"{kind}, hosting", here(ours, kind), here(orm, kind))
+                report(f"{kind}, second", there(own[:1], kind), here(orm, kind))
     for caller in (ours, orm):
         caller.store.close()
 
@@ -256,6 +280,24 @@ def report_second_process(root: Path, backend: str) -> None:
 def run(directory: Path) -> None:
     """Print all figures, on `file` and on `lmdb`."""
     for measure in (compare_calls, report_second_process):
-        for backend in ("file", "lmdb"):
+        for backend in _BACKENDS:
             (root := directory / f"{measure.__name__}-{backend}").mkdir()
             measure(root, backend)
+
+
+def main() -> None:
+    """Compare the calls that the command line names."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.orm", description=__doc__)
+    parser.add_argument("--backends", nargs="+", default=_BACKENDS)
+    parser.add_argument("--kinds", nargs="+", choices=_KINDS, default=_KINDS)
+    parser.add_argument("--rows", type=int, default=_ROWS)
+    parser.add_argument("--seconds", type=float, default=_ROUND_S, help="of each round")
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    with command_line(parser) as (directory, asked):
+        for backend in asked.backends:
+            (root := directory / backend).mkdir()
+            compare_calls(root, backend, asked.kinds, asked.rows, asked.seconds, asked.rounds)
+
+
+if __name__ == "__main__":
+    main()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 from benchmarks.measure import compare
-from benchmarks.server import server
 from dengine_sm.cli._app import run_async
 from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import Channel
@@ -35,6 +38,19 @@ _PEERS = {
     ),
 }
 """By the variable with its address: a peer's program, numbers of clients, and what they do."""
+
+
+@contextmanager
+def server(directory: Path) -> Iterator[tuple[str, int]]:
+    """Run a node in a process of its own; return its address and process id."""
+    command = [sys.executable, "-m", "dengine_sm.cli", "run", "--json", "--log-level", "warning"]
+    command += ["--data-dir", str(directory / "node"), "--listen", "127.0.0.1:0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        try:
+            yield json.loads(process.stdout.readline())["listen"], process.pid
+        finally:
+            process.terminate()
 
 
 def rate(program: str, arguments: str, clients: int, addresses: str, total: int = 0) -> float:

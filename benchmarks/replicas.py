@@ -16,7 +16,6 @@ import multiprocessing
 import os
 import random
 import socket
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -28,7 +27,7 @@ from urllib.parse import urlsplit
 
 from dengine_sm_postgres._local import LocalServer
 
-from benchmarks.measure import compare
+from benchmarks.measure import command_line, compare
 from benchmarks.orm import Order, OrmStore, Shop, ShopStore, fields_of, fill
 from dengine_sm import connect, connect_async
 
@@ -132,7 +131,12 @@ def _compare_calls(root: Path, url: str, orders: int, round_s: float) -> None:
         for kind, title in _ROWS.items():
             peer = partial(_rate, _calls(orm, orm)[kind], orders, round_s)
             for name, pipe in ("first", first), ("second", second):
-                compare(f"{title}, {name}", partial(_ask, [pipe], [kind]), peer, "ORM")
+                compare(
+                    f"{title}, {name}",
+                    partial(_ask, [pipe], [kind]),
+                    peer,
+                    "SQLAlchemy on PostgreSQL",
+                )
     orm.close()
 
 
@@ -171,10 +175,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.replicas", description=__doc__)
     parser.add_argument("--orders", type=int, default=ORDERS)
     parser.add_argument("--seconds", type=float, default=ROUND_S, help="of each round")
-    parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
-    options = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=options.scratch) as directory:
-        run(Path(directory), options.orders, options.seconds)
+    with command_line(parser) as (directory, options):
+        run(directory, options.orders, options.seconds)
 
 
 if __name__ == "__main__":

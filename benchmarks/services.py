@@ -1,11 +1,14 @@
 """The booking endpoint of examples/tickets, against the same on SQLAlchemy with PostgreSQL.
 
+    python -m benchmarks.services [--workers 1 3] [--bookings 2000] [--scratch DIR]
+
 Both run under uvicorn, sync each commit, and write a receipt after it. A round ends with its last
 receipt. Needs the `dev` and `bench` extras, the PostgreSQL plugin and the server's programs.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import itertools
 import json
@@ -20,18 +23,20 @@ import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import date, timedelta
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import cast
 
 import psutil
 
-from benchmarks.measure import compare
+from benchmarks.measure import command_line, compare
 from dengine_sm.cli._app import run_async
 from dengine_sm.errors import ConfigError
 
 _ROOT = Path(__file__).parents[1]
 _CLIENTS, _REQUESTS, _SEATS = 100, 2000, 500
+_WORKERS = (1, 3)
 _PATIENCE_S = 120
 
 
@@ -90,22 +95,24 @@ async def _load(port: int, requests: Iterator[bytes]) -> None:
 
 
 class _Service:
-    """A running service; calling it runs one round, and returns bookings per second."""
+    """A running service."""
 
     def __init__(self, port: int, mail: Path, parents: Sequence[int]) -> None:
         self._port, self._mail, self._parents = port, mail, parents
         self._numbers = itertools.count()
         self._costs: list[tuple[float, float]] = []
 
-    def __call__(self) -> float:
-        requests = [_request(next(self._numbers)) for _ in range(_REQUESTS)]
+    def sell(self, bookings: int) -> float:
+        """Run one round, and return its bookings per second."""
+        requests = [_request(next(self._numbers)) for _ in range(bookings)]
         cpu_s, own_cpu_s, start = self._cpu_s(), time.process_time(), time.perf_counter()
         run_async(_load(self._port, iter(requests)))
-        while len(os.listdir(self._mail)) < _REQUESTS:
+        while len(os.listdir(self._mail)) < bookings:
             assert time.perf_counter() - start < _PATIENCE_S, "receipts are missing"
             time.sleep(0.02)
-        rate = _REQUESTS / (time.perf_counter() - start)
-        self._costs.append((self._cpu_s() - cpu_s, time.process_time() - own_cpu_s))
+        rate = bookings / (time.perf_counter() - start)
+        served_s, sent_s = self._cpu_s() - cpu_s, time.process_time() - own_cpu_s
+        self._costs.append((served_s / bookings, sent_s / bookings))
         for receipt in self._mail.iterdir():
             receipt.unlink()
         return rate
@@ -119,7 +126,7 @@ class _Service:
         return total
 
     def costs(self) -> str:
-        served, sent = (statistics.median(c) / _REQUESTS for c in zip(*self._costs, strict=True))
+        served, sent = (statistics.median(c) for c in zip(*self._costs, strict=True))
         return f"{served * 1e6:,.0f} µs of CPU a booking, and {sent * 1e6:.0f} in the clients"
 
 
@@ -176,7 +183,9 @@ def _postgres(root: Path) -> Iterator[tuple[str, int]]:
             server.stop()
 
 
-def run(directory: Path, worker_counts: Sequence[int] = (1, 2, 3)) -> None:
+def run(
+    directory: Path, worker_counts: Sequence[int] = _WORKERS, bookings: int = _REQUESTS
+) -> None:
     """Print the rates for each number of workers."""
     for name in ("fastapi", "uvicorn", "uvloop", "httptools", "sqlalchemy", "asyncpg"):
         if find_spec(name) is None:
@@ -198,5 +207,14 @@ def run(directory: Path, worker_counts: Sequence[int] = (1, 2, 3)) -> None:
             _serve("benchmarks.services_postgres:app", workers, directory, url, [pid]) as other,
             _serve("tickets.api:app", workers, directory) as ours,
         ):
-            compare(f"bookings, --workers {workers}", ours, other, "SQLAlchemy with PostgreSQL")
+            rounds = partial(ours.sell, bookings), partial(other.sell, bookings)
+            compare(f"bookings, --workers {workers}", *rounds, "SQLAlchemy on PostgreSQL")
             print(f"  ours: {ours.costs()}\n  PostgreSQL: {other.costs()}", flush=True)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.services", description=__doc__)
+    parser.add_argument("--workers", nargs="+", type=int, default=_WORKERS)
+    parser.add_argument("--bookings", type=int, default=_REQUESTS, help="of each round")
+    with command_line(parser) as (scratch, asked):
+        run(scratch, asked.workers, asked.bookings)
