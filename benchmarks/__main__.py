@@ -1,4 +1,4 @@
-"""Run the benchmarks: `python -m benchmarks [node] [engines] [--scratch DIR]`."""
+"""Run the benchmarks: `python -m benchmarks [orm] [services] [--scratch DIR]`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from pathlib import Path
 
 
 def main() -> None:
-    """Run what the command line names, or everything."""
+    """Run what the command line names, or `orm`."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("names", nargs="*", default=["node", "engines", "peers"], metavar="NAME")
+    parser.add_argument("names", nargs="*", default=["orm"], metavar="NAME")
     parser.add_argument("--scratch", type=Path, help="measure the disk that has this directory")
     options = parser.parse_args()
     for name in options.names:

@@ -1,0 +1,181 @@
+"""Generates the chart and the tables of ratios from ratios.csv.
+
+    python -m benchmarks.chart [--release 0.4.0 OUTPUT...]
+
+Each OUTPUT holds what a benchmark has printed. Its lines replace the figures of the rows that have
+the same `title`. A row without a ratio is not shown.
+"""
+
+from __future__ import annotations
+
+import argparse
+import csv
+import math
+import re
+from html import escape
+from itertools import groupby
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+DATA = ROOT / "benchmarks/ratios.csv"
+_PAGES = ("README.md", "docs/benchmarks.md", "docs/howto/choose-a-log.md")
+_HEADINGS = {
+    "file": "connect on a directory",
+    "replicas": "connect on PostgreSQL",
+    "services": "A web service",
+    "node": "One key-value node",
+    "cluster": "Three nodes on etcd",
+}
+_PRINTED = re.compile(
+    r"^(?P<title>.+?) +(?P<rate>[\d,]+)/s +(?P<peer>.+?) +[\d,]+/s +"
+    r"ratio (?P<ratio>[\d.]+) +\((?P<low>[\d.]+) to (?P<high>[\d.]+)\)$",
+    re.M,
+)
+_WIDTH, _LEFT, _RIGHT, _LINE = 720, 236, 660, 20
+# The chart has a background of its own, since a page's theme may differ from the system's.
+_STYLE = """
+svg { color: #1f2328; font: 13px system-ui, sans-serif }
+text { fill: currentColor } line { stroke: currentColor }
+.paper { fill: #fff } .faster { fill: #54aeff } .slower { fill: #f0883e }
+@media (prefers-color-scheme: dark) {
+  svg { color: #e6edf3 }
+  .paper { fill: #0d1117 } .faster { fill: #1f6feb } .slower { fill: #bd561d }
+}
+"""
+
+Row = dict[str, str]
+
+
+def read_rows() -> list[Row]:
+    with DATA.open(newline="") as file:
+        return list(csv.DictReader(file))
+
+
+def enter(rows: list[Row], output: str, release: str) -> list[str]:
+    """Put a benchmark's figures into the rows, and return the titles that have no row."""
+    by_title, unknown = {row["title"]: row for row in rows}, []
+    for line in _PRINTED.finditer(output):
+        if row := by_title.get(line["title"]):
+            row.update(line.groupdict(), rate=line["rate"].replace(",", ""), release=release)
+        else:
+            unknown.append(line["title"])
+    return unknown
+
+
+def _groups(rows: list[Row]) -> list[tuple[str, list[Row]]]:
+    def heading(row: Row) -> str:
+        return f"{_HEADINGS[row['table']]}, against {row['peer']}"
+
+    return [(text, [*group]) for text, group in groupby(rows, heading)]
+
+
+def _alt_text(rows: list[Row]) -> str:
+    groups = (
+        f"{heading}: " + "; ".join(f"{row['name']}: {row['ratio']}" for row in group)
+        for heading, group in _groups(rows)
+    )
+    return f"Bar chart of our throughput divided by the other program's. {'. '.join(groups)}."
+
+
+def _svg(rows: list[Row]) -> str:
+    powers = [
+        math.log2(float(row[key])) for row in rows for key in ("ratio", "low", "high") if row[key]
+    ]
+    first, last = math.floor(min(-1, *powers)), math.ceil(max(1, *powers))
+
+    def x_of(ratio: str | float) -> int:
+        return round(_LEFT + (math.log2(float(ratio)) - first) / (last - first) * (_RIGHT - _LEFT))
+
+    def text(x: int, y: int, words: str, anchor: str, weight: str = "normal") -> str:
+        place = f'x="{x}" y="{y + 4}" text-anchor="{anchor}"'
+        return f'<text {place} font-weight="{weight}">{escape(words)}</text>'
+
+    def line(x1: int, y1: int, x2: int, y2: int, opacity: float = 1) -> str:
+        return f'<line x1="{x1}" y1="{y1}" x2="{x2}" y2="{y2}" opacity="{opacity}"/>'
+
+    ticks, one, y = [2.0**power for power in range(first, last + 1)], x_of(1), 0
+    shapes = []
+    for heading, group in _groups(rows):
+        y += _LINE + 6
+        shapes.append(text(12, y, heading, "start", "bold"))
+        top, bottom = y + _LINE // 2, y + _LINE // 2 + _LINE * len(group)
+        shapes += [line(x_of(t), top, x_of(t), bottom, 1 if t == 1 else 0.2) for t in ticks]
+        for row in group:
+            y, x = y + _LINE, x_of(row["ratio"])
+            shapes += [
+                text(24, y, row["name"], "start"),
+                f'<rect class="{"slower" if x < one else "faster"}" x="{min(x, one)}" y="{y - 7}"'
+                f' width="{abs(x - one)}" height="14"/>',
+                text(_WIDTH - 12, y, row["ratio"], "end"),
+            ]
+            if row["low"]:
+                shapes.append(line(x_of(row["low"]), y, x_of(row["high"]), y))
+    shapes += [
+        text(x_of(tick), y + _LINE, f"{tick:g}\N{MULTIPLICATION SIGN}", "middle") for tick in ticks
+    ]
+    shapes += [
+        text(one - 12, y + 2 * _LINE, "← slower", "end"),
+        text(one + 12, y + 2 * _LINE, "faster →", "start"),
+        text(_WIDTH - 12, y + 2 * _LINE, "log scale; lines show the range", "end"),
+    ]
+    height = y + 3 * _LINE
+    head = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" role="img" width="{_WIDTH}" height="{height}"'
+        f' viewBox="0 0 {_WIDTH} {height}">',
+        f"<title>Throughput ratios</title><desc>{escape(_alt_text(rows))}</desc>",
+        f"<style>{_STYLE}</style>",
+        '<rect class="paper" width="100%" height="100%" rx="6"/>',
+    ]
+    return "\n".join([*head, *shapes, "</svg>\n"])
+
+
+def _table(rows: list[Row]) -> str:
+    if not rows:
+        return "This has not been measured yet.\n"
+    lines = ["| Workload | Ours | Compared with | Ratio | Release |", "|---|---:|---|---:|---|"]
+    for row in rows:
+        rate = f"{int(row['rate']):,}/s" if row["rate"] else ""
+        ratio = row["ratio"] + (f" ({row['low']} to {row['high']})" if row["low"] else "")
+        lines.append(f"| {row['name']} | {rate} | {row['peer']} | {ratio} | {row['release']} |")
+    return "\n".join(lines) + "\n"
+
+
+def generated(rows: list[Row]) -> dict[Path, str]:
+    """Return the text that the chart and each page should have."""
+    measured = [row for row in rows if row["ratio"]]
+    charted = [row for row in measured if row["charted"]]
+
+    def fill(marked: re.Match[str]) -> str:
+        table = _table([row for row in measured if row["table"] == marked[1]])
+        return f"<!-- ratios: {marked[1]} -->\n\n{table}\n<!-- end -->"
+
+    texts = {ROOT / "docs/ratios.svg": _svg(charted)}
+    for page in (ROOT / name for name in _PAGES):
+        text = re.sub(r"(?s)<!-- ratios: (\w+) -->.*?<!-- end -->", fill, page.read_text("utf-8"))
+        texts[page] = re.sub(r"!\[.*\](?=\(docs/ratios\.svg\))", f"![{_alt_text(charted)}]", text)
+    return texts
+
+
+def main() -> None:
+    """Enter the outputs that the command line names, and write all files."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.chart", description=__doc__)
+    parser.add_argument("outputs", nargs="*", type=Path, metavar="OUTPUT")
+    parser.add_argument("--release", help="the release that the outputs were measured for")
+    options = parser.parse_args()
+    if bool(options.outputs) != bool(options.release):
+        parser.error("OUTPUT and --release need each other")
+    rows = read_rows()
+    for output in options.outputs:
+        for title in enter(rows, output.read_text("utf-8"), options.release):
+            print(f"{output}: {DATA.name} has no row with the title {title!r}")
+    texts = generated(rows)
+    with DATA.open("w", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
+    for path, text in texts.items():
+        path.write_text(text, "utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,30 @@
+"""The chart and the tables of ratios show what benchmarks/ratios.csv holds."""
+
+import runpy
+from pathlib import Path
+
+BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+chart = runpy.run_path(str(BENCHMARKS / "chart.py"))
+
+
+def test_the_chart_and_the_tables_match_the_data():
+    texts = chart["generated"](chart["read_rows"]())
+
+    stale = [path.name for path, text in texts.items() if path.read_text("utf-8") != text]
+
+    assert stale == [], "run `python -m benchmarks.chart`"
+
+
+def test_the_output_of_a_benchmark_is_entered(capsys):
+    compare = runpy.run_path(str(BENCHMARKS / "measure.py"))["compare"]
+    for title in ("bookings, --workers 1", "no such row"):
+        compare(title, lambda: 1234, lambda: 4936, "peer 1.0", rounds=1)
+    rows = chart["read_rows"]()
+
+    unknown = chart["enter"](rows, capsys.readouterr().out, "9.9")
+
+    assert unknown == ["no such row"]
+    texts = {path.name: text for path, text in chart["generated"](rows).items()}
+    assert "| 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["benchmarks.md"]
+    assert "bookings, 1 worker: 0.25" in texts["README.md"]
+    assert ">0.25</text>" in texts["ratios.svg"]
