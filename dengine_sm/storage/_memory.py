@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import heapq
 import threading
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any
 from weakref import ref
 
 from sortedcontainers import SortedList
@@ -19,6 +18,10 @@ from dengine_sm.storage.engine import Engine
 _PAGE = 1024
 _RUN = 8192
 """Keys sorted in one go: `sorted` holds the interpreter lock, this many for about 2 ms."""
+_SAMPLED = 32
+"""Keys of each run from which the bounds of the merged parts are chosen."""
+_REORDER_SHARE = 4
+"""To sort in one key takes as long as to sort about this many from scratch."""
 _STEP = 2048
 """Rows that `write_in_steps` deletes in one go."""
 _ROW_BYTES = 128
@@ -34,6 +37,8 @@ class MemoryView:
         self.overwritten: dict[bytes, bytes | None] = {}
         """Value at the time of the view of every key that was written since."""
         self.deleted: SortedList[bytes] | None = None
+        self.is_ordered = False
+        """Whether the engine has sorted in all keys that were written before the view."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value that the key had."""
@@ -52,10 +57,6 @@ class MemoryView:
             if is_last:
                 return
             start = keys[-1] + b"\0"
-
-    def irange(self, *bounds: Any) -> Iterable[bytes]:
-        """Return the keys of a range that were deleted since."""
-        return self.deleted.irange(*bounds) if self.deleted else ()
 
     def close(self) -> None:
         """Stop keeping what is overwritten."""
@@ -207,24 +208,28 @@ class MemoryEngine(Engine):
             return len(self._rows)
         return len(self._unordered or ())
 
-    def page(
-        self, start: bytes, stop: bytes | None, deleted: SortedList[bytes] | MemoryView
-    ) -> tuple[list[bytes], bool]:
+    def page(self, start: bytes, stop: bytes | None, view: MemoryView) -> tuple[list[bytes], bool]:
         """Return the next keys of a range, also deleted ones, and whether they are the last."""
         if stop is not None and stop <= DATA:
             with self._lock:
                 keys = list(islice(self._bookkeeping.irange(start, stop, (True, False)), _PAGE))
         else:
             with self._ordering:
-                keys = list(islice(self._update_order().irange(start, stop, (True, False)), _PAGE))
+                # A view has no use for later keys, and writers may add them faster than it reads.
+                if (order := self._order) is None or not view.is_ordered:
+                    order, view.is_ordered = self._update_order(), True
+                keys = list(islice(order.irange(start, stop, (True, False)), _PAGE))
         is_last = len(keys) < _PAGE
+        end = stop if is_last else keys[-1]
         with self._lock:
-            gone = list(deleted.irange(start, stop if is_last else keys[-1], (True, False)))
+            gone = list(view.deleted.irange(start, end, (True, False))) if view.deleted else ()
         return (sorted({*keys, *gone}) if gone else keys), is_last
 
     def _update_order(self) -> SortedList[bytes]:
-        """Return all keys in order; the caller holds `_ordering`."""
-        order = self._order if self._order is not None else self._build_order()
+        """Return in order all keys written before this call; the caller holds `_ordering`."""
+        order = self._order
+        if order is None or len(self._unordered or ()) > max(_RUN, len(order) // _REORDER_SHARE):
+            return self._build_order()
         with self._lock:
             changed, self._unordered = self._unordered or (), set()
         for key in changed:
@@ -236,9 +241,27 @@ class MemoryEngine(Engine):
 
     def _build_order(self) -> SortedList[bytes]:
         """Sort all keys while writes go on; those written meanwhile are sorted in later."""
+        self._order = None  # if this is interrupted, the next scan begins again
         with self._lock:
             self._unordered = set()
-            keys = iter(list(self._rows))
-        runs = iter(lambda: sorted(islice(keys, _RUN)), [])
-        self._order = order = SortedList(heapq.merge(*runs))
+            keys = list(self._rows)
+        self._order = order = SortedList(chain.from_iterable(_sorted_parts(keys)))
         return order
+
+
+def _sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Yield keys in order, in parts of about `_RUN`, so that other threads run in between.
+
+    This is a sample sort: each part takes the same key range from all sorted runs.
+    """
+    rest, step = iter(keys), _RUN // _SAMPLED
+    runs = [*iter(lambda: sorted(islice(rest, _RUN)), [])]
+    # The offsets differ, or the samples of random keys would cluster at the same quantiles.
+    samples = sorted(key for at, run in enumerate(runs) for key in run[at * 97 % step :: step])
+    for bound in [*samples[_SAMPLED::_SAMPLED], None]:
+        part: list[bytes] = []
+        for run in runs:
+            end = len(run) if bound is None else bisect_left(run, bound)
+            part += run[:end]
+            del run[:end]
+        yield sorted(part)
