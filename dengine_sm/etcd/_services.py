@@ -128,16 +128,16 @@ class Etcd(Recipes, Auth):
             if found is not None:
                 revision, entry = found
                 return self._store.encoded_header(revision) + encode_entry(entry)
-            if not is_eventual:
-                return self._entry_after_barrier(request)
+            if not is_eventual and (barrier := core_of(self._node).reads.next_barrier()):
+                return Later(barrier, partial(self._entry_after_barrier, request))
         return self._range(request, consistency)
 
-    async def _entry_after_barrier(self, request: Any) -> Any:
-        """Read one key in a cluster; a thread would take longer than the barrier."""
-        await core_of(self._node).reads.barrier()
+    def _entry_after_barrier(self, request: Any, barrier: asyncio.Future[None]) -> Any:
+        """Read one key in a cluster; a task or a thread would take longer than the barrier."""
+        barrier.result()
         found = self._node.entry_at_once(request.key, ReadConsistency.EVENTUAL)
         if found is None:
-            return await self._range(request, ReadConsistency.EVENTUAL)
+            return self._range(request, ReadConsistency.EVENTUAL)
         return self._store.encoded_header(found[0]) + encode_entry(found[1])
 
     async def _range(self, request: Any, consistency: ReadConsistency) -> Any:

@@ -31,13 +31,16 @@ class Later:
 
     Args:
         future: cancelled when the client gives up.
-        answer: gets the future when it is done, and makes the answer.
+        answer: gets the future when it is done, and makes the answer. If it has to wait again, it
+            returns an awaitable.
     """
 
     __slots__ = ("answer", "future")
 
     def __init__(
-        self, future: asyncio.Future[Any], answer: Callable[[asyncio.Future[Any]], bytes]
+        self,
+        future: asyncio.Future[Any],
+        answer: Callable[[asyncio.Future[Any]], bytes | Awaitable[bytes]],
     ) -> None:
         self.future = future
         self.answer = answer
@@ -45,7 +48,8 @@ class Later:
     def __await__(self) -> Generator[Any, None, bytes]:
         with suppress(Exception):  # `answer` meets it again
             yield from self.future
-        return self.answer(self.future)
+        answer = self.answer(self.future)
+        return answer if isinstance(answer, bytes) else (yield from answer.__await__())
 
 
 Handler = Callable[[bytes, "Call"], bytes | Awaitable[bytes]]
@@ -235,14 +239,18 @@ class Call(Stream):
             self._task = asyncio.Task(self._await(work), loop=loop, eager_start=True)
         else:
             self._task = loop.create_task(self._await(work))
-        if self._deadline is not None and self in self.connection.running:
+        if self._deadline is not None and self._timer is None and self in self.connection.running:
             late = RpcError(Status.DEADLINE_EXCEEDED, "the call's time is over")
             self._timer = loop.call_at(self._deadline, self.refuse, late)
 
     def _answer_later(self, future: asyncio.Future[Any]) -> None:
         self.connection.running.discard(self)
         try:
-            self._answer(self._make_answer(future))
+            answer = self._make_answer(future)
+            if isinstance(answer, bytes):
+                self._answer(answer)
+            else:
+                self.run(answer)
         except asyncio.CancelledError:
             self.refuse(RpcError(Status.CANCELLED, "cancelled by the server"))
         except Exception as exc:

@@ -227,9 +227,11 @@ class NodeServer:
             except Exception as exc:
                 raise refuse(exc) from exc
 
-        def answer_later(make: Callable[[Any], bytes], done: asyncio.Future[Any]) -> bytes:
+        def answer_later(make: Callable[[Any], Any], done: Any) -> bytes | Awaitable[bytes]:
             try:
-                return finish(make(done))
+                if type(response := make(done)) is bytes:
+                    return finish(response)
+                return wait(response, lambda: None)  # only locks and elections check again
             except asyncio.CancelledError:
                 counted.handled["CANCELLED"] += 1
                 raise

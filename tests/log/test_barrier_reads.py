@@ -1,0 +1,49 @@
+"""Linearizable reads of one key through etcd's API, on a shared log."""
+
+import asyncio
+import json
+from urllib.request import urlopen
+
+import pytest
+from test_cut_off import cluster_of  # noqa: F401 - a fixture
+
+from dengine_sm.errors import CommitLogError
+from dengine_sm.etcd.messages import pb
+from dengine_sm.kv import KeyValueStateMachine, Put, encode_command
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.rpc import Channel, RpcError, Status
+
+RANGE, READ = "/etcdserverpb.KV/Range", pb.RangeRequest(key=b"k").SerializeToString()
+
+
+@pytest.fixture
+async def cluster(cluster_of):  # noqa: F811 - the imported fixture
+    async with cluster_of() as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("needs_view", [False, True])
+async def test_a_read_sees_the_write_of_another_node(cluster, monkeypatch, needs_view):
+    def over_http():
+        with urlopen(f"http://{cluster.addresses[0]}/v3/kv/range", b'{"key": "aw=="}') as answer:
+            return json.load(answer)["kvs"][0]["value"]
+
+    if needs_view:  # as while a key has expired
+        monkeypatch.setattr(KeyValueStateMachine, "_present", lambda self: self._state.copy())
+    async with Channel(cluster.addresses[0]) as channel:
+        for value in (b"0", b"1", b"2", b"3", b"4"):
+            await cluster.nodes[1].propose(encode_command(Put(b"k", value)))
+            answer = pb.RangeResponse.FromString(await channel.call(RANGE, READ))
+            assert [value] == [one.value for one in answer.kvs]
+    assert await asyncio.to_thread(over_http) == "NA=="
+
+
+async def test_a_failed_barrier_fails_the_read(cluster, monkeypatch):
+    async def fail(self):
+        raise CommitLogError("unplugged")
+
+    monkeypatch.setattr(SharedLog, "read_barrier", fail)
+    async with Channel(cluster.addresses[0]) as channel:
+        with pytest.raises(RpcError) as refused:
+            await channel.call(RANGE, READ)
+    assert refused.value.status is Status.UNAVAILABLE
