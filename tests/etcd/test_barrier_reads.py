@@ -5,7 +5,7 @@ import json
 from urllib.request import urlopen
 
 import pytest
-from test_cut_off import cluster_of  # noqa: F401 - a fixture
+from log.test_cut_off import cluster_of  # noqa: F401 - a fixture
 
 from dengine_sm.errors import CommitLogError
 from dengine_sm.etcd.messages import pb
