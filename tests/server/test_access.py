@@ -158,7 +158,7 @@ SAMPLES: dict[str, dict[str, Any]] = {
     "CallMachine": {"name": "take"},
 }
 """Requests that ask for something. Others are empty, which is everything for a scan."""
-FOR_ALL_USERS = {"GetClusterMetadata", "DiscoverLeader", "Status", "WatchMembership"}
+FOR_ALL_USERS = {"GetClusterMetadata", "DiscoverLeader", "Metrics", "Status", "WatchMembership"}
 
 
 async def test_every_call_asks_who_calls_and_for_a_role(address: str) -> None:
