@@ -45,7 +45,11 @@ from dengine_sm.storage._rows import Rows
 
 _OPEN_SESSION = encode_command(OpenSession())
 _REPORT_S = 60.0
-_BATCH_S = 0.02
+_BATCH_S, _LONGEST_BATCH_S = 0.02, 0.1
+"""A batch ends after this much CPU time, or else wall time.
+
+Waiting for a core or for the GIL must not shrink batches: more of them would add to the load.
+"""
 _BATCH_ROWS = 10_000
 
 logger = logging.getLogger("dengine_sm.application")
@@ -128,16 +132,19 @@ class Evaluation:
         self.follow_schema()
 
     def run_batch(self, requests: Sequence[Call | bytes], seed: int) -> list[Answer]:
-        """Run due timers and the first requests, for about 20 ms; then do some maintenance.
+        """Run due timers and the first requests, for a limited time; then do some maintenance.
 
         Fewer are answered, even none, while timers are due: see `DueTimers`.
         """
         answers: list[Answer] = []
         rows, clock = self.rows, time.perf_counter
-        end_s = clock() + _BATCH_S
+        began_s, cpu_end_s = clock(), time.thread_time() + _BATCH_S
 
         def is_full() -> bool:
-            return len(rows.changes) > _BATCH_ROWS or clock() > end_s
+            took_s = clock() - began_s
+            if len(rows.changes) > _BATCH_ROWS or took_s > _LONGEST_BATCH_S:
+                return True
+            return took_s > _BATCH_S and time.thread_time() > cpu_end_s  # the latter is slower
 
         for request in requests:
             may_be_due = rows.get(NEXT_DUE) != self.timers.without_due
