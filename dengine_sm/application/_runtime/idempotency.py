@@ -37,10 +37,13 @@ class IdempotencyKeys:
         self._used = StateDict[str, list[Any]](rows, IDEMPOTENCY_KEYS)
         """For each key: the time, the digest, whether it succeeded, the answer, `_canonical`."""
         self._added = 0
+        self._missing = ""
+        """The key that `answer` has just looked up, if it was not stored."""
 
     def answer(self, call: Call, now_ms: int) -> tuple[bool, Any] | None:
         """Return the answer to a call whose key was used; None if it has to run."""
         used = self._used.get(call.key)
+        self._missing = call.key if used is None else ""
         if used is None or self._has_expired(used, now_ms):
             return None
         if not used[1]:
@@ -54,7 +57,8 @@ class IdempotencyKeys:
     def remember(self, call: Call, now_ms: int, succeeded: bool, answer: Any) -> None:
         """Store the answer of a command that has run, unless a retry may do better."""
         if succeeded or not (decode_prefix(answer)[0] is None or is_deploy_pending(answer)):
-            self._used.pop(call.key, None)
+            if call.key != self._missing:  # an expired key moves to the end of the order
+                self._used.pop(call.key, None)
             self._used[call.key] = [
                 now_ms,
                 self._digest(call),
