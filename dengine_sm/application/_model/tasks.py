@@ -25,7 +25,6 @@ from importlib import import_module
 from importlib.util import resolve_name
 from itertools import chain, islice
 from typing import Any, ClassVar, Generic, ParamSpec, TypeVar, get_type_hints, overload
-from uuid import UUID
 
 import attrs
 
@@ -127,7 +126,9 @@ class Task(Generic[P, R]):
         self._delays = _checked_delays(self.name, retry_delay, max_retry_delay)
         update_wrapper(self, function, updated=())
         self._signature = inspect.signature(function)
-        for one in self._signature.parameters.values():
+        parameters = self._signature.parameters.values()
+        self._positional = sum(one.kind is one.POSITIONAL_OR_KEYWORD for one in parameters)
+        for one in parameters:
             if one.kind not in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY):
                 raise TypeError(f"{self.name}: expected parameters with names, without *, ** or /")
             if one.annotation is one.empty:
@@ -179,15 +180,20 @@ class Task(Generic[P, R]):
                         return type_.codec(merged).decode(data)
             raise
 
+    def _bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return all arguments by name and in order, defaults included."""
+        if not kwargs and len(args) == self._positional == len(self._types):
+            return dict(zip(self._types, args, strict=True))
+        call = self._signature.bind(*args, **kwargs)
+        call.apply_defaults()
+        return call.arguments
+
     def _encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         types = self._types
         with named(self.name):
-            call = self._signature.bind(*args, **kwargs)
-            call.apply_defaults()
-            data = {
-                name: call_codec(types[name]).encode(one) for name, one in call.arguments.items()
-            }
-        return {name: passed_on(types[name], call.arguments[name], data[name]) for name in data}
+            given = self._bind(args, kwargs)
+            data = {name: call_codec(types[name]).encode(one) for name, one in given.items()}
+        return {name: passed_on(types[name], given[name], data[name]) for name in data}
 
 
 class MissingTaskError(TypeError):
@@ -234,14 +240,17 @@ def stored_call(
         for other in () if module in Task._known.get(name, ()) else _imported_for(name, machine):
             _import_if_present(other)
     known = Task._known.get(name, {})
-    # One that existed beside it is another task, and not this one after a move.
-    moved = [known[one] for one in known.keys() - {other for others, _ in own for other in others}]
-    found = known.get(module) or (moved[0] if len(moved) == 1 else None)
-    if found is None:
-        raise MissingTaskError(f"this program has no task {name}; it was in the module {module}")
-    earlier, _ = [shapes for _, shapes in own], found._types  # a wrong annotation is a failure
+    if (found := known.get(module)) is None:
+        # One that existed beside it is another task, and not this one after a move.
+        moved = known.keys() - {other for others, _ in own for other in others}
+        if len(moved) != 1:
+            text = f"this program has no task {name}; it was in the module {module}"
+            raise MissingTaskError(text)
+        found = known[moved.pop()]
+    earlier, types = [shapes for _, shapes in own], found._types  # a wrong annotation is a failure
     try:
-        found._signature.bind(**arguments)
+        if arguments.keys() != types.keys():
+            found._signature.bind(**arguments)
         return found, {one: found._decode(one, data, earlier) for one, data in arguments.items()}
     except TypeError as exc:
         raise MissingTaskError(f"{name}: {exc}") from None
@@ -326,15 +335,21 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
         raise TypeError("after_commit was called outside of a command")
     rows = scope.rows
     number = layout.read(rows, TASK_COUNT, 0) + 1
-    id = str(UUID(bytes=sha256(repr((scope.seed, number)).encode()).digest()[:16], version=4))
+    id = _uuid_of(sha256(repr((scope.seed, number)).encode()).hexdigest())
     stored = [id, call.function.__module__, call.name, call._encode(args, kwargs), 0, ""]
     call._store_signature(StateDict(rows, TASK_SIGNATURES))
     rows.update({TASK_COUNT: encode(number)})
-    Table[int, Any](rows, NEW_TASKS)[number] = stored
+    Table(rows, NEW_TASKS)[number] = stored
     if trace := tracing.current(only_sampled=True):
         # The context has a row of its own, because 0.3.0 expects six items in that of the task.
         rows.update({TASK_TRACE + id.encode(): encode(trace)})
     return id
+
+
+def _uuid_of(digits: str) -> str:
+    """Format hex digits as a UUID of version 4, in a fraction of the time that `UUID` takes."""
+    variant = "89ab"[int(digits[16], 16) & 3]
+    return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
 
 @attrs.frozen

@@ -11,6 +11,7 @@ lease, and those that have a death. The first crash of a task may therefore go u
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -26,7 +27,8 @@ class TaskNote:
     """The list of `[key, deaths, code]` of each task.
 
     The file is not synced: it has to outlive only a killed process, and losing it costs more
-    attempts. The caller lets one thread at a time change the note.
+    attempts. The caller lets one thread at a time change the note. Changes reach the file with
+    `flush`, which any thread may call, so that one write serves all changes since the last.
 
     Args:
         path: of the file; None if the note is kept in the log.
@@ -36,8 +38,9 @@ class TaskNote:
         self._path, self._fd = path, -1
         self.deaths: dict[Any, tuple[int, int]] = {}
         """How often the process has died during each unfinished task, and with which code."""
-        self._running: dict[Any, int] = {}
-        """The code of each task that has begun."""
+        self._encoded: dict[Any, bytes] = {}
+        """The items of the file by their keys; a task that has begun has one more death here."""
+        self._is_changed, self._writing = False, threading.Lock()
         if path is not None:
             with suppress(OSError, ValueError, TypeError):
                 self.load(split_first(path.read_bytes())[0])
@@ -48,6 +51,10 @@ class TaskNote:
             key if type(key) is int else tuple(key): (int(count), int(code))
             for key, count, code in noted
         }
+        self._encode_deaths()
+
+    def _encode_deaths(self) -> None:
+        self._encoded = {key: encode([key, *one]) for key, one in self.deaths.items()}
 
     def listed(self, running: Mapping[Any, int]) -> list[list[Any]]:
         """Return the note, given the code of each task that counts as running."""
@@ -55,29 +62,36 @@ class TaskNote:
         return [[k if type(k) is int else [*k], *one] for k, one in (self.deaths | counted).items()]
 
     def begin(self, key: Any, code: int) -> None:
-        """Note that a task begins."""
-        self._running[key] = code
-        self._write()
+        """Note that a task begins; it may run after the next `flush`."""
+        if self._path is not None:
+            self._encoded[key] = encode([key, self.deaths.get(key, (0, 0))[0] + 1, code])
+            self._is_changed = True
 
     def forget(self, key: Any) -> None:
         """Note that a task has ended, or is gone."""
-        self._running.pop(key, None)
         self.deaths.pop(key, None)
-        self._write()
+        if self._encoded.pop(key, None):
+            self._is_changed = True
+
+    def flush(self) -> None:
+        """Return when the file has all changes that were made before this call."""
+        with self._writing:  # also without a change: another thread may be writing ours
+            if self._is_changed and self._path is not None:
+                self._is_changed = False  # before the copy, so that no later change is missed
+                # This is a CBOR array of indefinite length. The rest of a longer one is not read.
+                data = b"".join([b"\x9f", *self._encoded.copy().values(), b"\xff"])
+                with suppress(OSError):
+                    if self._fd < 0:
+                        self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
+                    os.pwrite(self._fd, data, 0)
 
     def close(self) -> None:
         """Note that the node stops in order, whatever runs on."""
-        if self._fd >= 0:
-            self._running.clear()
-            self._write()
-            os.close(self._fd)
-        self._fd, self._path = -1, None
-
-    def _write(self) -> None:
-        if self._path is None:
-            return
-        data = encode(self.listed(self._running))
-        with suppress(OSError):
-            if self._fd < 0:
-                self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
-            os.pwrite(self._fd, data, 0)  # the rest of a longer one is not read
+        with self._writing:
+            self._encode_deaths()
+            self._is_changed |= self._fd >= 0
+        self.flush()
+        with self._writing:
+            if self._fd >= 0:
+                os.close(self._fd)
+            self._fd, self._path = -1, None

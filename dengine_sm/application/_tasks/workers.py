@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import attrs
 
@@ -43,6 +43,8 @@ from dengine_sm.application._types.record_origins import (
     arguments_in,
 )
 from dengine_sm.application.failures import DeployPending
+
+_Job: TypeAlias = tuple[Any, list[Any], Carrier]
 
 AT_ONCE = 16
 _ERROR_CHARACTERS = 500
@@ -83,9 +85,7 @@ class Attempts:
         self._failures = FailureLog()
         self.metrics = call_metrics.CallMetrics()
         self._on_outcome, self._loop = on_outcome, asyncio.get_running_loop()
-        self._waiting: queue.SimpleQueue[tuple[Any, list[Any], Carrier] | None] = (
-            queue.SimpleQueue()
-        )
+        self._waiting: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._running: dict[Any, _Running] = {}
         self._lock = threading.Lock()
         """An attempt ends once, by itself or at its timeout."""
@@ -120,6 +120,7 @@ class Attempts:
             for key, (deaths, code) in [*self._note.deaths.items()]:
                 if (stored := find(key)) is None or is_edited(stored, code):
                     self._note.forget(key)
+                    self._note.flush()
                 elif deaths >= ALONE_AFTER:
                     found.append((key, stored))
         return found
@@ -179,14 +180,17 @@ class Attempts:
 
     def _serve(self) -> None:
         pid = os.getpid()
-        while (job := self._waiting.get()) and not self._is_closed:
+        while (job := self._next_job()) and not self._is_closed:
             stay_in(pid)
             key, stored, trace = job
             running = _Running(PendingTask._of(key, stored), time.monotonic(), float("inf"))
             self._running[key], error = running, None
             if running.pending.state != "parked":  # its back-off already allows for a crash
                 with self._lock:
+                    if self._is_closed:
+                        return
                     self._note.begin(key, code_in(stored))
+            self._note.flush()
             try:
                 one = running.pending
                 with spans.of_task(one.name, one.id, one.failures + 1, trace):
@@ -195,6 +199,14 @@ class Attempts:
                 error = exc
             if not self._end(key, running, error):
                 return
+
+    def _next_job(self) -> _Job | None:
+        """Wait for a task. If one is there, a single write notes it and the end of the last."""
+        try:
+            return self._waiting.get_nowait()
+        except queue.Empty:
+            self._note.flush()
+        return self._waiting.get()
 
     def _call(self, running: _Running, stored: list[Any]) -> None:
         try:
@@ -230,6 +242,8 @@ class Attempts:
             else:
                 self.outcomes[key] = text, FAILED * is_final, running.pause_ms
         one = running.pending
+        if error is not None:
+            self._note.flush()  # logging may take long, and this task no longer runs
         if not (is_deferred or running.is_missing):
             outcome = call_metrics.OK if error is None else call_metrics.FAILED
             self.metrics.add("task", one.name, outcome, time.monotonic() - running.began_s)
