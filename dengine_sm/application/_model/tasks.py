@@ -339,7 +339,8 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
     stored = [id, call.function.__module__, call.name, call._encode(args, kwargs), 0, ""]
     call._store_signature(StateDict(rows, TASK_SIGNATURES))
     rows.update({TASK_COUNT: encode(number)})
-    Table(rows, NEW_TASKS)[number] = stored
+    new: Table[int, Any] = Table(rows, NEW_TASKS)  # calling `Table[int, Any]` would be slower
+    new[number] = stored
     if trace := tracing.current(only_sampled=True):
         # The context has a row of its own, because 0.3.0 expects six items in that of the task.
         rows.update({TASK_TRACE + id.encode(): encode(trace)})
