@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.containers import collect
 from dengine_sm.application._containers.layout import CONVERTING, NODES, SCHEMA
 from dengine_sm.application._model import migration, schema, schema_agreement
@@ -158,6 +159,7 @@ def replay(state: ApplicationState, block: EntryBlock, start: int, applying: App
     """Implement `EarlierLog`."""
     context = copy_context()
     context.run(ROUNDS_DOWN.set, True)
+    context.run(GROWS_AS_RELEASED.set, True)
     return context.run(Replay(state).apply, block, start, applying)
 
 

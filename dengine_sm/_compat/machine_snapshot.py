@@ -7,6 +7,7 @@ the timers and for each field.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextvars import copy_context
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from typing import Any
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._compat.machine_log import Replay, unreadable
 from dengine_sm._compat.machine_values import released_codec
+from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.layout import NODES, SESSION_COUNT, TIMER_COUNT, USERS
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.scope import Scope
@@ -28,6 +30,12 @@ _BLOCK_PARTS = 1000
 
 def install(state: ApplicationState, directory: Path) -> None:
     """Write the rows of an old snapshot into an empty state."""
+    context = copy_context()
+    context.run(GROWS_AS_RELEASED.set, True)
+    context.run(_install, state, directory)
+
+
+def _install(state: ApplicationState, directory: Path) -> None:
     blocks = map(decode_prefix, read_blocks(directory / "machine.cbor"))
     try:
         term, index, time_ms, elapsed_ms, version, nodes, sessions, users, *_ = next(blocks)

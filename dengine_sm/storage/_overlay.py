@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import islice
 from typing import Any
@@ -66,6 +66,11 @@ class Overlay(Patched):
         """For each savepoint, what `changes` had for the keys that were changed since."""
         self.released: Iterable[bytes] = ()
         """The keys that were written in the savepoint that was released last."""
+        self.deferred: dict[bytes, Callable[[], None]] = {}
+        """Writes that the innermost savepoint has put off until `settle`; a rollback drops them.
+
+        Whoever defers a write has to settle it before reading the rows that it will change.
+        """
         self._pins: dict[ref[Pinned], dict[bytes, bytes | None]] = {}
 
     def get(self, key: bytes) -> bytes | None:
@@ -79,6 +84,11 @@ class Overlay(Patched):
             raise  # the caller's
         except Exception as exc:
             raise self.fail(exc) from None
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range with all deferred writes; nothing may change meanwhile."""
+        self.settle()
+        return super().scan(start, stop)
 
     def get_from(self, key: bytes, start: int) -> bytes | None:
         """Return a row from an offset on, or None; a subclass can tell this from a whole read."""
@@ -101,13 +111,23 @@ class Overlay(Patched):
                 undo[key] = changes.get(key, _ABSENT)
         changes.update(rows)
 
+    def settle(self, *names: bytes) -> None:
+        """Make some deferred writes, or all; one that raises stays deferred."""
+        for name in names or [*self.deferred]:
+            self.deferred[name]()
+            del self.deferred[name]
+
     def savepoint(self) -> int:
         """Begin a savepoint, for `release` or `rollback`; the outermost one is 1."""
+        if self.deferred:
+            self.settle()
         self._undo.append({})
         return len(self._undo) - 1
 
     def release(self, savepoint: int) -> None:
         """End a savepoint, and keep its changes."""
+        if self.deferred:
+            self.settle()
         undo = self._undo
         self.released = undo[savepoint]
         if savepoint > 1:
@@ -118,6 +138,7 @@ class Overlay(Patched):
 
     def rollback(self, savepoint: int) -> None:
         """End a savepoint, and drop its changes."""
+        self.deferred.clear()
         while len(self._undo) > savepoint:
             for key, old in self._undo.pop().items():
                 self._order = None

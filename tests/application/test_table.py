@@ -170,7 +170,7 @@ def test_a_count_and_an_offset_read_no_row_that_they_pass(monkeypatch):
     monkeypatch.setattr(Overlay, "get", lambda rows, key: reads.append(key) or get(rows, key))
 
     assert (odd.count(), odd.page(1, offset=2999).items) == (3000, [(5999, Order(1))])
-    assert len(reads) < 400  # the leaves of the index
+    assert len(reads) < 500  # the leaves of the index
     with pytest.raises(Rejected, match="an offset of at least 0"):
         odd.page(1, offset=-1)
 

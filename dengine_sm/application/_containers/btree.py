@@ -11,29 +11,38 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, repeat
+from contextvars import ContextVar
+from itertools import chain, pairwise, repeat
 from os.path import commonprefix
 from struct import Struct
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.errors import CorruptionError
-
-T = TypeVar("T")
+from dengine_sm.storage._overlay import Overlay
 
 _PAGE_BYTES = 768
-"""Pages are small, because a changed page is written to the log as a whole."""
+"""Pages are small, because a changed page is written to the log as a whole.
+
+A leaf changes far more often than an inner page, so it is split at a third of this size.
+"""
 _LOADED_BYTES = _PAGE_BYTES * 3 // 4
 _LEAST_ENTRIES = 4
-_MOST_IN_ONE_BYTE = 255
 _COUNT, _ROOT = -1, 0
 _number = Struct(">q").pack
+
+GROWS_AS_RELEASED = ContextVar("grows_as_released", default=False)
+"""Set while the calls or the snapshot of `machine NAME/1` are replayed.
+
+Each node builds those trees itself, and later effects replace single pages of them. So they must
+get the pages that release 0.3.0 gave them: entries come one by one, and pages are cut in halves.
+"""
 
 _Page: TypeAlias = tuple[list[bytes], list[int]]
 _Step: TypeAlias = tuple[int, list[bytes], list[int], int]
 """One step of a descent: the number, bounds and children of a page, and the child taken."""
 
-_CACHED_PAGES, _LONGEST_CACHED = 2048, 1024
+_CACHED_PAGES, _LONGEST_CACHED = 4096, 1024
 _pages: dict[bytes, _Page] = {}
 """Decoded pages by their rows. All trees and threads share them, so none may change in place."""
 
@@ -73,7 +82,8 @@ class Tree:
 
     def _page(self, number: int) -> tuple[bytes, _Page]:
         """Return the row of a page, and the page."""
-        if row := self._row(number):
+        key = self._prefix + _number(number)
+        if row := self._changes[key] if key in self._changes else self._get(key):
             return row, _pages.get(row) or _cached(row, decode_prefix(row))
         if number == _ROOT:
             return b"", ([], [])
@@ -83,18 +93,12 @@ class Tree:
         self._changes[self._prefix + _number(number)] = row
 
     def _store(self, number: int, page: _Page) -> None:
-        self._set(number, row := encode(page))
+        self._changes[self._prefix + _number(number)] = row = encode(page)
         _cached(row, page)
 
     def span(self) -> tuple[int, int]:
         """Return the range of the numbers in the keys of its rows."""
         return _COUNT, decode_prefix(self._row(_COUNT) or b"\1")
-
-    def _new_page(self, page: _Page) -> int:
-        _, number = self.span()
-        self._set(_COUNT, encode(number + 1))
-        self._store(number, page)
-        return number
 
     def _descend(self, entry: bytes) -> tuple[list[_Step], int, bytes, list[bytes]]:
         """Return the path to an entry's leaf, and the leaf's number, row and entries."""
@@ -106,29 +110,59 @@ class Tree:
             row, (entries, children) = self._page(number := children[at])
         return path, number, row, entries
 
-    def add(self, entry: bytes) -> None:
-        """Add an entry, unless it is there."""
-        path, number, old, before = self._descend(entry)
-        at = bisect_left(before, entry)
-        if before[at : at + 1] == [entry]:
-            return
-        entries = _with(before, at, entry)
-        children: list[int] = []
-        is_appended = 0 < at == len(before) < _MOST_IN_ONE_BYTE
-        row = _appended(old, entry) if is_appended else encode((entries, children))
-        while len(row) > _PAGE_BYTES and len(entries) >= _LEAST_ENTRIES:
-            left, bound, right = _halves(entries, children)
-            if path:
-                self._store(number, left)
-                number, entries, children, at = path.pop()
-                entries = _with(entries, at, bound)
-                children = _with(children, at + 1, self._new_page(right))
-            else:
-                entries, children = [bound], [self._new_page(left), self._new_page(right)]
-            row = encode((entries, children))
+    def add(self, *entries: bytes) -> None:
+        """Add the entries that are not there yet; each page is written at most once."""
+        bounds, numbers = self._merge(_ROOT, sorted(entries))
+        while numbers:
+            bounds, numbers = self._split(_ROOT, bounds, numbers)
+
+    def _merge(self, number: int, new: list[bytes]) -> _Page:
+        """Add sorted entries below a page; return what `_split` does."""
+        old, (entries, children) = self._page(number)
+        if not children:
+            merged = [*dict.fromkeys(sorted(entries + new))]
+            if len(merged) == len(entries):
+                return [], []
+            _pages.pop(old, None)
+            return self._split(number, merged, [], is_appended=entries[-1:] < new)
+        bounds, numbers, stop = entries, children, len(new)
+        while stop:  # from the right, so that a split moves no child that is still to come
+            at = bisect_right(entries, new[stop - 1])
+            start = bisect_left(new, entries[at - 1], 0, stop) if at else 0
+            more_bounds, parts = self._merge(children[at], new[start:stop])
+            if parts:
+                bounds = bounds[:at] + more_bounds + bounds[at:]
+                numbers = numbers[:at] + parts + numbers[at + 1 :]
+            stop = start
+        if numbers is children:
+            return [], []
         _pages.pop(old, None)
-        _cached(row, (entries, children))
-        self._set(number, row)
+        return self._split(number, bounds, numbers)
+
+    def _split(
+        self, number: int, entries: list[bytes], children: list[int], is_appended: bool = False
+    ) -> _Page:
+        """Store a page, in parts if it is too large.
+
+        Returns:
+            The bounds and numbers of the parts, for the page above; nothing if it fits.
+        """
+        if not (cuts := _cuts(entries, children, is_appended)):
+            self._store(number, (entries, children))
+            return [], []
+        # The root keeps its number for the page above the parts.
+        first, kept = self.span()[1], [] if number == _ROOT else [number]
+        numbers = [*kept, *range(first, first + len(cuts) + 1 - len(kept))]
+        self._set(_COUNT, encode(numbers[-1] + 1))
+        bounds = []
+        for one, (start, stop) in zip(numbers, pairwise([0, *cuts, None]), strict=True):
+            part = children[start:stop]
+            self._store(one, (entries[start:stop][: len(part) - 1 if part else None], part))
+            if start:
+                bounds.append(
+                    entries[start - 1] if part else _bound(*entries[start - 1 : start + 1])
+                )
+        return bounds, numbers
 
     def load(self, entries: Sequence[bytes]) -> None:
         """Fill an empty tree with sorted entries, level by level."""
@@ -169,7 +203,7 @@ class Tree:
             return entries[0] if entries else b""
         least, *others = map(self.renew_bounds, children)
         bounds = [
-            bound if one.startswith(bound) else one[: len(commonprefix([bound, one])) + 1]  # noqa: RUF071 - no paths
+            bound if one.startswith(bound) else _bound(bound, one)
             for bound, one in zip(entries, others, strict=True)
         ]
         if bounds != entries:
@@ -228,25 +262,29 @@ class Tree:
         return chain.from_iterable(self._all_numbers(one, height - 1, step) for one in children)
 
 
+class Additions(list[bytes]):
+    """The entries that wait in `Overlay.deferred` under the prefix of their tree.
+
+    A command that adds many rows then writes each leaf once, and not once for each entry.
+    """
+
+    __slots__ = ("_prefix", "_rows")
+
+    def __init__(self, rows: Overlay, prefix: bytes) -> None:
+        self._rows, self._prefix = rows, prefix
+
+    def __call__(self) -> None:
+        """Add the entries to the tree."""
+        rows, changes = self._rows, dict[bytes, bytes | None]()
+        Tree(self._prefix, rows.get, changes, rows.fail).add(*self)
+        rows.update(changes)
+
+
 def _size(leaf: bytes) -> int:
     """Return the number of entries in the row of a leaf, from the head of their CBOR array."""
     if leaf[1] < 0x98:
         return leaf[1] - 0x80
     return leaf[2] if leaf[1] == 0x98 else len(decode_prefix(leaf)[0])
-
-
-def _with(items: list[T], at: int, item: T) -> list[T]:
-    items = [*items]
-    items.insert(at, item)
-    return items
-
-
-def _appended(leaf: bytes, entry: bytes) -> bytes:
-    """Return the row of a leaf with one more entry at its end, without encoding the others."""
-    # CBOR has the length of an array within its first byte up to 23, and then in a second byte.
-    count, rest = (leaf[2], leaf[3:-1]) if leaf[1] == 0x98 else (leaf[1] - 0x80, leaf[2:-1])
-    head = bytes([0x82, 0x81 + count] if count < 23 else [0x82, 0x98, count + 1])
-    return b"".join([head, rest, encode(entry), b"\x80"])
 
 
 def _runs(entries: Sequence[bytes]) -> Iterator[slice]:
@@ -260,14 +298,31 @@ def _runs(entries: Sequence[bytes]) -> Iterator[slice]:
     yield slice(start, len(entries))
 
 
-def _halves(entries: list[bytes], children: list[int]) -> tuple[_Page, bytes, _Page]:
-    """Split a page; the bound is not above any entry of the second half."""
-    at = len(entries) // 2
-    if children:
-        right = entries[at + 1 :], children[at + 1 :]
-        return (entries[:at], children[: at + 1]), entries[at], right
-    shared = commonprefix(entries[at - 1 : at + 1])  # noqa: RUF071 - no paths
-    return (entries[:at], []), entries[at][: len(shared) + 1], (entries[at:], [])
+def _cuts(entries: list[bytes], children: list[int], is_appended: bool) -> list[int]:
+    """Return where to split the children of a page or the entries of a leaf, if anywhere."""
+    if len(entries) < _LEAST_ENTRIES:
+        return []
+    if GROWS_AS_RELEASED.get():
+        is_full = len(encode((entries, children))) > _PAGE_BYTES
+        return [len(entries) // 2 + bool(children)] if is_full else []
+    size = sum(map(len, entries)) + 2 * len(entries) + 3 * len(children)
+    limit = _PAGE_BYTES if children else _PAGE_BYTES // 3
+    if size <= limit:
+        return []
+    count, least = len(children or entries), _LEAST_ENTRIES // 2
+    each = max(count * limit // size, least)
+    if is_appended:
+        # Ascending entries leave full leaves behind. The last leaf gets at least two, or else
+        # entries that descend towards a full leaf would each get a leaf of their own.
+        each = min(each, count - least)
+        return [*range(each, count - least + 1, each)]
+    parts = max(min(-(-count // each), count // least), 2)
+    return [count * part // parts for part in range(1, parts)]
+
+
+def _bound(below: bytes, entry: bytes) -> bytes:
+    """Return the shortest start of an entry that is above a smaller one."""
+    return entry[: len(commonprefix([below, entry])) + 1]  # noqa: RUF071 - no paths
 
 
 def entries_in_leaf(row: bytes) -> list[bytes]:

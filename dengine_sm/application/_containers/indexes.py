@@ -30,6 +30,8 @@ Fields: TypeAlias = str | tuple[str, ...] | list[str]
 Keys: TypeAlias = dict[bytes, bool]
 
 _SEVERAL = frozenset([list, set, frozenset])
+_PLAIN = frozenset([int, str])
+"""The sort keys of these types depend on no enum and no named tuple."""
 _NONE = sort_key(None)
 
 
@@ -84,13 +86,21 @@ class Order:
 
     def keys_of(self, value: Any) -> Keys:
         """Return the sort keys of a stored value, each with whether no other value may have it."""
-        return self._keys([_part(value, path) for path in self.paths])
+        parts = []
+        for path in self.paths:
+            part = value
+            for name in path:
+                part = part.get(name) if isinstance(part, dict) else getattr(part, name, None)
+            parts.append(part)
+        return self._keys(parts)
 
     def keys_in(self, shape: Shape, data: Any) -> Keys:
         """Return `keys_of` for the data of a value, without its class."""
         return self._keys([sortable_at(shape, data, path) for path in paths_in(self.name)])
 
     def _keys(self, parts: list[Any]) -> Keys:
+        if not self.is_compound and type(parts[0]) in _PLAIN:
+            return {sort_key(parts[0]): self.is_unique}
         rows: Iterable[Sequence[Any]] = [parts]
         if not _SEVERAL.isdisjoint(map(type, parts)):
             rows = product(*(one if type(one) in _SEVERAL else [one] for one in parts))
@@ -101,7 +111,7 @@ class Order:
         }
 
     def _key(self, value: Any) -> bytes:
-        if type(value) is int or type(value) is str:
+        if type(value) in _PLAIN:
             return sort_key(value)
         return key_of(self._without_enums(value), self.values)
 
@@ -119,6 +129,8 @@ class Order:
 
     def key(self, given: Any) -> bytes:
         """Return the sort key of a row's key, or of a lookup that may be of any kind."""
+        if type(given) in _PLAIN and not (self.is_compound or any(self.enums)):
+            return sort_key(given)
         return self._as_stored(self._own_key(given))
 
     def _own_key(self, given: Any) -> bytes:
@@ -202,12 +214,6 @@ def _can_hold(types: Sequence[Type], key: Parsed) -> bool:
 def paths_in(name: str) -> tuple[tuple[str, ...], ...]:
     """Return the fields in the name of an index."""
     return tuple(tuple(path.split(".")) for path in name.split(",")) if name else ()
-
-
-def _part(value: Any, path: Sequence[str]) -> Any:
-    for name in path:
-        value = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
-    return value
 
 
 @attrs.frozen

@@ -5,7 +5,8 @@
     prefix "o" number       the pages of a `Tree`
 
 The tree without a name has the sort keys of the keys. An entry of an index is the sort key of its
-fields, that of the key, and the length of the latter. Every change is one `Overlay.update`.
+fields, that of the key, and the length of the latter. Every change is one `Overlay.update`,
+except that a command defers new entries until their tree is read or the command ends.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any, TypeVar, cast
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
-from dengine_sm.application._containers.btree import Tree
+from dengine_sm.application._containers.btree import GROWS_AS_RELEASED, Additions, Tree
 from dengine_sm.application._containers.containers import (
     COPIES,
     Changes,
@@ -116,6 +117,8 @@ class Table(MappingContainer[K, V]):
         return _trees_in(self._rows.get_from(self._key, _LENGTH.size))
 
     def _tree(self, prefix: bytes, changes: Changes) -> Tree:
+        if prefix in self._rows.deferred:
+            self._rows.settle(prefix)
         return Tree(prefix, self._rows.get, changes, self._rows.fail)
 
     # Reading
@@ -162,6 +165,8 @@ class Table(MappingContainer[K, V]):
         if name in unready:
             self._rows.has_missed_index = True
             raise IndexNotReady(f"the index {name!r} is still being built")
+        if trees.get(name) in self._rows.deferred:
+            self._rows.settle(trees[name])
         return trees
 
     def _skip(self, name: str, *stretch: Any) -> tuple[int, bytes | None]:
@@ -328,7 +333,8 @@ class Table(MappingContainer[K, V]):
             value: the one in the item, if it is at hand.
             later: gets the checks of unique indexes, which are otherwise made now.
         """
-        header = self._rows.get(self._key) or _EMPTY
+        rows = self._rows
+        header = rows.get(self._key) or _EMPTY
         (length,), rest = _LENGTH.unpack_from(header), header[_LENGTH.size :]
         trees, unready = _trees_in(rest)
         changes: Changes = {}
@@ -336,30 +342,50 @@ class Table(MappingContainer[K, V]):
             if name not in trees:
                 trees = {**trees, name: self._new_prefix(changes)}
                 rest = encode([trees, unready])
-        old = self._rows.get(key := _item_key(trees[""], sort))
+        old = rows.get(key := _item_key(trees[""], sort))
         stored_key, packed = decode_prefix(old) if old else (None, None)
         item = item and [stored_key or item[0], self._values.replacing(item[1], packed)]
         changes[key] = None if item is None else encode(item)
         # As it is stored, since that is what a later change removes from the indexes.
         before = self._index_keys(packed, self._in_force) if packed else {}
         after = self._index_keys(item[1], self._in_force, value) if item else {}
+        added: list[tuple[bytes, bytes]] = []
         for name in self._in_force:
-            was, now = before.get(name, {}), after.get(name, {})
-            if was != now:
-                tree = self._tree(trees[name], changes)
-                for fields in sorted(was.keys() - now.keys()):
-                    tree.remove(_entry(fields, sort))
-                for fields in sorted(now.keys() - was.keys()):
-                    self._enter(name, tree, sort, fields, now[fields] and later is None)
-                    if now[fields] and later is not None:
-                        later.append(partial(self._require_unique, name, fields, sort))
-        if not (old and item):
-            tree = self._tree(trees[""], changes)
-            (tree.add if item else tree.remove)(sort)
-            length += 1 if item else -1
+            was, now, prefix = before.get(name, {}), after.get(name, {}), trees[name]
+            if was == now:
+                continue
+            for fields in sorted(was.keys() - now.keys()):
+                self._tree(prefix, changes).remove(_entry(fields, sort))
+            for fields in sorted(now.keys() - was.keys()):
+                added.append((prefix, entry := self._entry_of(name, fields, sort)))
+                if now[fields] and later is None:
+                    self._require_free(name, self._tree(prefix, changes), fields, entry)
+                elif now[fields] and later is not None:
+                    later.append(partial(self._require_unique, name, fields, sort))
+        if item is None:
+            self._tree(trees[""], changes).remove(sort)
+            length -= 1
+        elif not old:
+            added.append((trees[""], sort))
+            length += 1
         if not (old and item) or layout.GENERATION in changes:
             changes[self._key] = _LENGTH.pack(length) + rest
-        self._rows.update(changes)
+        self._write(changes, added)
+
+    def _write(self, changes: Changes, added: list[tuple[bytes, bytes]]) -> None:
+        """Write rows, and add entries to the trees with some prefixes: all of that, or nothing."""
+        rows, waiting = self._rows, list[tuple[Any, bytes]]()
+        may_defer = rows.has_savepoint and not GROWS_AS_RELEASED.get()
+        for prefix, entry in added:
+            if not may_defer:
+                self._tree(prefix, changes).add(entry)
+                continue
+            if prefix not in rows.deferred:
+                rows.deferred[prefix] = Additions(rows, prefix)
+            waiting.append((rows.deferred[prefix], entry))
+        rows.update(changes)
+        for additions, entry in waiting:
+            additions.append(entry)
 
     def _index_keys(
         self, packed: bytes, names: Iterable[str], value: Any = _UNREAD
@@ -383,16 +409,13 @@ class Table(MappingContainer[K, V]):
             _limited(fields, f"the value for the index {self._in_force[name].label!r}")
         return _entry(fields, sort)
 
-    def _enter(self, name: str, tree: Tree, sort: bytes, fields: bytes, is_unique: bool) -> None:
-        entry = self._entry_of(name, fields, sort)
-        others = (
-            [one for one in tree.walk(fields, fields + END) if one != entry] if is_unique else ()
-        )
-        if others:
-            if self._identity_map is not None:  # see `__setitem__`
-                self._identity_map.note_indexed(self._key, sort_key_in(others[0]))
-            raise UniqueViolation(index=self._in_force[name].label)
-        tree.add(entry)
+    def _require_free(self, name: str, tree: Tree, fields: bytes, entry: bytes) -> None:
+        """Raise if a unique index has another entry with some value."""
+        for other in tree.walk(fields, fields + END):
+            if other != entry:
+                if self._identity_map is not None:  # see `__setitem__`
+                    self._identity_map.note_indexed(self._key, sort_key_in(other))
+                raise UniqueViolation(index=self._in_force[name].label)
 
     def _require_unique(self, name: str, fields: bytes, sort: bytes) -> None:
         """Raise if a row still has some value in an index, and so does another."""
@@ -502,7 +525,10 @@ class Table(MappingContainer[K, V]):
                 tree = self._tree(trees[name], changes)
                 try:
                     for fields, is_unique in self._index_keys(row, [name])[name].items():
-                        self._enter(name, tree, sort, fields, is_unique)
+                        entry = self._entry_of(name, fields, sort)
+                        if is_unique:
+                            self._require_free(name, tree, fields, entry)
+                        tree.add(entry)
                 except (UniqueViolation, TypeError, ValueError) as exc:
                     field = self._key[1:].decode(errors="replace")
                     place = f"{field}[{self._keys.unpack(key)!r:.80}]"

@@ -119,6 +119,7 @@ class Scope:
             else:
                 if read_only:
                     identity_map.prepare_query()
+                rows.settle()  # it may raise, so it comes before the inner call begins
                 identity_map.begin((*args, *kwargs.values()))
             identity_map.queries += read_only
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
@@ -133,6 +134,8 @@ class Scope:
                     identity_map.flush()
                 if untraced is not None:
                     self._require_nothing_lost(function, origins, before)
+            if rows.deferred:
+                rows.settle()
             if read_only and (
                 rows.has_changed()
                 or (savepoint > 1 and identity_map and identity_map.has_changed())
