@@ -286,7 +286,10 @@ class Table(MappingContainer[K, V]):
         """Reserve a key above all that the table has, has had or has reserved; the first is 1."""
         if not self._has_numbers():
             raise TypeError("expected a Table with int keys, to generate one")
-        key = max(self._last_key(), next(reversed(self), 0)) + 1
+        key = self._last_key() + 1
+        # Only a key that was not generated can be this high, so usually no row is read.
+        if highest := next(self._walk("", self._orders[""].key(key), END, True), None):
+            key = self._keys.unpack(highest[2][0]) + 1
         if self._pending:
             raise NotInForceError(self._pending)
         self._rows.update({layout.last_key_row(self._key): encode(key)})
