@@ -127,6 +127,8 @@ class Committer:
         while True:
             if not self._requests:
                 await self._wait(self.evaluator.idle_s())
+            else:
+                await asyncio.sleep(0)  # the last answers go out first: the next batch may be slow
             requests, began_s = self._requests[:MAX_BATCH_COMMANDS], time.perf_counter()
             self._handed = len(requests)
             try:
