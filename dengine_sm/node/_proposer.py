@@ -162,7 +162,8 @@ class Proposer:
                     batch.envelopes = envelopes_in(batch.commands)
                 self._appended.add(batch)
                 await self._log.append(batch)
-                if self._appended or self.is_log_refusing:
+                has_others = len(self._appended) > (batch in self._appended)
+                if batch.error is not None or has_others or self.is_log_refusing:
                     self._note_failures(batch)
             queue.wake = loop.create_future()
             await queue.wake

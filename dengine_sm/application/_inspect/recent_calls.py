@@ -39,7 +39,9 @@ class RecentCalls:
     def _add(self, index: int, notes: bytes) -> None:
         with suppress(ValueError, TypeError, LookupError):  # applying must not depend on notes
             time_ms, _, commands = decode_any(notes)
-            if any(type(one) is bytes and one.startswith(calls.ERASE) for one in commands):
+            if calls.ERASE in notes and any(
+                type(one) is bytes and one.startswith(calls.ERASE) for one in commands
+            ):
                 self._calls.clear()
                 return
             # Other commands, such as `SetUsers` and the reports of tasks, are bytes.

@@ -241,9 +241,9 @@ class Evaluator:
         except ProposalOutcomeUnknown:
             timers.log_failures()
             raise
-        if result.succeeded and timers.failures:
+        if timers.failures and result.succeeded:
             timers.log_failures()
-        if result.succeeded and timers.metrics:
+        if timers.metrics and result.succeeded:
             self._evaluated.metrics.merge(timers.metrics.series())
         return result
 
@@ -360,7 +360,13 @@ class Evaluator:
         for part in parts:  # they commit nothing, so only the last one's outcome can be unknown
             if not (result := await self._append(part)).succeeded:
                 return result
-        return await self._context.append(last)
+        state = self._evaluated
+        if not parts:
+            state.appending = last, effect.fields(self._node)
+        try:
+            return await self._context.append(last)
+        finally:
+            state.appending = effects.NO_ENTRY
 
 
 @contextmanager

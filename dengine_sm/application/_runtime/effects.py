@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeAlias
 
 import attrs
 
@@ -41,6 +41,10 @@ _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str]
 _OVERHEAD_BYTES = 100
 _SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
 """Release 6286cdb takes it for a command that its class lacks, and halts with this text."""
+
+OwnEntry: TypeAlias = tuple[bytes, list[Any]]
+"""An entry that this node has encoded, and its fields."""
+NO_ENTRY: OwnEntry = b"", []
 
 
 @attrs.define
@@ -117,6 +121,10 @@ class Effect:
             is_last, part = start + size >= len(body), body[start : start + size]
             yield MAGIC + encode((_EFFECT, node, self.base, self.id, number, is_last, part))
 
+    def fields(self, node: str) -> list[Any]:
+        """Return what `read_entry` makes of this effect's entry, if it has only one."""
+        return [_EFFECT, node, self.base, self.id, 0, True, [self.rows, self.notes]]
+
 
 def wait_entry(node: str) -> bytes:
     """Return the entry with which a node queues for a turn, or renews its own."""
@@ -184,11 +192,11 @@ class Applying:
         self.notes: list[tuple[int, bytes]] = []
         """Index and notes of each accepted effect."""
 
-    def apply(self, block: EntryBlock, start: int = 0) -> None:
-        """Apply a block's entries from a position on."""
-        for at in range(start, len(block)):
+    def apply(self, block: EntryBlock, start: int = 0, own: OwnEntry = NO_ENTRY) -> None:
+        """Apply a block's entries from a position on; `own` is not decoded again."""
+        for at, data in enumerate(block.payloads[start:], start):
             self.progress.advance(block.first_index + at, block.times[at])
-            if block.payloads[at] and not self._apply_entry(read_entry(block.payloads[at])):
+            if data and not self._apply_entry(own[1] if data == own[0] else read_entry(data)):
                 self.rejected.add(at)
         self.progress.term = block.term
 

@@ -30,7 +30,7 @@ from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_metadata import Notes, outcomes_of
-from dengine_sm.application._runtime.effects import Effect, Progress
+from dengine_sm.application._runtime.effects import NO_ENTRY, Effect, Progress
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.watchdog import Watchdog
@@ -104,6 +104,8 @@ class ApplicationState(ReadableState):
         self.store, self._storage = storage.store, storage
         self.rows: Rows = OwnRows()
         self.progress = Progress()
+        self.appending = NO_ENTRY
+        """The effect that this node is appending."""
         self._notes = Notes(newest)
         self.version = 0
         """In force; 0 before the first."""

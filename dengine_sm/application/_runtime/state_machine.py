@@ -155,13 +155,15 @@ class Application(MachineOnEngine):
         progress, changes = state.progress.copy(), dict[bytes, bytes | None]()
         applying = Applying(state.rows, progress, changes)
         try:
-            applying.apply(block, 0 if progress.switched_at else self._apply_calls(block, applying))
+            start = 0 if progress.switched_at else self._apply_calls(block, applying)
+            applying.apply(block, start, state.appending)
             state.add_progress(changes, progress)
         except Exception:
             with self._storage.errors("apply"):
                 raise
-        results = Results(block.first_index, len(block), applying.rejected, applying.values)
-        return changes, progress, [*results] if len(block) == 1 else results, applying.notes
+        count = len(block.payloads)
+        results = Results(block.first_index, count, applying.rejected, applying.values)
+        return changes, progress, [*results] if count == 1 else results, applying.notes
 
     def _apply_calls(self, block: EntryBlock, applying: Applying) -> int:
         """Apply entries up to and including the switch; return how many that were."""

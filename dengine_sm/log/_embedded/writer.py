@@ -300,7 +300,7 @@ class FileLog:
             with storage_errors(segment.path, "append"):
                 raise
         if batch:
-            tell(self._announce, batch, segment.next_index, segment.term, times)
+            tell(self._announce, batch, segment.next_index, segment.term, times, tell is not call)
         self._sync_frame(segment, offset, end, count)
         if batch:
             segment.times = times
@@ -328,12 +328,15 @@ class FileLog:
             self._broken = exc
             raise
 
-    def _announce(self, batch: Batch, index: int, term: int, times: tuple[int, int]) -> None:
-        """Hand on a batch that is being synced; the event loop has time for it meanwhile."""
+    def _announce(
+        self, batch: Batch, index: int, term: int, times: tuple[int, int], is_early: bool
+    ) -> None:
+        """Note a batch that is being synced; hand it on if the event loop is free meanwhile."""
         entries = EntryBlock(index, term, [times] * len(batch.commands), batch.commands)
         self._announced = Committed(entries, batch)
-        self._queue.append(Coming(entries))
-        self._wake_follower()
+        if is_early:
+            self._queue.append(Coming(entries))
+            self._wake_follower()
 
     def _commit(self) -> None:
         """Hand on the batch that was announced last."""
