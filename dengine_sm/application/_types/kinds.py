@@ -27,6 +27,7 @@ from dengine_sm.application._types.base import (
     added,
     dict_contents,
 )
+from dengine_sm.application._types.generated import tuple_converter
 from dengine_sm.application._types.scalars import (
     ACCEPTED,
     AWARE,
@@ -202,7 +203,7 @@ class Collection(Type):
                 lambda data: {key.decode(k): value.decode(v) for k, v in map(array, array(data))},
             )
 
-        is_open, numbered, is_ordered = self.is_open, [*enumerate(parts)], cls in (list, tuple)
+        is_open, is_ordered = self.is_open, cls in (list, tuple)
 
         def counted(items: Any) -> Any:
             if len(items) != len(parts):
@@ -210,17 +211,11 @@ class Collection(Type):
             return items
 
         def encode(given: Any) -> Any:
-            if not is_open:
-                counted(check(given))
-                return [one.encode(given[at]) for at, one in numbered]
             items = [parts[0].encode(item) for item in check(given)]
             return items if is_ordered else sorted(items, key=repr)
 
         def decode(data: Any) -> Any:
-            if is_open:
-                return cls([parts[0].decode(item) for item in array(data)])
-            counted(array(data))
-            return cls([one.decode(data[at]) for at, one in numbered])
+            return cls([parts[0].decode(item) for item in array(data)])
 
         def identify(given: Any) -> Any:
             if cls is frozenset:
@@ -231,7 +226,13 @@ class Collection(Type):
                 return [parts[0].identify(item) for item in items]
             return [one.identify(item) for one, item in zip(parts, counted(items), strict=True)]
 
-        return Codec(encode, decode, identify)
+        if is_open:
+            return Codec(encode, decode, identify)
+        return Codec(
+            tuple_converter([one.encode for one in parts], tuple, lambda bad: counted(check(bad))),
+            tuple_converter([one.decode for one in parts], list, lambda bad: counted(array(bad))),
+            identify,
+        )
 
 
 class Document(Type):

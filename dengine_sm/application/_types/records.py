@@ -139,16 +139,21 @@ def post_init_of(cls: Any) -> Callable[[Any], None] | None:
     return getattr(cls, "__attrs_post_init__" if attrs.has(cls) else "__post_init__", None)
 
 
+def caches_hash(cls: Any) -> bool:
+    """Tell whether the instances of a class have an attribute in which attrs keeps their hash."""
+    return attrs.has(cls) and attrs.inspect(cls).hashability.name == "HASHABLE_CACHED"
+
+
 def builder_of(cls: Any) -> Callable[[Mapping[str, Any]], Any]:
     """Return what makes a record of final values; no validator or converter runs again."""
     new, assign = object.__new__, object.__setattr__
-    caches_hash = attrs.has(cls) and attrs.inspect(cls).hashability.name == "HASHABLE_CACHED"
+    has_cache = caches_hash(cls)
 
     def build(values: Mapping[str, Any]) -> Any:
         record = new(cls)
         for name in values:
             assign(record, name, values[name])
-        if caches_hash:
+        if has_cache:
             assign(record, "_attrs_cached_hash", None)
         return record
 

@@ -10,6 +10,7 @@ import re
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
+from functools import lru_cache
 from types import NoneType
 from typing import Any, TypeAlias
 from uuid import UUID
@@ -102,6 +103,7 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
     return keys[at:end], end
 
 
+@lru_cache(256)
 def first_bytes(cls: type) -> bytes:
     """Return the possible first bytes of the sort keys that are comparable with a class."""
     found = next((first for base, first in _FIRST_BYTES if issubclass(cls, base)), b"")

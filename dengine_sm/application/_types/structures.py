@@ -11,7 +11,7 @@ from typing import Any, get_origin
 import attrs
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm.application._types import pydantic_support, records
+from dengine_sm.application._types import generated, pydantic_support, records
 from dengine_sm.application._types.base import (
     Change,
     Codecs,
@@ -23,6 +23,7 @@ from dengine_sm.application._types.base import (
     added,
     dict_contents,
 )
+from dengine_sm.application._types.generated import UNSET as UNSET
 from dengine_sm.application._types.hints import hints_of, require_distinct, stored_name, unqualified
 from dengine_sm.application._types.record_origins import INCOMPLETE
 from dengine_sm.application._types.scalars import Codec, checker, identity
@@ -33,8 +34,6 @@ _SHARED_DEFAULT = "existing rows, and rows that older code inserts, share one va
 _OMITTED_KEY = "an older caller omits this optional key, so storing its argument removes the key"
 _DERIVES = "+"
 """Key in the data of a record whose post-init method sets attributes that are no fields."""
-UNSET = "-"
-"""Key in the data of a model: the fields that are not in its `model_fields_set`."""
 
 _UNFIT_EXTRA = (
     "%s.%s: a row has an extra key of that name with a value of another type. The field has its "
@@ -217,7 +216,7 @@ class Structure(Type):
             data = {key: one for key, one in data.items() if key not in shape.dropped}
         if extra := data.keys() - shape.fields.keys():
             extra -= {*marks, *self.dropped, *([UNSET] if self.kind == "record" else [])}
-            if not _is_names(data.get(UNSET, [])):  # a dataclass may have been a model
+            if not generated.is_names(data.get(UNSET, [])):  # a dataclass may have been a model
                 extra.add(UNSET)
             for key in extra.intersection(shape.unknown):
                 # Two keys that differ only in such a field would look like one.
@@ -270,10 +269,6 @@ class Structure(Type):
         return identify
 
 
-def _is_names(data: Any) -> bool:
-    return type(data) is list and {str}.issuperset(map(type, data))
-
-
 def _identify_any(value: Any) -> Any:
     """Identify what the `eq` function of an attrs field returns, alike in every process."""
     if isinstance(value, tuple | list):
@@ -315,20 +310,13 @@ class Record(Structure):
         return records.compared(self.cls)
 
     def _contents(self) -> Contents:
-        names, missing = [*self.attributes], object()
-
-        def contents(record: Any) -> tuple[Any, ...]:
-            values = [getattr(record, name, missing) for name in names]
-            return type(record), *values, *getattr(record, "__dict__", ())
-
-        return contents
+        return generated.record_contents(self.attributes)
 
     def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
         cls, check, build = self.cls, checker(self.cls), records.builder_of(self.cls)
         codecs = self._codecs(shape, made)
         encoders = [(name, self.keys[name], codec.encode) for name, codec in codecs.items()]
         decoders = [(name, self.keys[name], codec.decode) for name, codec in codecs.items()]
-        usual_keys = None if shape.dropped else shape.fields.keys()
         fills, pending = shape.fills, shape.pending
         may_derive = records.post_init_of(cls) is not None
         may_have_more = may_derive or self._is_mutable
@@ -353,8 +341,6 @@ class Record(Structure):
             return data
 
         def decode(data: Any) -> Any:
-            if type(data) is dict and data.keys() == usual_keys:
-                return build({name: one(data[key]) for name, key, one in decoders})
             values = self._decoded(data, codecs, shape, _DERIVES)
             if data.get(_DERIVES, 1) != 1:  # a call is logged as it came
                 raise TypeError(f"{self.name} has no field {_DERIVES!r}")
@@ -364,7 +350,14 @@ class Record(Structure):
             records.derive_attributes(record, values)
             return self._noted(record, data, own)
 
-        return (own := Codec(encode, decode, self._identifier(codecs, shape)))
+        own = Codec(encode, decode, self._identifier(codecs, shape))
+        if pending or shape.dropped:
+            return own
+        return Codec(
+            generated.record_encoder(cls, encoders, encode, may_have_more=may_have_more),
+            generated.record_decoder(cls, decoders, decode, caches_hash=records.caches_hash(cls)),
+            own.identify,
+        )
 
 
 def _is_cache(cls: type, name: str) -> bool:
@@ -418,7 +411,9 @@ class Model(Structure):
         return pydantic_support.extras_of(self.cls)
 
     def _contents(self) -> Contents | None:
-        return pydantic_support.contents_of if pydantic_support.has_only_fields(self.cls) else None
+        if not pydantic_support.has_only_fields(self.cls):
+            return None
+        return generated.model_contents(self.cls, self.attributes, pydantic_support.contents_of)
 
     def _described(self, seen: Graph) -> RecordShape:
         return attrs.evolve(super()._described(seen), unset=True)
@@ -429,33 +424,18 @@ class Model(Structure):
         keys, names, build = self.keys, {*fields}, pydantic_support.builder_of(cls)
         encoders = [(name, keys[name], codec.encode) for name, codec in codecs.items()]
         decoders = [(name, keys[name], codec.decode) for name, codec in codecs.items()]
-        # The usual case needs no search for fields that are missing, unknown or not in force.
-        is_marked = shape.pending or shape.required or shape.dropped
-        is_usual = pydantic_support.has_only_fields(cls) and not is_marked
-        usual_keys, with_unset = shape.fields.keys(), {*shape.fields, UNSET}
 
-        def encode(value: Any) -> Any:
-            if (
-                is_usual
-                and type(value) is cls
-                and (given := value.__dict__).keys() == fields
-                and not value.__pydantic_private__
-            ):
-                data = {key: one(given[name]) for name, key, one in encoders}
-            else:
-                data = self._encoded(pydantic_support.attributes_of(check(value)), codecs, shape)
+        def add_unset(value: Any, data: dict[str, Any]) -> Any:
             if keeps_unset and (unset := names.difference(value.__pydantic_fields_set__)):
                 data[UNSET] = sorted(map(keys.__getitem__, unset))
             return data
 
+        def encode(value: Any) -> Any:
+            given = pydantic_support.attributes_of(check(value))
+            return add_unset(value, self._encoded(given, codecs, shape))
+
         def decode(data: Any) -> Any:
-            found = data.keys() if is_usual and type(data) is dict else None
-            if found == usual_keys:
-                return build({name: one(data[key]) for name, key, one in decoders}, ())
-            if found == with_unset and _is_names(data[UNSET]):
-                values = {name: one(data[key]) for name, key, one in decoders}
-            else:
-                values = self._decoded(data, codecs, shape, _DERIVES)
+            values = self._decoded(data, codecs, shape, _DERIVES)
             unset = data.get(UNSET, [])
             unset = [name for name in fields if keys[name] in unset or keys[name] not in data]
             extra: Any = values.get(pydantic_support.EXTRA)
@@ -472,10 +452,17 @@ class Model(Structure):
                         f"{self.name}.{name}: is a renamed field and a stored extra key"
                     )
                 del extra[name]
-            model = build(values, unset)
-            return model if found == with_unset else self._noted(model, data, own)
+            return self._noted(build(values, unset), data, own)
 
-        return (own := Codec(encode, decode, self._identifier(codecs, shape)))
+        own = Codec(encode, decode, self._identifier(codecs, shape))
+        is_marked = shape.pending or shape.required or shape.dropped
+        if is_marked or not pydantic_support.has_only_fields(cls):
+            return own
+        return Codec(
+            generated.model_encoder(cls, encoders, encode, add_unset),
+            generated.model_decoder(cls, decoders, decode),
+            own.identify,
+        )
 
 
 class NamedItems(Structure):
