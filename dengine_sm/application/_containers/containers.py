@@ -704,6 +704,8 @@ COPIES: dict[type, Callable[[Any], Any]] = {
     StateValues: lambda view: dict(enumerate(view)).values(),
     StateItems: lambda view: dict(view).items(),
     dict: lambda items: {key: copied(value) for key, value in items.items()},
-    list: lambda items: [*map(copied, items)],
-    tuple: lambda items: tuple(map(copied, items)),
+    list: lambda items: [COPIES[type(one)](one) if type(one) in COPIES else one for one in items],
+    tuple: lambda items: (
+        items if COPIES.keys().isdisjoint(map(type, items)) else tuple(map(copied, items))
+    ),
 }

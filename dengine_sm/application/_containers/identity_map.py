@@ -94,7 +94,7 @@ class IdentityMap:
         """For each table, the fields that its lookups depend on."""
         self.command = "code outside of a command"
         """The name of the outermost call, for warnings."""
-        self._recent: list[Slot] | None = None
+        self.recent: list[Slot] | None = None
         """The slots that a query has loaded since the last `_sweep`; None in a command."""
         self.checks: list[Callable[[], None]] = []
         """The checks of unique indexes, which run when the outermost call ends."""
@@ -116,7 +116,7 @@ class IdentityMap:
         tracked = self._note(slot) if self._calls else self._held.get(slot)
         if tracked is None:
             tracked = self._held[slot] = Tracked(column.unpack(row), row, column, save)
-            if (recent := self._recent) is not None and tracked.contents is not None:
+            if (recent := self.recent) is not None and tracked.contents is not None:
                 if len(recent) == _SWEPT:
                     self._sweep(recent)
                 recent.append(slot)
@@ -148,7 +148,7 @@ class IdentityMap:
 
     def note_indexed(self, field: bytes, place: Any) -> None:
         """Note that a command holds a value of a table that has indexes."""
-        if self._recent is None:
+        if self.recent is None:
             self._indexed.setdefault(field, {})[place] = None
 
     def save_indexed(self, field: bytes) -> bool:
@@ -200,7 +200,7 @@ class IdentityMap:
     def flush(self, *, for_query: bool = False) -> None:
         """Store the values that have changed, check the constraints, and empty the map."""
         held, self._held, self._indexed = self._held, {}, {}
-        self._recent, self._comparisons = [] if for_query else None, 0
+        self.recent, self._comparisons = [] if for_query else None, 0
         try:
             for (_, place), tracked in held.items():
                 if tracked.has_changed():
@@ -249,7 +249,7 @@ class IdentityMap:
         """End a call that has failed, and undo its changes in place."""
         if is_outermost:
             self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
-            self._recent = None
+            self.recent = None
             return
         call = self._calls.pop()
         for slot, tracked in call.reached.items():

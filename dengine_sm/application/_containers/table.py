@@ -144,7 +144,7 @@ class Table(MappingContainer[K, V]):
             value = self._values.unpack(packed)
         else:
             value = self._identity_map.load((self._key, sort), packed, self._values, self._save)
-            if self._in_force:
+            if self._in_force and self._identity_map.recent is None:
                 self._identity_map.note_indexed(self._key, sort)
         return value
 
@@ -173,35 +173,51 @@ class Table(MappingContainer[K, V]):
         trees = self._ready_trees(name)
         return self._tree(trees[name], {}).skip(*stretch) if name in trees else (0, None)
 
+    def _read(
+        self,
+        name: str,
+        key_in: Callable[[bytes], Any],
+        value_in: Callable[[bytes, bytes], Any],
+        start: bytes,
+        stop: bytes,
+        reverse: bool,
+        keys: bool = True,
+        values: bool = True,
+    ) -> Iterator[tuple[bytes, Any, Any]]:
+        """Do what `selection.Walk` says, in one of the trees.
+
+        `key_in` gets the packed key of each row, and `value_in` its sort key and packed value.
+        """
+        trees = self._ready_trees(name)
+        pinned = self._rows.pin()
+
+        def read(tree: Tree, items: bytes) -> Iterator[tuple[bytes, Any, Any]]:
+            get, prefix, overwritten = self._rows.get, _item_key(items, b""), pinned.overwritten
+            # This loop runs for every row, so it has `sort_key_in` and `_item_key` written out.
+            for entry in tree.walk(start, stop, reverse=reverse):
+                sort = entry[-2 - (entry[-2] << 8 | entry[-1]) : -2] if name else entry
+                is_short = len(sort) <= layout.LONGEST_IDENTITY
+                row = get(prefix + sort if is_short else _item_key(items, sort))
+                may_be_deleted = self._key in overwritten
+                if may_be_deleted and (row is None or self._trees()[0].get("") != items):
+                    continue
+                key, value = decode_prefix(row or self._present(row))
+                yield (
+                    entry,
+                    key_in(key) if keys else None,
+                    value_in(sort, value) if values else None,
+                )
+
+        if name not in trees:
+            return iter(())
+        return read(Tree(trees[name], pinned.get, {}, self._rows.fail), trees[""])
+
     def _walk(
         self, name: str, start: bytes, stop: bytes, reverse: bool
     ) -> Iterator[tuple[bytes, bytes, list[bytes]]]:
         """Return an iterator of the entries of a tree, each with a sort key and its item."""
-        trees = self._ready_trees(name)
-        pinned = self._rows.pin()
-
-        def walk(tree: Tree, items: bytes) -> Iterator[tuple[bytes, bytes, list[bytes]]]:
-            for entry in tree.walk(start, stop, reverse=reverse):
-                sort = sort_key_in(entry) if name else entry
-                row = self._rows.get(_item_key(items, sort))
-                may_be_deleted = self._key in pinned.overwritten
-                if may_be_deleted and (row is None or self._trees()[0].get("") != items):
-                    continue
-                yield entry, sort, decode_prefix(self._present(row))
-
-        if name not in trees:
-            return iter(())
-        return walk(Tree(trees[name], pinned.get, {}, self._rows.fail), trees[""])
-
-    def _decoded(
-        self, name: str, start: bytes, stop: bytes, reverse: bool, keys: bool, values: bool
-    ) -> Iterator[tuple[bytes, Any, Any]]:
-        """Do what `selection.Walk` says, in one of the trees."""
-        key_in, value_in = self._keys.unpack, self._value
-        return (
-            (entry, key_in(key) if keys else None, value_in(sort, value) if values else None)
-            for entry, sort, (key, value) in self._walk(name, start, stop, reverse)
-        )
+        rows = self._read(name, bytes, lambda *both: both, start, stop, reverse)
+        return ((entry, sort, [key, value]) for entry, key, (sort, value) in rows)
 
     def _iter_keys(self, step: int) -> Iterator[K]:
         return self.range(reverse=step < 0).keys()
@@ -240,8 +256,8 @@ class Table(MappingContainer[K, V]):
 
     def _index(self, name: str) -> Index[K, V]:
         order = self._orders[name]
-        walk, skip = partial(self._decoded, order.name), partial(self._skip, order.name)
-        return Index(walk, order, partial(self._renewed, order), skip)
+        walk = partial(self._read, order.name, self._keys.unpack, self._value)
+        return Index(walk, order, partial(self._renewed, order), partial(self._skip, order.name))
 
     def _renewed(self, order: Order, entry: bytes) -> bytes:
         by_key = self._orders[""]

@@ -180,6 +180,7 @@ class Operation(Generic[M_contra, P, R_co]):
         ]:
             raise TypeError(f"expected an annotation of {', '.join(missing)}")
         self.arguments = tuple(self.signature.parameters)
+        self._defaults = [one.default for one in parameters]
         self.types = [type_of(hints[name], names) for name in self.arguments]
         self.codecs = [*map(call_codec, self.types)]
         self.has_exact_arguments = all(one.is_exact for one in self.types)
@@ -237,13 +238,12 @@ class Operation(Generic[M_contra, P, R_co]):
     def received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Sequence[Any]:
         """Return checked copies of all arguments, as if they had been sent; or raise TypeError."""
         copies = []
-        for at, (value, one) in enumerate(
-            zip(self.bind(args, kwargs), self.signature.parameters.values(), strict=True)
-        ):
-            if value is not one.default or at in self.encoded_defaults:  # not `int = None`
+        for at, value in enumerate(self.bind(args, kwargs)):
+            if value is not self._defaults[at] or at in self.encoded_defaults:  # not `int = None`
                 value = self.codecs[at].decode(self._encode(at, value))
             copies.append(value)
-        self.validate([*args, *kwargs.values()])
+        if self._has_records:
+            self.validate([*args, *kwargs.values()])
         return copies
 
     def validate(self, args: Sequence[Any], *, were_sent: bool = False) -> None:
