@@ -6,7 +6,7 @@ import os
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -208,6 +208,9 @@ class InContinuousBackup:
 
     def _blocks_in(self, span: _Span, last: int) -> Iterator[EntryBlock]:
         """Read each range by the name that follows from the previous one, to skip none."""
+        # A process that takes over at its exit imports this module, and may not import that one.
+        from concurrent.futures import ThreadPoolExecutor
+
         if last >= span.least_end and (span.fork is not None or not span.ranges):
             return
         number, at = span.branch.number, bisect_right(span.ranges, last + 1) - 1

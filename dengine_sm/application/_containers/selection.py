@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from operator import index as as_index
-from operator import itemgetter
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from dengine_sm.application._containers.indexes import Order
@@ -19,7 +18,6 @@ V = TypeVar("V")
 END = b"\xff"
 """Follows every sort key, and every part of one."""
 _MOST_ROWS = 1 << 62
-_KEY, _VALUE, _ITEM = itemgetter(1), itemgetter(2), itemgetter(1, 2)
 
 Walk: TypeAlias = Callable[[bytes, bytes, bool, bool, bool], Iterator[tuple[bytes, K, V]]]
 """Yields entry, key and value, from a start to before a stop, or in reverse.
@@ -66,18 +64,18 @@ class Selection(Generic[K, V]):
         return self._walk(self._start, self._stop, self._reverse, keys, values)
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
-        return map(_ITEM, self._read(keys=True, values=True))
+        return ((key, value) for _, key, value in self._read(keys=True, values=True))
 
     def __bool__(self) -> bool:
         return any(self._read(keys=False, values=False))
 
     def keys(self) -> Iterator[K]:
         """Yield the keys."""
-        return map(_KEY, self._read(keys=True, values=False))
+        return (key for _, key, _ in self._read(keys=True, values=False))
 
     def values(self) -> Iterator[V]:
         """Yield the values."""
-        return map(_VALUE, self._read(keys=False, values=True))
+        return (value for _, _, value in self._read(keys=False, values=True))
 
     def first(self) -> tuple[K, V] | None:
         """Return the first key and value; None if there is no row."""
@@ -120,7 +118,7 @@ class Selection(Generic[K, V]):
         rows = [*islice(walk, min(limit + 1, _MOST_ROWS))]
         last = rows[limit - 1][0] if len(rows) > limit else None
         cursor = None if last is None else urlsafe_b64encode(last).decode().rstrip("=")
-        return Page([*map(_ITEM, rows[:limit])], cursor)
+        return Page([row[1:] for row in rows[:limit]], cursor)
 
 
 class Index(Generic[K, V]):

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from decimal import Context
-from time import perf_counter
 from typing import Any
 
 import attrs
@@ -72,8 +71,8 @@ class Call:
     """The arguments as they were decoded to be checked, until an evaluation takes them."""
     trace: Carrier | None = None
     """The caller's trace context. It is not among the `fields`, so it is not logged."""
-    began_s: float = attrs.field(factory=perf_counter)
-    """When the node received the call."""
+    began_s: float = 0.0
+    """When the node received the call. Parsing reads no clock, because the kit watches for that."""
 
     @property
     def codec_of(self) -> Callable[[Type], Codec]:

@@ -126,7 +126,10 @@ class Evaluator:
 
     def parse(self, command: bytes) -> Call | bytes:
         """Check a client's command."""
-        return calls.parse(self._evaluation.newest, command)
+        request = calls.parse(self._evaluation.newest, command)
+        if not isinstance(request, bytes):
+            request.began_s = time.perf_counter()
+        return request
 
     def idle_s(self) -> float:
         """Return the time after which there is maintenance to commit."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -227,6 +228,7 @@ class Application(MachineOnEngine):
             "",
             decimals.own_context(),
             trace=tracing.current(),
+            began_s=time.perf_counter(),
         )
 
     def run_query(
