@@ -270,6 +270,7 @@ class Evaluator:
         evaluation = self._evaluation
         evaluation.is_visitor = self._is_visitor
         # Only one node at a time runs timers, so that one that hangs stops no other.
+        evaluation.timers.is_measured = True
         evaluation.timers.may_run = has_lease and not self._is_visitor
         evaluation.timers.note = self._note.write
         if not self._node:

@@ -36,6 +36,8 @@ class DueTimers:
         self._evaluation = evaluation
         self.note: Callable[[int], None] = lambda number: None
         """Gets the number of a timer before it runs, and 0 after."""
+        self.is_measured = False
+        """Only a node times its timers: the kit's replay watches for reads of the clock."""
         self.may_run = True
         self.backlog: Backlog | None = None
         """Set if the batch has ended while a request waits for these timers."""
@@ -106,7 +108,7 @@ class DueTimers:
             with spans.of_call(operation, "timer", {}):
                 evaluation.run(operation, reader.decode(values), seed, None, timer[2])
 
-        began_s = time.perf_counter()
+        began_s = time.perf_counter() if self.is_measured else 0.0
         try:
             succeeded, answer = operation.attempt(check, run)
         except _NEEDS_OTHER_CODE as exc:
@@ -119,8 +121,9 @@ class DueTimers:
                 evaluation.needs_deploy |= not isinstance(exc, NewerDataError)
                 self._postpone(number, timer, name, exc)
             return
-        self.metrics = self.metrics or CallMetrics()
-        self.metrics.add_answer("timer", name, (succeeded, answer), began_s)
+        if self.is_measured:
+            self.metrics = self.metrics or CallMetrics()
+            self.metrics.add_answer("timer", name, (succeeded, answer), began_s)
         if number in timers or evaluation.rows.is_replaying:
             return
         if not succeeded:
