@@ -46,3 +46,13 @@ async def test_a_batch_is_answered_before_the_next_one_runs(tmp_path, monkeypatc
         await asyncio.gather(add(), add())
 
     assert events == ["ran 1", "answered 1", "ran 2", "answered 2"]
+
+
+def test_the_fields_of_an_effect_keep_the_rows_that_were_encoded():
+    # A container that a command has leaked still writes into the rows of its evaluation.
+    effect = effects.Effect(b"base", b"id", rows := {b"key": b"logged"}, b"notes")
+    [entry], fields = effect.entries(""), effect.fields("")
+
+    rows[b"key"] = b"not logged"
+
+    assert fields == effects.read_entry(entry)

@@ -123,7 +123,8 @@ class Effect:
 
     def fields(self, node: str) -> list[Any]:
         """Return what `read_entry` makes of this effect's entry, if it has only one."""
-        return [_EFFECT, node, self.base, self.id, 0, True, [self.rows, self.notes]]
+        # The rows are copied, because a container that a command has leaked can still change them.
+        return [_EFFECT, node, self.base, self.id, 0, True, [{**self.rows}, self.notes]]
 
 
 def wait_entry(node: str) -> bytes:
