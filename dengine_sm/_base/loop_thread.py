@@ -32,6 +32,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
     """Does without Python's thread pool, which refuses work once the main thread has ended."""
 
     _ready: deque[asyncio.Handle]
+    _stopping: bool
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,7 +52,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
         super()._run_once()  # type: ignore[misc]  # missing from the stubs
         ready, end_s = self._ready, self._polled_s + _POLL_S
         for _ in range(_TURNS_PER_POLL - 1):
-            if not ready or time.monotonic() > end_s:
+            if not ready or self._stopping or time.monotonic() > end_s:
                 return
             stay_in(self._pid)
             for _ in range(len(ready)):

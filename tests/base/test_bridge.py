@@ -127,3 +127,16 @@ def test_brief_turns_share_a_poll_and_long_ones_do_not(thread, monkeypatch, poll
         return len(polls)
 
     assert thread.run(count_polls()) == expected
+
+
+def test_a_stopped_loop_takes_no_further_turn(monkeypatch):
+    monkeypatch.setattr(loop_thread, "_POLL_S", 3600)
+    loop, ran = loop_thread._EventLoop(), []
+    loop.call_soon(loop.stop)
+    loop.call_soon(loop.call_soon, ran.append, "the next turn")
+
+    loop.run_forever()
+
+    loop.close()
+    loop.pool.close()
+    assert ran == []
