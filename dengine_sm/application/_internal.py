@@ -3,6 +3,7 @@
 # ruff: noqa: F401 - every import is an export
 
 from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.table import items_among
 from dengine_sm.application._deploy.plan import Plan, plan_of

@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 import tarfile
+from contextvars import copy_context
 from datetime import date, timedelta
 from pathlib import Path
 from uuid import uuid4
@@ -17,9 +18,10 @@ from click.testing import CliRunner
 from conformance.shop import NewShop, Shop
 from support.applications import program
 
-from dengine_sm import Machine, NodeBuilder, NodeConfig, command
+from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command
 from dengine_sm._base.codec import decode_any
 from dengine_sm.application import SchemaError
+from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection, StateMachineSection
 from dengine_sm.conformance._application.history import changes, record
@@ -324,3 +326,34 @@ def test_released_calls_that_the_code_has_lost_are_left_out(old_directory: Path)
     file, unchecked = recorded(EmptyShop, old_directory)
 
     assert (found(EmptyShop, file), unchecked) == ([], {"add": 1})
+
+
+class Names(Machine):
+    names: Table[int, str]
+
+    @command
+    def add(self, count: int) -> None:
+        for _ in range(count):
+            self.names.add("ann")
+
+
+class OtherNames(Machine, data_name="Names"):
+    names: Table[int, str]
+
+    @command
+    def add(self, count: int) -> None:
+        for _ in range(count):
+            self.names.add("bob")
+
+
+@pytest.mark.parametrize("is_of_0_3_0", [False, True])
+def test_calls_are_checked_however_their_release_split_the_pages(tmp_path, is_of_0_3_0) -> None:
+    context = copy_context()
+    context.run(GROWS_AS_RELEASED.set, is_of_0_3_0)
+    context.run(run, Names, tmp_path, *[[(Names.add, 60)]] * 3)
+
+    file, unchecked = recorded(Names, tmp_path)
+
+    assert unchecked == {}
+    assert found(Names, file) == []
+    assert len(found(OtherNames, file)) == 3

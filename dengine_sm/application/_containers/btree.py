@@ -32,10 +32,10 @@ _COUNT, _ROOT = -1, 0
 _number = Struct(">q").pack
 
 GROWS_AS_RELEASED = ContextVar("grows_as_released", default=False)
-"""Set while the calls or the snapshot of `machine NAME/1` are replayed.
+"""Gives trees the pages of release 0.3.0: entries come one by one, and pages are cut in halves.
 
-Each node builds those trees itself, and later effects replace single pages of them. So they must
-get the pages that release 0.3.0 gave them: entries come one by one, and pages are cut in halves.
+It is set where rows have to equal those of that release: while the calls or the snapshot of
+`machine NAME/1` are replayed, and while the kit compares a call with the rows in an earlier log.
 """
 
 _Page: TypeAlias = tuple[list[bytes], list[int]]

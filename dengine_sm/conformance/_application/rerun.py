@@ -10,11 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_any, decode_prefix
 from dengine_sm.application import Machine, Table
 from dengine_sm.application._internal import (
+    GROWS_AS_RELEASED,
     Answer,
     ArgumentReader,
     Binding,
@@ -107,6 +109,18 @@ class Rerun:
         A step is compared later only if it gives the logged rows, does the same twice, and uses no
         clock, random source or file.
         """
+        batch = self._record(state, index, effect, detector)
+        if not _unchecked(batch):
+            return batch
+        # Releases up to 0.3.0 have logged other pages for the same entries of a table.
+        context = copy_context()
+        context.run(GROWS_AS_RELEASED.set, True)
+        released = context.run(self._record, state, index, effect, detector)
+        return min(batch, released, key=_unchecked)
+
+    def _record(
+        self, state: Rows, index: int, effect: Effect, detector: NondeterminismDetector
+    ) -> Batch:
         time_ms, elapsed_ms, commands = notes_of(effect)
         steps: list[Any] = []
         batch = [index, effect.id, time_ms, elapsed_ms, effect.rows, steps]
@@ -167,6 +181,11 @@ class Rerun:
 
     def _scope(self, rows: Rows) -> Scope:
         return Scope(self._bind(rows), Overlay(rows))
+
+
+def _unchecked(batch: Batch) -> int:
+    """Return how many steps of a batch are not compared."""
+    return sum(result is None for *_, result in batch[-1])
 
 
 def words_of(answer: Answer) -> str:
