@@ -375,7 +375,7 @@ def _timer_failures() -> Iterator[list[tuple[str, str]]]:
 
     def collect(record: logging.LogRecord) -> bool:
         match record.args:
-            case (str(name), CommandFailed() as error):
+            case (str(name), int(), CommandFailed() as error, *_):
                 failures.append((name, str(error)))
         return False  # shrinking would repeat the line hundreds of times
 
