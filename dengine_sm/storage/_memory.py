@@ -7,6 +7,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from pathlib import Path
+from typing import Any
 from weakref import ref
 
 from sortedcontainers import SortedList
@@ -57,6 +58,10 @@ class MemoryView:
             if is_last:
                 return
             start = keys[-1] + b"\0"
+
+    def irange(self, *bounds: Any) -> Iterable[bytes]:
+        """Return the keys of a range that were deleted since."""
+        return self.deleted.irange(*bounds) if self.deleted else ()
 
     def close(self) -> None:
         """Stop keeping what is overwritten."""
@@ -208,7 +213,9 @@ class MemoryEngine(Engine):
             return len(self._rows)
         return len(self._unordered or ())
 
-    def page(self, start: bytes, stop: bytes | None, view: MemoryView) -> tuple[list[bytes], bool]:
+    def page(
+        self, start: bytes, stop: bytes | None, deleted: SortedList[bytes] | MemoryView
+    ) -> tuple[list[bytes], bool]:
         """Return the next keys of a range, also deleted ones, and whether they are the last."""
         if stop is not None and stop <= DATA:
             with self._lock:
@@ -216,13 +223,16 @@ class MemoryEngine(Engine):
         else:
             with self._ordering:
                 # A view has no use for later keys, and writers may add them faster than it reads.
-                if (order := self._order) is None or not view.is_ordered:
-                    order, view.is_ordered = self._update_order(), True
+                view = deleted if isinstance(deleted, MemoryView) else None
+                if (order := self._order) is None or view is None or not view.is_ordered:
+                    order = self._update_order()
+                if view is not None:
+                    view.is_ordered = True
                 keys = list(islice(order.irange(start, stop, (True, False)), _PAGE))
         is_last = len(keys) < _PAGE
         end = stop if is_last else keys[-1]
         with self._lock:
-            gone = list(view.deleted.irange(start, end, (True, False))) if view.deleted else ()
+            gone = list(deleted.irange(start, end, (True, False)))
         return (sorted({*keys, *gone}) if gone else keys), is_last
 
     def _update_order(self) -> SortedList[bytes]:
