@@ -17,13 +17,16 @@ from dengine_sm.conformance._harness.fork_server import ForkServer, ProcessFaile
 pytestmark = pytest.mark.slow
 
 ENGINE = """
-import threading, time
+import os, threading, time
 from dengine_sm import Survives, hookimpl
 from dengine_sm.kv import MemoryEngine, key_value_backend
 
+pauses_s = [0.25] * 16
+
 class Mine(MemoryEngine):
     def write(self, rows):
-        %s
+        if "PYTEST_CURRENT_TEST" in os.environ:
+            %s
         super().write(rows)
 
 @hookimpl
@@ -75,13 +78,13 @@ def kit(directory, target, selection):
 
 
 def test_a_check_may_take_longer_than_the_limit(tmp_path):
-    install(tmp_path, "mine", ENGINE % "time.sleep(0.04)")
+    install(tmp_path, "mine", ENGINE % "pauses_s and time.sleep(pauses_s.pop())")
 
     finished, result = kit(tmp_path, "mine", "apply_1")
 
     (clause,) = result["clauses"]
     assert (finished.returncode, clause["outcome"]) == (0, "passed"), finished.stdout
-    assert clause["seconds"] > 3
+    assert clause["seconds"] >= 4  # the sum of the pauses, which no host can shorten
     assert "test_apply_1_each_entry_has_its_result is still running" in finished.stderr
 
 
@@ -95,7 +98,7 @@ def test_a_call_that_hangs_is_named_and_the_run_has_a_summary(tmp_path, call):
         (tmp_path / "mine.py").write_text(MACHINE)
         target, selection = "--machine mine:Mine", "commands_do_not_fail"
     else:
-        hang = "'PYTEST_CURRENT_TEST' in __import__('os').environ and threading.Event().wait()"
+        hang = "threading.Event().wait()"
         install(tmp_path, "mine", ENGINE % hang if call == "Mine.write" else CUSTOM)
 
     finished, result = kit(tmp_path, target, selection)
