@@ -33,9 +33,9 @@ class Note:
     """Why it may not write to the target. Its log may be purged since, so this is final."""
     behind_since_ms: int = 0
     """During an outage, when the backup last had all entries."""
-    is_restored: bool = False
-    """Whether the directory may open a branch after that of another directory. It ships nothing
-    until it is given a target, so a trial restore leaves the backup to its writer."""
+    may_take_over: bool = False
+    """Whether the directory may open a branch after that of another directory. Only the operator
+    knows that the other one has stopped for good, and says so with `restore --take-over`."""
     backup_id: str = ""
     """The backup that it was restored from; empty for any other source."""
     parent: int = 0

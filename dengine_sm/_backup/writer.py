@@ -39,8 +39,8 @@ class OtherWriterError(ConfigError):
     def __init__(self, target: BackupTarget, reason: str) -> None:
         super().__init__(
             f"{target.name}: {reason}. This directory is not backed up, and has overwritten "
-            "nothing. Give it another target, turn its backup off, or replace it with the result "
-            "of 'dengine-sm restore' from this backup"
+            "nothing. To keep its data, give it an empty target or turn its backup off. Only a "
+            "directory made by 'dengine-sm restore --take-over' replaces the writer of a backup"
         )
 
 
@@ -58,7 +58,7 @@ def newest_branch(target: BackupTarget, note: Note) -> Branch | None:
     branch = layout.read_branch(target, max(numbers))
     if branch.owner == note.owner:
         return branch
-    if not note.is_restored:
+    if not note.may_take_over:
         reason = "another data directory writes this backup"
         if branch.owner.startswith(f"{note.token}-"):
             reason += "; this one is a copy of it, or was moved to another file system"
@@ -189,7 +189,8 @@ class BranchWriter:
         """Raise unless a restore would still choose this branch."""
         newest = max(layout.list_branches(self._target, "branches/"), default=0)
         if newest > self.branch.number:
-            raise OtherWriterError(self._target, "a restored directory has taken this backup over")
+            reason = f"a restored directory has taken this backup over, with branch {newest}"
+            raise OtherWriterError(self._target, reason)
         if newest < self.branch.number:
             raise _gone(self._target)
 

@@ -202,7 +202,7 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
     "dengine-sm restore monday.tar --data-dir /var/lib/dengine",
     "dengine-sm restore monday.tar --config node.toml",
     "dengine-sm restore ./data --until '10m ago' --data-dir ./before",
-    "dengine-sm restore s3://bucket/shop --data-dir ./data",
+    "dengine-sm restore s3://bucket/shop --data-dir ./data --take-over",
 )
 @click.argument("file", type=InputFile(exists=True, takes_url=True))
 @moment_option("--until", "Restore the state of this moment in the history.")
@@ -210,6 +210,12 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
     "--since", "Of a continuous backup, copy only the history that reaches back to this."
 )
 @_branch_option
+@click.option(
+    "--take-over",
+    is_flag=True,
+    help="The new directory replaces the one that writes the continuous backup, which has to be "
+    "stopped. Without this, it is a copy, and does not start with that backup as its target.",
+)
 @click.option(
     "--cancel-timer",
     "timers",
@@ -226,6 +232,7 @@ def restore(
     until: Moment | None,
     since: Moment | None,
     branch: int | None,
+    take_over: bool,
     timers: tuple[str, ...],
     data_dir: Path | None,
     config_file: Path | None,
@@ -239,7 +246,7 @@ def restore(
     continuous backup, by its path or URL, is restored with its history. The new directory is for a
     single node; `dengine-sm cluster seed` restores a cluster.
     """
-    from dengine_sm._admin.backup import open_backup, unopened_log
+    from dengine_sm._admin.backup import open_backup
     from dengine_sm._admin.backup import restore as restore_from
 
     source = Past(file, branch=branch)
@@ -247,6 +254,39 @@ def restore(
         raise ConfigError(f"{'--since' if since else '--branch'}: expected a continuous backup")
     if since and bump_revision:
         raise ConfigError("--since: a restore with --bump-revision keeps no history")
+    if take_over and not (source.continuous or until):
+        raise ConfigError("--take-over: expected a continuous backup, or --until")
+    data_dir = _destination(file, data_dir, config_file, bump_revision)
+    if (
+        isinstance(file, LogUrl)
+        or until
+        or timers
+        or file.is_dir()
+        or file.suffix.lower() == ".toml"
+    ):
+        from dengine_sm._history.continuous import despite_expiry
+        from dengine_sm.cli._point_in_time import rewind
+
+        facts, lines, format = despite_expiry(
+            partial(rewind, source, since, until, data_dir, bump_revision, timers, take_over)
+        )
+    else:
+        with open_backup(file, open_with_progress) as stream:
+            metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
+        facts = {"data_dir": str(data_dir), "last_applied": metadata.last_included.index}
+        lines, format = [], metadata.format
+    if bump_revision is None:
+        _warn_of_old_revisions(format, "restore into an empty directory")
+    text = f"{data_dir}: has everything up to entry {facts['last_applied']}; start a node there"
+    print_result(as_json, facts, "\n".join([text, *lines]))
+
+
+def _destination(
+    file: Path | LogUrl, data_dir: Path | None, config_file: Path | None, bump_revision: int | None
+) -> Path:
+    """Return the directory to fill; for a shared log, name the command that restores one."""
+    from dengine_sm._admin.backup import unopened_log
+
     seed = ["dengine-sm", "cluster", "seed", "--archive"]
     seed += ["BACKUP" if isinstance(file, LogUrl) else as_typed(file)]
     seed += [] if bump_revision is None else ["--bump-revision", str(bump_revision)]
@@ -268,25 +308,4 @@ def restore(
             f"{engine!r}; to restore a cluster, run: {command}",
             err=True,
         )
-    if (
-        isinstance(file, LogUrl)
-        or until
-        or timers
-        or file.is_dir()
-        or file.suffix.lower() == ".toml"
-    ):
-        from dengine_sm._history.continuous import despite_expiry
-        from dengine_sm.cli._point_in_time import rewind
-
-        facts, lines, format = despite_expiry(
-            partial(rewind, source, since, until, data_dir, bump_revision, timers)
-        )
-    else:
-        with open_backup(file, open_with_progress) as stream:
-            metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
-        facts = {"data_dir": str(data_dir), "last_applied": metadata.last_included.index}
-        lines, format = [], metadata.format
-    if bump_revision is None:
-        _warn_of_old_revisions(format, "restore into an empty directory")
-    text = f"{data_dir}: has everything up to entry {facts['last_applied']}; start a node there"
-    print_result(as_json, facts, "\n".join([text, *lines]))
+    return data_dir

@@ -31,6 +31,7 @@ def rewind(
     data_dir: Path,
     bump_revision: int | None,
     timers: Sequence[str],
+    takes_over: bool,
 ) -> tuple[dict[str, Any], list[str], str]:
     """Fill a data directory; return the facts, lines about its tasks and timers, and its format."""
     path = source.path if isinstance(source.path, Path) else None
@@ -42,9 +43,8 @@ def rewind(
         progress_bar("restoring") as advance,
     ):
         last, lines = log_range.last, []
-        note = _note(
-            log_range, goes_back=bool(until or source.branch), is_bumped=bool(bump_revision)
-        )
+        goes_back = bool(until or source.branch)
+        note = _note(log_range, goes_back, bool(bump_revision)) if takes_over else None
         when = shown(last.time_ms, until.zone if until else None) if last.time_ms else None
         facts: dict[str, Any] = {
             "data_dir": str(data_dir),
@@ -74,19 +74,21 @@ def rewind(
         if source.continuous:
             lines.insert(0, f"that is the state of {when or 'its last snapshot'}")
             lines.append(
-                "it is not backed up until it starts with a target. With this backup as its "
-                "target, it replaces the present writer; for a rehearsal, give it none"
+                "it is not backed up until it starts with this target; stop the old writer first"
+                if takes_over
+                else "it is a copy, which this target refuses; to replace a lost directory, "
+                "restore with --take-over, or give it an empty target"
             )
     return facts, lines, log_range.format
 
 
-def _note(log_range: past.LogRange, *, goes_back: bool, is_bumped: bool) -> Note | None:
+def _note(log_range: past.LogRange, goes_back: bool, is_bumped: bool) -> Note:
     """Let the directory take a backup over, but abandon commits only if that was asked for."""
     if not isinstance(log_range.source, InContinuousBackup):
-        return Note(is_restored=True) if goes_back else None
+        return Note(may_take_over=True)
     branch = log_range.source.branch_at(index := log_range.last.index)
     end = () if goes_back else (branch.number, index)
-    note = Note(is_restored=True, backup_id=branch.backup_id, end=end)
+    note = Note(may_take_over=True, backup_id=branch.backup_id, end=end)
     return note if is_bumped else attrs.evolve(note, parent=branch.number, fork=index)
 
 

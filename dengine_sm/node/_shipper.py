@@ -224,8 +224,9 @@ class Shipper:
             ) from exc
         if found:
             raise DataLossError(
-                f"{path}: is empty, but {note.target} has a backup. If the disk was lost, run: "
-                f"dengine-sm restore {shlex.quote(note.target)} --data-dir {shlex.quote(str(path))}"
+                f"{path}: is empty, but {note.target} has a backup. If its writer has lost its "
+                f"disk and has stopped, run: dengine-sm restore {shlex.quote(note.target)} "
+                f"--data-dir {shlex.quote(str(path))} --take-over"
                 "\nA new service needs a target of its own",
                 path=path,
             )
@@ -399,7 +400,7 @@ class Shipper:
             )
             self._reached, is_urgent = writer.end, True
             self._remember(
-                has_branch=True, is_restored=False, backup_id="", parent=0, fork=0, end=()
+                has_branch=True, may_take_over=False, backup_id="", parent=0, fork=0, end=()
             )
         is_urgent = is_urgent or bool(self._waiting(writer.end))
         # An idle node alternates between its two requests: it ships heartbeats, or it confirms.

@@ -126,7 +126,8 @@ def test_a_restore_is_a_prefix_that_reaches_the_shipped_position(seed, tmp_path,
             s3.is_down, s3.answers_to_lose, data = False, 0, tmp_path / f"day{day}"
 
             verified = json.loads(cli("verify", s3.url(), "--json").stdout)
-            restored = json.loads(cli("restore", s3.url(), "--data-dir", data, "--json").stdout)
+            options = "--data-dir", data, "--take-over", "--json"
+            restored = json.loads(cli("restore", s3.url(), *options).stdout)
             with connect(Journal, data, readonly=True) as found:
                 lines = found.query(Journal.read)
             with connect(Journal, s3.url(), readonly=True) as found:

@@ -3,6 +3,8 @@
 import asyncio
 import json
 import os
+import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -188,7 +190,7 @@ def test_objects_that_expire_while_they_are_read_are_no_damage(
 
 def test_going_back_opens_a_branch_and_keeps_the_old_one(backup, at, tmp_path):
     before = files_in(backup)
-    restore(backup, data := tmp_path / "data", "--until", at["b"])
+    restore(backup, data := tmp_path / "data", "--until", at["b"], "--take-over")
     with (
         connect(Journal, data, backup=backup, history=ALL) as journal,
         connect(Journal, backup, readonly=True) as reader,
@@ -199,7 +201,7 @@ def test_going_back_opens_a_branch_and_keeps_the_old_one(backup, at, tmp_path):
         assert "x" in reader.query(Journal.read)
 
     assert "also has branch 1" in restore(backup, tmp_path / "new").stderr
-    restore(backup, tmp_path / "old", "--branch", 1)
+    restore(backup, tmp_path / "old", "--branch", 1, "--take-over")
     assert (lines_in(tmp_path / "new"), lines_in(tmp_path / "old")) == ("abx", "abcd")
     assert lines_in(tmp_path / "new", at=at["a"]) == "a"
     assert before.items() <= files_in(backup).items()
@@ -208,6 +210,33 @@ def test_going_back_opens_a_branch_and_keeps_the_old_one(backup, at, tmp_path):
     with connect(Journal, tmp_path / "old", backup=backup, history=ALL) as journal:
         append(journal, tmp_path / "old", "y")
     assert lines_in(backup) == "abcdy"
+
+
+@pytest.mark.parametrize("option", [None, "--until", "--branch"])
+def test_a_rehearsal_never_takes_the_backup_over(backup, at, option, tmp_path):
+    options = {None: [], "--until": [option, at["b"]], "--branch": [option, 1]}[option]
+    data, before = tmp_path / "data", files_in(backup)
+    assert "--take-over" in restore(backup, data, *options).stdout
+
+    with pytest.raises(ConfigError, match="--take-over"), connect(Journal, data, backup=backup):
+        pass
+
+    with connect(Journal, data, backup=(own := tmp_path / "own")) as journal:
+        journal.execute(Journal.append, "x")
+    assert lines_in(own) == ("abx" if option == "--until" else "abcdx")
+    assert files_in(backup) == before
+
+
+def test_the_command_in_the_error_of_a_lost_disk_continues_the_backup(backup, tmp_path):
+    data = tmp_path / "new disk"
+    with pytest.raises(DEngineError) as caught, connect(Journal, data, backup=backup):
+        pass
+
+    cli(*shlex.split(re.search("run: dengine-sm (.*)", str(caught.value))[1]))
+
+    with connect(Journal, data, backup=backup) as journal:
+        journal.execute(Journal.append, "e")
+    assert lines_in(backup) == "abcde"
 
 
 def test_a_second_writer_overwrites_nothing(backup, tmp_path):
@@ -267,7 +296,7 @@ async def test_a_key_value_store_is_restored_twice(bump, tmp_path):
             await shipped(node)
             revision = (await node.revisions())[0]
         data = tmp_path / str(day)
-        await asyncio.to_thread(restore, backup, data, "--bump-revision", bump)
+        await asyncio.to_thread(restore, backup, data, "--bump-revision", bump, "--take-over")
 
     async with node_in(data, backup) as node:
         assert (await node.revisions())[0] == revision + bump
@@ -284,7 +313,7 @@ async def test_a_custom_machine_keeps_its_sessions(tmp_path):
         await until_async(lambda: list(backup.glob("snapshots/*/*")))
         await sessions[1].propose(b"after it")
         await shipped(node)
-    await asyncio.to_thread(restore, backup, tmp_path / "data")
+    await asyncio.to_thread(restore, backup, tmp_path / "data", "--take-over")
 
     async with node_in(tmp_path / "data", backup, InMemory) as node:
         for session, answer in zip(sessions, [b"1", b"2"], strict=True):

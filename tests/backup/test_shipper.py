@@ -308,7 +308,7 @@ async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(da
         await snapshot_shipped(old, target)
         fork = await shipped(old)
         shutil.copytree(data, restored)
-        write_note(restored, Note(is_restored=True, parent=1, fork=fork))
+        write_note(restored, Note(may_take_over=True, parent=1, fork=fork))
         await shipped(old)
         async with node_on(restored) as trial:
             assert trial.status().backup is None
@@ -326,10 +326,15 @@ async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(da
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["backup", "data", "file.tar"])
-def test_only_a_restore_that_goes_back_abandons_commits(data, target, source):
-    def run(*words):
+def test_abandoning_commits_needs_both_until_and_take_over(data, target, source):
+    def run(*words, code=0):
         result = CliRunner().invoke(main, [*map(str, words)])
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == code, result.output
+        return result.output
+
+    def restored(name, *options):
+        run("restore", origin, "--data-dir", data.with_name(name), *options)
+        return data.with_name(name)
 
     def write(path):
         with connect(Notes, path, backup=target.name) as notes:
@@ -339,17 +344,48 @@ def test_only_a_restore_that_goes_back_abandons_commits(data, target, source):
 
     origin = data.with_name(source)
     write(data)
-    run("restore", origin, "--data-dir", drill := data.with_name("drill"))
     end = entries_in(target)[-1].index
+    refused = {restored("drill", "--until", end): "another data directory writes"}
     if source == "backup":
+        refused[restored("outdated", "--take-over")] = "has grown since"
         write(data)
+    else:
+        assert "or --until" in run("restore", origin, "--data-dir", data, "--take-over", code=3)
     before = objects_in(target)
-    with pytest.raises(ConfigError, match=r"has grown since|another data directory writes"):
-        write(drill)
+    for path, reason in refused.items():
+        with pytest.raises(ConfigError, match=reason):
+            write(path)
     assert objects_in(target) == before
-    run("restore", origin, "--until", end, "--data-dir", earlier := data.with_name("earlier"))
-    write(earlier)
+    write(restored("earlier", "--until", end, "--take-over"))
     assert [*layout.list_branches(target)] == [1, 2]
+
+
+async def test_a_writer_that_was_idle_or_stopped_reports_a_takeover(
+    data, target, monkeypatch, caplog
+):
+    monkeypatch.setattr(_shipper, "_IDLE_S", 0.01)
+    second, third = data.with_name("second"), data.with_name("third")
+    async with node_on(data, target) as first:
+        await shipped(first)
+        for copy in (second, third):
+            shutil.copytree(data, copy)
+            write_note(copy, Note(may_take_over=True))
+        async with node_on(second, target) as node:
+            await shipped(node)
+        assert "has taken this backup over, with branch 2" in (error := await failing(first))
+        assert errors_in(caplog) == [error]
+        metrics = (await Monitoring(first)("GET", "/metrics", {}, b""))[2]
+        assert b"dengine_sm_backup_failing 1.0\n" in metrics
+    async with node_on(third, target) as node:
+        await shipped(node)
+    before = objects_in(target)
+    for path in (data, second):
+        caplog.clear()
+        async with node_on(path, target) as node:
+            await put(node)
+            assert "This directory is not backed up" in await failing(node)
+            assert (node.status().backup.shipped_index, len(errors_in(caplog))) == (0, 1)
+    assert objects_in(target) == before
 
 
 async def test_a_second_directory_and_a_copy_are_refused(data, target):
