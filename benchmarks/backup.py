@@ -40,7 +40,7 @@ class Notes(Machine):
 
 def _clear(directory: Path) -> None:
     shutil.rmtree(directory)
-    directory.mkdir()
+    (directory / "backup").mkdir(parents=True)
 
 
 def _rate(directory: Path, has_backup: bool, round_s: float) -> float:
@@ -110,6 +110,7 @@ def _peak_mib(work: Callable[[], None]) -> float:
 
 def run(directory: Path, sizes: Sequence[int] = _ROWS, round_s: float = _WRITE_S) -> None:
     """Print the figures; memory is measured on Linux only."""
+    (directory / "backup").mkdir()
     shipping, plain = (partial(_rate, directory, one, round_s) for one in (True, False))
     compare("commands, with a backup", shipping, plain, "no backup")
     asyncio.run(_lag_and_idle(directory))

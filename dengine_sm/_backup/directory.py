@@ -16,7 +16,9 @@ from dengine_sm.files import is_clutter, sync_path, write_at
 
 
 class DirectoryTarget:
-    """A `BackupTarget` in a directory, which the first `create` makes if its parent exists.
+    """A `BackupTarget` in a directory that exists.
+
+    The directory is never created, because a missing one may be on a disk that is not mounted.
 
     Objects are written in the folder `.incoming`, and then linked to their names. That folder also
     marks the backup: once this object has seen it, its absence is an outage. A new object cannot
@@ -33,7 +35,7 @@ class DirectoryTarget:
         path = self._path(name)
         with self._reaching(f"create {name}"):
             if not self._has_existed:
-                _make_folders(self._root.parent, self._incoming)
+                _make_folders(self._root, self._incoming)
                 self._has_existed = True
             with tempfile.NamedTemporaryFile(dir=self._incoming) as new:
                 lock(new.fileno(), is_shared=False)  # see `_remove_leftovers`
@@ -110,9 +112,9 @@ class DirectoryTarget:
             self._has_existed = True
         elif has_existed:
             raise OSError("the backup is gone; its directory was deleted or unmounted")
-        elif not self._root.parent.is_dir():
-            raise OSError(f"the directory {self._root.parent} is missing; mount or create it")
-        elif os.path.lexists(self._root) and not self._root.is_dir():
+        elif not os.path.lexists(self._root):
+            raise OSError("the directory is missing; mount its disk, or create it for a new backup")
+        elif not self._root.is_dir():
             raise OSError("it is not a directory, or is a link to a missing one")
 
 

@@ -230,6 +230,12 @@ class Shipper:
                 "\nA new service needs a target of its own",
                 path=path,
             )
+        # A first start looks exactly like a lost disk beside a wrong or unmounted target.
+        logger.warning(
+            "%s: is empty, and %s has no backup, so a new, empty service starts. To forbid that, "
+            "pass create=False to connect, or set [node] require_data",
+            *(path, note.target),
+        )
 
     async def start(self, format: str) -> None:
         """Begin to ship; the first start with a target waits briefly for its branch."""

@@ -57,6 +57,7 @@ def written(tmp_path_factory):
     """Return a backup of "abcd" with snapshots after "b" and "c", and where each letter is."""
     root = tmp_path_factory.mktemp("written")
     data, backup, positions, times = root / "data", root / "backup", {}, {}
+    backup.mkdir()
     with connect(Journal, data, backup=backup, history=ALL) as journal:
         for letter in "abcd":
             positions[letter], times[letter] = append(journal, data, letter), datetime.now(UTC)
@@ -110,7 +111,8 @@ def test_a_backup_is_not_taken_for_a_data_directory(backup, tmp_path):
             connect(Journal, where)
 
     assert "URL of a backup" in cli("status", "--target", backup.as_uri(), code=3).stderr
-    assert "has no backup" in cli("verify", (tmp_path / "typo").as_uri(), code=3).stderr
+    assert "is missing" in cli("verify", (tmp_path / "typo").as_uri(), code=4).stderr
+    assert "has no backup" in cli("verify", tmp_path.as_uri(), code=3).stderr
     assert "has no branch 7" in restore(backup, tmp_path / "a", "--branch", 7, code=3).stderr
     assert "continuous" in restore(tmp_path, tmp_path / "a", "--since", 1, code=3).stderr
     assert files_in(backup) == before
@@ -152,6 +154,7 @@ def test_the_positions_before_and_after_a_lost_range_can_be_restored(backup, at,
 
 def test_many_small_ranges_are_read_ahead_in_order_and_none_is_skipped(tmp_path):
     target = DirectoryTarget(backup := tmp_path / "backup")
+    backup.mkdir()
     layout.write_branch(target, layout.Branch(1, "id", "owner", "kv/1", 1, LogId.ZERO))
     for index in range(1, 200, 2):
         block = EntryBlock(index, 1, [(1, 1)] * 2, [b"%d" % index, b"%d" % (index + 1)])
@@ -221,7 +224,8 @@ def test_a_rehearsal_never_takes_the_backup_over(backup, at, option, tmp_path):
     with pytest.raises(ConfigError, match="--take-over"), connect(Journal, data, backup=backup):
         pass
 
-    with connect(Journal, data, backup=(own := tmp_path / "own")) as journal:
+    (own := tmp_path / "own").mkdir()
+    with connect(Journal, data, backup=own) as journal:
         journal.execute(Journal.append, "x")
     assert lines_in(own) == ("abx" if option == "--until" else "abcdx")
     assert files_in(backup) == before
@@ -290,6 +294,7 @@ async def shipped(node):
 @pytest.mark.parametrize("bump", [0, 1000])
 async def test_a_key_value_store_is_restored_twice(bump, tmp_path):
     backup, data = tmp_path / "backup", tmp_path / "0"
+    backup.mkdir()
     for day in (1, 2):
         async with node_in(data, backup) as node:
             await node.propose(encode_command(Put(b"day%d" % day, b"")))
@@ -305,7 +310,7 @@ async def test_a_key_value_store_is_restored_twice(bump, tmp_path):
 
 
 async def test_a_custom_machine_keeps_its_sessions(tmp_path):
-    backup = tmp_path / "backup"
+    (backup := tmp_path / "backup").mkdir()
     async with node_in(tmp_path / "lost", backup, InMemory) as node:
         sessions = [await node.open_session(), await node.open_session()]
         await sessions[0].propose(b"before the snapshot")

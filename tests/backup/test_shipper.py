@@ -6,6 +6,7 @@ import logging
 import shutil
 import threading
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -86,9 +87,14 @@ def data(tmp_path):
     return tmp_path / "data"
 
 
+def new_target(path):
+    path.mkdir()
+    return DirectoryTarget(path)
+
+
 @pytest.fixture
 def target(tmp_path):
-    return DirectoryTarget(tmp_path / "backup")
+    return new_target(tmp_path / "backup")
 
 
 def node_on(data, target=None, *, history=None, machine="file", **backup):
@@ -407,7 +413,7 @@ async def test_a_second_directory_and_a_copy_are_refused(data, target):
 
 @pytest.mark.parametrize("takes_snapshot", [False, True])
 async def test_a_backup_that_is_mounted_over_the_target_is_left_alone(data, target, takes_snapshot):
-    other = DirectoryTarget(data.with_name("disk"))
+    other = new_target(data.with_name("disk"))
     async with node_on(data.with_name("other"), other) as node:
         await put(node)
     before = objects_in(other)
@@ -468,6 +474,44 @@ async def test_an_empty_directory_does_not_start_beside_a_backup(data, target, f
             await node_on(data, given).start()
 
 
+async def test_an_empty_directory_does_not_start_beside_an_unmounted_disk(data, tmp_path):
+    (mount_point := tmp_path / "disk").mkdir()
+
+    with pytest.raises(DataLossError, match=r"may be a lost disk.*mount its disk"):
+        await node_on(data, str(mount_point / "shop")).start()
+
+    assert list(mount_point.iterdir()) == []
+
+
+async def test_a_directory_with_data_waits_for_an_unmounted_disk(data, tmp_path):
+    (mount_point := tmp_path / "disk").mkdir()
+    async with node_on(data) as node:
+        last = await put(node)
+
+    async with node_on(data, str(mount_point / "shop")) as node:
+        assert "mount its disk" in await failing(node)
+        assert list(mount_point.iterdir()) == []
+        new_target(mount_point / "shop")
+        await shipped(node, last)
+
+
+def test_a_new_service_beside_an_empty_target_is_logged_or_forbidden(data, target, caplog):
+    with (
+        pytest.raises(DataLossError, match="holds no data"),
+        connect(Notes, data, backup=target.name, create=False),
+    ):
+        pass
+    assert list(Path(target.name).iterdir()) == []
+
+    for create in (True, True, False):
+        with connect(Notes, data, backup=target.name, create=create) as notes:
+            notes.execute(Notes.write, 1, "text")
+
+    [warning] = [one.getMessage() for one in caplog.records if one.name == "dengine_sm.backup"]
+    assert warning.startswith(f"{data}: is empty, and {target.name} has no backup")
+    assert "create=False" in warning and "require_data" in warning
+
+
 async def test_a_lost_log_is_reported_as_without_a_backup(data, target):
     async with node_on(data, target) as node:
         await put(node)
@@ -478,7 +522,7 @@ async def test_a_lost_log_is_reported_as_without_a_backup(data, target):
 
 
 async def test_a_backup_is_changed_ended_and_not_begun_again_silently(data, target):
-    other = DirectoryTarget(data.with_name("other"))
+    other = new_target(data.with_name("other"))
     for given in (target, other, "off", None):
         async with node_on(data, given) as node:
             last = await put(node)
@@ -488,6 +532,7 @@ async def test_a_backup_is_changed_ended_and_not_begun_again_silently(data, targ
         await shipped(node)
     assert entries_in(target) == local_entries(data)
     shutil.rmtree(target.name)
+    new_target(Path(target.name))
     async with node_on(data, target) as node:
         assert "are gone" in await failing(node)
 

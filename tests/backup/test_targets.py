@@ -24,10 +24,15 @@ from dengine_sm.errors import (
 )
 
 
+def made(path):
+    path.mkdir(0o700, exist_ok=True)
+    return path
+
+
 class TestDirectory(BackupTargetTests):
     @pytest.fixture
     def open_backup_target(self, tmp_path):
-        return lambda name: open_target(tmp_path / name)
+        return lambda name: open_target(made(tmp_path / name))
 
 
 class Overwrites(DirectoryTarget):
@@ -97,7 +102,7 @@ BROKEN = {
 @pytest.mark.parametrize(("broken", "check"), BROKEN.items())
 def test_the_kit_fails_a_broken_target(broken, check, tmp_path):
     with pytest.raises(pytest.fail.Exception):
-        getattr(BackupTargetTests(), check)(lambda name: broken(tmp_path / name))
+        getattr(BackupTargetTests(), check)(lambda name: broken(made(tmp_path / name)))
 
 
 def test_every_check_has_a_broken_target():
@@ -108,7 +113,7 @@ def test_every_check_has_a_broken_target():
 
 @pytest.fixture
 def target(tmp_path):
-    target = open_target(tmp_path / "shop")
+    target = open_target(made(tmp_path / "shop"))
     target.create("log/1", b"one")
     return target
 
@@ -127,7 +132,7 @@ def test_files_and_folders_are_private(target, tmp_path):
 
 
 def test_reading_creates_nothing(tmp_path):
-    assert open_target(tmp_path / "shop").list("") == []
+    assert open_target(tmp_path).list("") == []
     assert list(tmp_path.iterdir()) == []
 
 
@@ -147,13 +152,13 @@ def test_a_vanished_directory_is_an_outage_until_it_returns(target, tmp_path, le
     assert target.read("log/1") == b"one"
 
 
-@pytest.mark.parametrize("name", ["unmounted/shop", "file", "dangling"])
+@pytest.mark.parametrize("name", ["unmounted/shop", "missing", "file", "dangling"])
 def test_a_place_that_cannot_be_a_backup_is_never_an_empty_one(tmp_path, name):
     (tmp_path / "file").touch()
     (tmp_path / "dangling").symlink_to(tmp_path / "unmounted")
 
     for call in every_call(open_target(tmp_path / name)):
-        with pytest.raises(TargetUnavailableError, match=r"mount or create|not a directory"):
+        with pytest.raises(TargetUnavailableError, match=r"mount its disk|not a directory"):
             call()
 
 

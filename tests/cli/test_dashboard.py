@@ -168,6 +168,7 @@ def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab, 
 
 @pytest.mark.slow
 def test_the_page_leads_with_what_is_wrong_and_its_command_helps(tab):
+    Path("backup").mkdir()
     with connect(Shop, "data/", backup="backup/") as shop, dashboard("data") as address:
         shop.execute(Shop.join, MARKUP, PIN)
         until(lambda: status_at(address)["backup"]["lag_entries"] == 0)
