@@ -20,7 +20,7 @@ from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, version_of
 from dengine_sm.application._types import enums
-from dengine_sm.application._types.record_origins import Omitted, lost
+from dengine_sm.application._types.record_origins import MAY_BE_COPY, Omitted, Origins, lost
 from dengine_sm.application._types.shapes import RecordShape, Shape, parse_shape
 from dengine_sm.application._types.unknown_fields import unknown_in
 from dengine_sm.application._types.values import Merge, Scalar, Type, call_codec
@@ -151,7 +151,7 @@ class Binding:
             held.identity_map = identity_map
         return StateSet(held) if field.container is set else held
 
-    def require_kept(self, before: Any, rows: Overlay, new: Mapping[str, set[bytes]]) -> None:
+    def require_kept(self, before: Any, rows: Overlay, origins: Origins) -> None:
         """Raise `NewerDataError` if a command may have lost a newer value by copying a record.
 
         A copy cannot be told from a new record. So a command must not both remove a newer value
@@ -160,17 +160,22 @@ class Binding:
         Args:
             before: the rows, pinned before the command.
             rows: after the command.
-            new: see `Origins.new`.
+            origins: of the command.
         """
-        removed, replaced = Counter[Any](), Counter[Any]()
+        removed, replaced, new = Counter[Any](), Counter[Any](), origins.new
         for name, (*keys, column) in self.columns.items():
             for pair in self._changed_values(name, before, rows) if column.marked and new else ():
                 shape, data = column.marked, [row and column.data_in(row) for row in pair]
                 was, now = (Counter(unknown_in(shape, one)) for one in data)  # type: ignore[arg-type]  # it is marked
                 removed.update(was)
                 removed.subtract(now)
-                if keys and any(encode(data[1]) in inserted for inserted in new.values()):
-                    replaced += was - now  # even if the original has moved to another place
+                # The original may have moved to another place, and a new record taken its key.
+                row = encode(data[1])
+                are_copies = [one[row] for one in new.values() if keys and row in one]
+                if any(are_copies):
+                    replaced += was - now
+                elif are_copies:
+                    origins.doubts |= {(MAY_BE_COPY, f"{cls}.{key}") for cls, key, _ in was - now}
         for cls, key, _ in +removed + replaced:
             if cls in new:
                 raise lost(cls, key, f"removes such a {cls}, and stores a new or copied one")

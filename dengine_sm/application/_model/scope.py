@@ -24,10 +24,6 @@ from dengine_sm.storage._overlay import Overlay, Pinned
 RUNNING: ContextVar[Scope] = ContextVar("scope")
 """Of the command or query that is running."""
 _IS_CREATING = ContextVar("is_creating", default=False)
-_DOUBT = (
-    "%s has changed %s for an older caller, whose argument has only the default in that field; "
-    "if the new value depends on it, read the stored value instead"
-)
 
 
 class Scope:
@@ -163,12 +159,12 @@ class Scope:
         """Fail a command that has lost the value of a newer field, or that has to run again."""
         if origins.must_rerun:
             raise NewerDataError("an argument was incomplete")
-        self.binding.require_kept(before, self.rows, origins.new)
+        self.binding.require_kept(before, self.rows, origins)
         if origins.error:
             raise origins.error
-        for field in origins.doubts:
+        for text, field in origins.doubts:
             name = getattr(function, "__qualname__", "a command")
-            warn_once("dengine_sm.application", _DOUBT, name, field)
+            warn_once("dengine_sm.application", text, name, field)
 
 
 class OwnRows(dict[bytes, bytes]):

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.shapes import RecordShape
+from dengine_sm.application._types.shapes import RecordShape, Shape
 
 ORIGIN = "@"
 """The key of the origin's number in the data of a record."""
@@ -28,6 +28,17 @@ Omitted: TypeAlias = Collection[tuple[type, str]]
 Incomplete: TypeAlias = dict[int, tuple[Any, dict[str, Any], set[str], Callable[[Any], Any]]]
 """Arguments by their ids: the record, its data, the missing fields, and the encoder of calls."""
 INCOMPLETE: ContextVar[Incomplete | None] = ContextVar("incomplete", default=None)
+
+_CACHED_NUMBERS = frozenset(range(-5, 257))
+"""CPython has only one object for each of these integers, and for each single character."""
+_MAY_BE_DEFAULT = (
+    "%s has changed %s for an older caller, whose argument has only the default in that field; "
+    "if the new value depends on it, read the stored value instead"
+)
+MAY_BE_COPY = (
+    "%s is missing the field %s, and has stored a record that may be a copy of another. A copy "
+    "does not get the original's value in that field; store the original instead"
+)
 
 
 class NewerDataError(TypeError):
@@ -54,6 +65,60 @@ def arguments_in(decode: Callable[[list[Any]], Sequence[Any]], values: list[Any]
     return args
 
 
+class Copies:
+    """Finds the records that a record without an origin may be a copy of.
+
+    Equal values are no proof, since a counter may well reach the value of another row. But each
+    read makes new objects for strings and large numbers, and even a deep copy shares these.
+    """
+
+    def __init__(self) -> None:
+        self.unindexed: list[tuple[RecordShape, dict[str, Any], bool]] = []
+        """The data that was decoded (True) or encoded (False) since the last `find`, in order."""
+        self._equal: dict[tuple[str, str], set[frozenset[Any]]] = {}
+        """The newer values of the records read, by class and known fields."""
+        self._read: dict[tuple[Any, ...], dict[str, Any]] = {}
+        """Their data, by class and `_object_ids`. Holding it keeps the ids from being reused."""
+        self._originals: dict[tuple[str, str], dict[str, Any] | None] = {}
+        """By class and known fields, the original of the record that was encoded last."""
+
+    def find(self, shape: RecordShape, new: Any) -> tuple[Any, Collection[frozenset[Any]]]:
+        """Return the original's data or None, and the newer values of all equal records."""
+        for one, data, is_read in self.unindexed:
+            content, ids = (one.name, repr(known_in(one, data))), (*_object_ids(one, data),)
+            if is_read:
+                self._equal.setdefault(content, set()).add(frozenset(newer_values(one, data)))
+                self._read[one.name, ids] = data
+            else:
+                self._originals[content] = self._read.get((one.name, ids)) if ids else None
+        self.unindexed.clear()
+        content = shape.name, repr(known_in(shape, new))
+        return self._originals.get(content), self._equal.get(content, ())
+
+
+def _object_ids(shape: Shape, data: Any) -> Iterator[int]:
+    """Yield the ids of the scalars in some data, except for those that unrelated records share."""
+    is_long = isinstance(data, str | bytes) and len(data) > 1
+    is_large = isinstance(data, int | float) and data not in _CACHED_NUMBERS
+    if (is_long or is_large) and shape.value_kind in ("str", "bytes", "int", "float"):
+        yield id(data)
+    fills = shape.fills if isinstance(shape, RecordShape) else {}
+    for at, part, inner in shape.children(data):
+        if inner != fills.get(at or ""):
+            yield from _object_ids(part, inner)
+
+
+def known_in(shape: Shape, data: Any) -> Any:
+    """Return the known parts of some data, for comparing it without its unknown fields."""
+    unknown = shape.unknown if isinstance(shape, RecordShape) else ()
+    parts = [
+        (at, known_in(one, inner)) for at, one, inner in shape.children(data) if at not in unknown
+    ]
+    if shape.kind in ("set of any", "frozenset of any"):
+        return sorted(parts, key=repr)
+    return parts if parts or isinstance(shape, RecordShape) else data
+
+
 class Origins:
     """The origins of the records that one command has decoded, or received from older code."""
 
@@ -72,13 +137,14 @@ class Origins:
             for key in missing
         }
         self._missing = {one[:2] for one in self._defaults}
-        self.new: dict[str, set[bytes]] = {}
-        """The classes of the stored records without an origin; for each, the inserted data."""
-        self.unindexed: list[tuple[RecordShape, dict[str, Any]]] = []
-        self.by_known: dict[tuple[str, str], set[frozenset[Any]]] = {}
-        """The newer values of the records read, by class and known fields; filled on demand."""
-        self.doubts: set[str] = set()
-        """The changed fields whose new values may be computed from an argument's default."""
+        self.new: dict[str, dict[bytes, bool]] = {}
+        """The classes of the stored records without an origin.
+
+        Each maps the data that the command has inserted to whether it counts as a copy.
+        """
+        self.copies = Copies()
+        self.doubts: set[tuple[str, str]] = set()
+        """The warnings to log if the command succeeds, each with its field."""
         self.error: NewerDataError | None = None
         """Fails the command when it ends, unless it has to run again."""
 
@@ -88,7 +154,7 @@ class Origins:
         if number is None:
             number = self._numbers.setdefault(encode(data), len(self.data))
             self.data += [data] * (number == len(self.data))
-            self.unindexed.append((shape, data))
+            self.copies.unindexed.append((shape, data, True))
         self._records[id(record)] = record, number, shape
 
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
@@ -103,7 +169,7 @@ class Origins:
                 if key not in data:
                     raise lost(cls, key, "passes the record to a timer or task, not its key")
         elif shape.unknown is PASSED_ON:  # what the caller has omitted stays omitted
-            self.new.setdefault(shape.name, set())
+            self.new.setdefault(shape.name, {})
             return {
                 k: v for k, v in data.items() if (type(record), k, encode(v)) not in self._defaults
             }
@@ -115,6 +181,8 @@ class Origins:
             data[ORIGIN] = found[1]
             if self._defaults and found[1] >= 0:
                 self._check_reset(type(record), shape, data, self.data[found[1]])
+        else:
+            self.copies.unindexed.append((shape, data, False))
         return data
 
     def _check_reset(self, cls: type, shape: RecordShape, new: Any, old: Any) -> None:
@@ -126,7 +194,7 @@ class Origins:
                 if is_fill or (cls, key, encode(new[key])) in self._defaults:
                     self.error = lost(shape.name, key, "resets it to the default")
                 else:
-                    self.doubts.add(f"{shape.name}.{key}")
+                    self.doubts.add((_MAY_BE_DEFAULT, f"{shape.name}.{key}"))
 
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
         """Give an argument the missing fields of the record that it first overwrites."""

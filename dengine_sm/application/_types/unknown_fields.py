@@ -19,11 +19,13 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._types.base import NotInForceError, Type
 from dengine_sm.application._types.pydantic_support import EXTRA
 from dengine_sm.application._types.record_origins import (
+    MAY_BE_COPY,
     ORIGIN,
     ORIGINS,
     PASSED_ON,
     TASK_ORIGINS,
     Origins,
+    known_in,
     lost,
     newer_values,
 )
@@ -59,7 +61,7 @@ def kept(shape: Shape, new: Any, old: Any) -> Any:
         values = [kept(shape.parts[1], one, before.get(encode(key))) for key, one in new]
         keys = kept_items(shape.parts[0], [one[0] for one in new], [one[0] for one in old or ()])
         return [*map(list, zip(keys, values, strict=True))]
-    is_unchanged = old and "set" not in shape.kind and _known(shape, new) == _known(shape, old)
+    is_unchanged = old and "set" not in shape.kind and known_in(shape, new) == known_in(shape, old)
     if shape.is_open and not is_unchanged:
         return kept_items(shape.parts[0], new, old or [])
     olds = old if old and len(old) == len(new) else [None] * len(new)
@@ -85,24 +87,27 @@ def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None)
             raise NotInForceError(f"{shape.name} without the field {key}")
     if origins and shape.unknown and number < 0:
         origins.complete(number, old)
-        origins.new.setdefault(shape.name, set()).update([encode(data)] * (old is None))
-        if unknown and number == -1 and old is not None:
+        inserted = origins.new.setdefault(shape.name, {})
+        # A record that the command has inserted is stored again after each change in place.
+        if old is None or encode(old) in inserted:
+            is_copy = number < -1 or not unknown or origins.copies.find(shape, data)[0] is not None
+            inserted[encode(data)] = is_copy
+        elif unknown and number == -1:
             _check_copy(origins, shape, data, old)
     return data
 
 
 def _check_copy(origins: Origins, shape: RecordShape, new: Any, old: Any) -> None:
-    """Fail if a new record looks like a copy of one record, but has the newer values of another."""
-    if (known := _known(shape, new)) == _known(shape, old):
+    """Fail if a copy of one record gets the newer values of another; warn if it may be a copy."""
+    if (known := known_in(shape, new)) == known_in(shape, old):
         return
-    while origins.unindexed:
-        one, data = origins.unindexed.pop()
-        place = one.name, repr(_known(one, data))
-        origins.by_known.setdefault(place, set()).add(frozenset(newer_values(one, data)))
-    for values in origins.by_known.get((shape.name, repr(known)), ()):
+    original, equal = origins.copies.find(shape, new)
+    for values in equal if original is None else [frozenset(newer_values(shape, original))]:
         if differing := values.symmetric_difference(newer_values(shape, new)):
             cls, key, _ = min(differing)
-            origins.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
+            if original is not None and known == known_in(shape, original):
+                origins.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
+            origins.doubts.add((MAY_BE_COPY, f"{cls}.{key}"))
             return
 
 
@@ -112,7 +117,7 @@ def kept_items(shape: Shape, new: list[Any], old: list[Any]) -> list[Any]:
     Items can move, so position is no identity. A new record replaces an old one only if their
     known fields are equal, and no other item on either side has the same.
     """
-    new_keys, old_keys = ([repr(_known(shape, one)) for one in items] for items in (new, old))
+    new_keys, old_keys = ([repr(known_in(shape, one)) for one in items] for items in (new, old))
     counts = Counter(new_keys + old_keys)
     before = {key: one for key, one in zip(old_keys, old, strict=True) if counts[key] == 2}
     return [kept(shape, one, before.get(key)) for key, one in zip(new_keys, new, strict=True)]
@@ -124,17 +129,6 @@ def unknown_in(shape: Shape, data: Any) -> Iterator[tuple[str, str, bytes]]:
         yield from newer_values(shape, data)
     for _, part, inner in shape.children(data):
         yield from unknown_in(part, inner)
-
-
-def _known(shape: Shape, data: Any) -> Any:
-    """Return the known parts of some data, for comparing it without its unknown fields."""
-    unknown = shape.unknown if isinstance(shape, RecordShape) else ()
-    parts = [
-        (at, _known(one, inner)) for at, one, inner in shape.children(data) if at not in unknown
-    ]
-    if shape.kind in ("set of any", "frozenset of any"):
-        return sorted(parts, key=repr)
-    return parts if parts or isinstance(shape, RecordShape) else data
 
 
 def passed_on(type_: Type, value: Any, data: Any) -> Any:
