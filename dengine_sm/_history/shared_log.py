@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
-from itertools import chain
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,8 @@ from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0
+_SEAL = b"DSM0"
+"""Ends a log: nodes, also those of 0.3.0, stop at a record of a version that they do not know."""
 
 
 @contextmanager
@@ -128,6 +131,11 @@ class OnServers:
         members: Sequence[Member] = self._call("find the nodes", self._store.members)
         return members
 
+    def seal(self) -> None:
+        """End the log for good. No node gets past this record, so none acknowledges a later one."""
+        key = 1 + secrets.randbits(62)
+        self._call("seal the log", self._store.append, key, "log", _SEAL, Place(self._tail))
+
     def describe(self) -> dict[str, Any]:
         """Return what a node's status has of the log."""
         nodes = [
@@ -178,4 +186,6 @@ class OnServers:
         while place.position < self._tail:
             if records := self._call("read the log", self._store.read, place):
                 place = Place(*records[-1][:2])
-                yield records
+                yield (before := [*takewhile(lambda one: one.data != _SEAL, records)])
+                if len(before) < len(records):
+                    return
