@@ -2,6 +2,7 @@
 
 The file `MOVED` keeps nodes out of a directory whose data is elsewhere, or not complete yet. Its
 first line tells them why. Its second line is JSON, by which a repeated move finds where it stopped.
+A shared log whose data has moved is sealed instead.
 """
 
 from __future__ import annotations
@@ -94,7 +95,10 @@ def _verify_seed(log: OnServers, checksum: str, sent: PublishedSnapshot | None =
 def to_directory(
     config: NodeConfig, data_dir: Path, scratch: Path, report: Callable[[int], object]
 ) -> tuple[LogRange, str]:
-    """Fill a directory with the retained history of a shared log; return that, and the log's name.
+    """Fill a directory with the retained history of a shared log, and seal the log.
+
+    Returns:
+        That history, and the name of the log.
 
     Raises:
         DEngineError: the log is in use, the directory has data, or the move is not complete.
@@ -116,9 +120,11 @@ def to_directory(
             log_range = range_of(log, OLDEST, None)
             restore_range(log_range, staged, "", report)
             _verify_copy(staged, log_range)
-            log.refresh()
-            if range_of(log, None, None).last != log_range.last or log.nodes():
-                raise CommitLogError(f"a node has used {log.name} meanwhile; stop it, and repeat")
+            # The seal is final, so it waits for a sound copy. It precedes the deletion of the note,
+            # so that the two places never accept writes at the same time.
+            _require_unused(log, log_range)
+            log.seal()
+            _require_unused(log, log_range)  # a write may have come just before the seal
             for name in _FILLED:
                 (staged / name).rename(data_dir / name)
             remove_directory(staged)
@@ -142,6 +148,12 @@ def _verify_copy(data_dir: Path, log_range: LogRange) -> None:
     if problems or last.last is None or last.last.index != log_range.last.index:
         problem = problems[0] if problems else f"it ends at {last.last}"
         raise StorageError(f"the copy is not sound: {problem}; repeat the move", path=data_dir)
+
+
+def _require_unused(log: OnServers, copied: LogRange) -> None:
+    log.refresh()
+    if range_of(log, None, None).last != copied.last or log.nodes():
+        raise CommitLogError(f"a node has used {log.name} meanwhile; stop it, and repeat the move")
 
 
 def _require_no_nodes(log: OnServers) -> None:

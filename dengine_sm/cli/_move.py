@@ -83,6 +83,5 @@ def _to_directory(
     first = moved.snapshot.metadata.last_included.index if moved.snapshot else 0
     return facts | {"history_from": first}, [
         f"the retained history came along, from position {first} on",
-        f"{name} is kept, and still accepts writes, which would not reach {data_dir}: revoke its "
-        "credentials, or delete it",
+        f"{name} is kept, and is sealed: nodes refuse it, as having the format 'DSM0'",
     ]

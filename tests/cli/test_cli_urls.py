@@ -19,6 +19,7 @@ from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import (
+    DEngineError,
     Machine,
     NodeBuilder,
     NodeConfig,
@@ -32,6 +33,7 @@ from dengine_sm import (
 )
 from dengine_sm._admin import move
 from dengine_sm._admin.purge import purge
+from dengine_sm._history.shared_log import OnServers
 from dengine_sm.application._runtime import maintenance
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.cli import main
@@ -338,6 +340,9 @@ def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
 
     assert "history came along" in cli("move", "$DATABASE_URL", "back").stdout
 
+    with pytest.raises(DEngineError, match="DSM0"), on_host("one", any_url):
+        pass
+    assert len(lines("history", "--from", any_url, "--command", "join")) == 2
     with connect(Club, "./back") as club:
         assert club.once("first").execute(Club.join, "ada") == 1
         assert club.once("second").execute(Club.join, "cy") == 2
@@ -383,6 +388,31 @@ def test_an_interrupted_move_can_be_repeated(data, url, no_wait, monkeypatch):
     cli("move", url, "back")
     with connect(Club, "./back") as club:
         assert club.query(Club.names) == ["ada"]
+
+
+@pytest.mark.slow
+async def test_a_node_that_a_move_cannot_see_loses_no_acknowledged_write(url, monkeypatch):
+    loop, seal = asyncio.get_running_loop(), OnServers.seal
+    monkeypatch.setattr(OnServers, "nodes", lambda _: [])  # as if it were paused or cut off
+
+    def put(key):
+        return node.propose(encode_command(Put(key, b"")))
+
+    def write_and_seal(log):
+        asyncio.run_coroutine_threadsafe(put(b"just before"), loop).result()
+        seal(log)
+
+    monkeypatch.setattr(OnServers, "seal", write_and_seal)
+    async with NodeBuilder(NodeConfig(log=LogSection(url=url))).build() as node:
+        await put(b"early")
+        assert "repeat the move" in (await asyncio.to_thread(cli, "move", url, "a", code=4)).stderr
+        with pytest.raises(DEngineError):
+            await put(b"too late")
+    monkeypatch.setattr(OnServers, "seal", seal)
+    await asyncio.to_thread(cli, "move", url, "a")
+
+    dump = await asyncio.to_thread(cli, "dump", "--from", "a")
+    assert [json.loads(one)["key"] for one in dump.stdout.splitlines()] == ["early", "just before"]
 
 
 def run_node(machine, work, **sections):
