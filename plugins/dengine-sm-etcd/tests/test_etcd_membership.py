@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import signal
 from contextlib import ExitStack
 
 import pytest
 from dengine_sm_etcd._endpoint import Endpoint
+from dengine_sm_etcd._identity import Survey
+from dengine_sm_etcd._link import Link
 from etcd_machinery import ask, fill, one_member, read_to, until
 
-from dengine_sm import CommitLogError, DataLossError
+from dengine_sm import CommitLogError, DataLossError, Machine, command, connect
 from dengine_sm.etcd.messages import pb
 from dengine_sm.log.store import Member, Place, StoreUnavailableError
 
@@ -68,6 +71,84 @@ async def test_a_log_is_created_only_where_no_other_can_exist(real, other, short
     async with real.opened(endpoints=both) as second:
         assert await fill(second, [2]) == {2: 2}
     assert "count" not in other.ask(0, "kv/range", key="AA==", range_end="AA==")
+
+
+async def test_a_member_does_not_vouch_for_an_address_that_it_only_claims(
+    real, other, short_searches
+):
+    other.kill(0)
+    other.start_member(0, f"--advertise-client-urls=http://{endpoints(real)[0]}")
+    until(other.is_ready)
+
+    with real.frozen(0), pytest.raises(StoreUnavailableError, match="does not answer"):
+        async with real.opened(endpoints=endpoints(real, other)):
+            pass
+
+    assert "count" not in other.ask(0, "kv/range", key="AA==", range_end="AA==")
+
+
+async def test_a_node_waits_only_for_the_log_that_it_has_data_of(
+    real, other, short_searches, monkeypatch
+):
+    async def found(identity, listed):
+        store = real.store(endpoints=listed)
+        try:
+            return (await store.open(identity)).text
+        finally:
+            await store.close()
+
+    def resume_when_outvoted(survey):
+        if home := majority(survey):
+            real.processes[0].send_signal(signal.SIGCONT)
+        return home
+
+    own, foreign = await found("", endpoints(real)), await found("", endpoints(other))
+    majority = Survey.majority
+
+    with real.frozen(0):
+        assert foreign == await found("unknown", endpoints(real, other))
+        monkeypatch.undo()  # the resumed member gets the usual time
+        monkeypatch.setattr(Survey, "majority", resume_when_outvoted)
+        assert own == await found(own, [*endpoints(real, other), f"localhost:{other.ports[0]}"])
+
+
+class Counter(Machine):
+    count: int = 0
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+
+def test_a_cache_is_not_given_up_for_another_log_while_its_own_is_slow(
+    real, other, short_searches, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "caches"))
+    url = f"etcd://{','.join(endpoints(real, other))}{real.prefix}"
+    surveys, survey = [], Link._survey
+
+    async def create_log(etcd):
+        async with etcd.opened():
+            pass
+
+    async def resume_after_three(*arguments):
+        """Let the search for the identity, its confirmation and the first opening time out."""
+        surveys.append(await survey(*arguments))
+        if len(surveys) == 3:
+            real.processes[0].send_signal(signal.SIGCONT)
+        return surveys[-1]
+
+    asyncio.run(create_log(real))
+    with connect(Counter, url) as counter:
+        assert counter.execute(Counter.add) == 1
+    asyncio.run(create_log(other))
+    monkeypatch.setattr(Link, "_survey", resume_after_three)
+
+    with real.frozen(0), connect(Counter, url) as counter:
+        assert counter.execute(Counter.add) == 2
+
+    assert not [*tmp_path.glob("caches/**/*-old-*")]
 
 
 async def test_a_log_is_created_while_members_are_down(etcd, short_searches):

@@ -68,11 +68,15 @@ class Link:
         Args:
             identity: of the log that the node has data of; may be empty.
         """
-        survey = await self._survey(lambda found: found.majority() is not None)
+
+        def is_expected(home: Home | None) -> bool:
+            return home is not None and bool(home.head) and identity.encode() in home.head
+
+        survey = await self._survey(lambda found: is_expected(found.majority()))
         self._home = survey.first_home(identity)
         self._use(*self._member(survey))
         if not (survey.majority() or await self._accounts_for_all(survey)):
-            if not self._home.head:
+            if not is_expected(self._home):
                 raise survey.unavailable("the log may be at an endpoint that does not answer: ")
             logger.warning("cannot confirm that all endpoints are in one etcd cluster: %s", survey)
         return self._home.head
@@ -85,9 +89,11 @@ class Link:
         if not silent or survey.is_majority(len(members)):
             return True
         with suppress(CommitLogError):
-            listed = (await self.call(pb.MemberListRequest())).members
-            urls = [url.lower() for one in listed for url in one.clientURLs]
-            silent -= {url.rpartition("://")[2] for url in urls}
+            for one in (await self.call(pb.MemberListRequest())).members:
+                addresses = {url.lower().rpartition("://")[2] for url in one.clientURLs}
+                # A member that has answered elsewhere may advertise the address of another server.
+                if one.ID not in members or addresses & survey.answers.keys():
+                    silent -= addresses
         return not silent
 
     def expect(self, head: bytes) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 import struct
 import time
 import uuid
@@ -41,6 +42,7 @@ from dengine_sm_etcd._endpoint import NoSpaceError
 from dengine_sm_etcd._link import Link
 
 _FORMAT = "etcd-log/1"
+_IDENTITY = re.compile("[0-9a-f]{32}")
 _PAGE = 64
 _KINDS = "log", "mark", "state"
 _RECORD = struct.Struct(">BQ")
@@ -142,7 +144,8 @@ class EtcdStore:
         """Find a member, and there the log; make it for a new node."""
         self._link = Link(self._options, self._head_key)
         self._watch, self._lease, self._compacted_s = None, 0, time.monotonic()
-        head = await self._link.open(identity)
+        # A caller that only asks which log there is gives an identity that no log can have.
+        head = await self._link.open(identity if _IDENTITY.fullmatch(identity) else "")
         if self._options.compact:
             await self._check_right_to_compact()
         if not (head or identity):
