@@ -22,7 +22,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, ConfigError, SnapshotError
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._optional import SupportsIdentity, SupportsLogStore
-from dengine_sm.log._records import Position, RecordDecoder, format_in
+from dengine_sm.log._records import SEAL, Position, RecordDecoder, format_in
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
@@ -31,8 +31,6 @@ from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0
-_SEAL = b"DSM0"
-"""Ends a log: nodes, also those of 0.3.0, stop at a record of a version that they do not know."""
 
 
 @contextmanager
@@ -134,7 +132,7 @@ class OnServers:
     def seal(self) -> None:
         """End the log for good. No node gets past this record, so none acknowledges a later one."""
         key = 1 + secrets.randbits(62)
-        self._call("seal the log", self._store.append, key, "log", _SEAL, Place(self._tail))
+        self._call("seal the log", self._store.append, key, "log", SEAL, Place(self._tail))
 
     def describe(self) -> dict[str, Any]:
         """Return what a node's status has of the log."""
@@ -186,6 +184,6 @@ class OnServers:
         while place.position < self._tail:
             if records := self._call("read the log", self._store.read, place):
                 place = Place(*records[-1][:2])
-                yield (before := [*takewhile(lambda one: one.data != _SEAL, records)])
+                yield (before := [*takewhile(lambda one: one.data != SEAL, records)])
                 if len(before) < len(records):
                     return

@@ -30,13 +30,15 @@ from dengine_sm._base.clock import LogClock
 from dengine_sm._base.codec import decode, decode_prefix, encode
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import CorruptionError, StateDivergenceError
+from dengine_sm.errors import CommitLogError, CorruptionError, StateDivergenceError
 from dengine_sm.log._envelopes import with_envelopes
 from dengine_sm.log._local_metadata import unknown_format
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, SnapshotMark
 from dengine_sm.log.store import Record
 
 _MAGIC, _ENVELOPES_MAGIC = _MAGICS = b"DSM2", b"DSM3"
+SEAL = b"DSM0"
+"""Ends a log: nodes, also those of 0.3.0, stop at a record of a version that they do not know."""
 _RETENTION = "retention"
 _SKIPPED = "skipped"
 _CHECKSUM_BYTES = 32
@@ -330,6 +332,9 @@ class RecordDecoder:
 def _refuse_newer(record: Record) -> None:
     """Stop at another version: nodes that can read it would apply what this one skips."""
     magic = record.data[:4]
+    if record.data == SEAL:
+        text = "'dengine-sm move' has moved its data to a directory"
+        raise CommitLogError(f"the log is sealed at record {record.position}: {text}")
     if magic not in _MAGICS and magic[:3] == _MAGIC[:3] and magic[3:].isdigit():
         what = f"record {record.position} of the log"
         raise unknown_format(what, magic.decode(), _MAGIC.decode())

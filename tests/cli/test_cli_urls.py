@@ -340,7 +340,7 @@ def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
 
     assert "history came along" in cli("move", "$DATABASE_URL", "back").stdout
 
-    with pytest.raises(DEngineError, match="DSM0"), on_host("one", any_url):
+    with pytest.raises(DEngineError, match="is sealed at record"), on_host("one", any_url):
         pass
     assert len(lines("history", "--from", any_url, "--command", "join")) == 2
     with connect(Club, "./back") as club:
