@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import random
 import shutil
 import time
@@ -313,3 +314,46 @@ async def test_old_files_of_a_long_log_are_checked_later(tmp_path, monkeypatch, 
     with pytest.raises(DataLossError, match="entries 11 to"):
         await replayed(1)
     await log.close()
+
+
+@pytest.mark.parametrize("settled_ns", [0, 2 * 10**9])
+@pytest.mark.parametrize("fate", ["deleted", "replaced", "moved away", "in a copy"])
+async def test_no_append_is_acknowledged_into_a_file_that_lost_its_path(
+    tmp_path, monkeypatch, settled_ns, fate
+):
+    monkeypatch.setattr("dengine_sm.log._embedded.writer._SETTLED_NS", settled_ns)
+    monkeypatch.setattr("dengine_sm.log._embedded.writer.require_room", id)
+    log = await opened(directory := tmp_path / "log")
+    await append(log, b"first")
+    (file,) = directory.glob("*.log")
+    while not settled_ns and tmp_path.stat().st_ctime_ns <= directory.stat().st_ctime_ns:
+        tmp_path.touch()  # until the file system's clock has moved on
+
+    if fate == "deleted":
+        file.unlink()
+    elif fate == "replaced":
+        Path(shutil.copy(file, tmp_path)).replace(file)
+    else:
+        directory.rename(tmp_path / "old")
+    if fate == "in a copy":
+        shutil.copytree(tmp_path / "old", directory)
+    (batch := Batch()).add_many([b"second"]).add_done_callback(asyncio.Future.exception)
+    await log.append(batch)
+    await log.close()
+
+    assert isinstance(batch.error, ProposalOutcomeUnknown)
+    assert "was deleted, moved or replaced" in str(batch.error)
+
+
+async def test_the_file_is_looked_at_until_its_directory_has_settled(tmp_path, monkeypatch):
+    log = await opened(tmp_path / "log")
+    looked_at, stat = [], os.stat
+    monkeypatch.setattr("os.stat", lambda path: looked_at.append(Path(path).suffix) or stat(path))
+
+    for settled_ns in 10**18, 10**18, 0, 0, 0:
+        monkeypatch.setattr("dengine_sm.log._embedded.writer._SETTLED_NS", settled_ns)
+        log.require_in_place()
+    monkeypatch.undo()
+    await log.close()
+
+    assert looked_at.count(".log") == 3

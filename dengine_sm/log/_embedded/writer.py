@@ -52,6 +52,8 @@ _ZEROS = bytes(1 << 16)
 """Linux caches a file in pieces as large as its writes, and each sync looks at a whole piece."""
 _LOOK_S = 0.002
 """Least time between two looks at the disk's room; one takes 4 % of an append to a fast disk."""
+_SETTLED_NS = 2 * 10**9
+"""File systems round their times, so two changes of a directory within this may get the same."""
 _READ_BLOCKS = 16
 _PIECE_BYTES = 1 << 19
 _BRIEF_BYTES, _BRIEF_S = 1 << 16, 0.001
@@ -78,6 +80,9 @@ class FileLog:
 
     def __init__(self, directory: Path, options: FileLogOptions | None = None) -> None:
         self.directory = self.segment_directory = directory
+        self._folder = str(directory)
+        self._checked_version: tuple[int, ...] | None = None
+        """The directory's identity and change time when the open file was last found in it."""
         self._options = options or FileLogOptions()
         self._segments: list[Segment] = []
         self._fd = self._synced_fd = -1
@@ -201,10 +206,20 @@ class FileLog:
 
     def require_in_place(self) -> None:
         """Raise `StorageError` unless the file that is appended to still has its path."""
+        # After a look at a file's times, Linux records the next write's time exactly, which makes
+        # it a third slower. So the file is looked at only if the directory's entries have changed.
         path, opened = self._place
-        with suppress(OSError):
-            if os.path.samestat(os.stat(path), opened):
+        try:
+            folder = os.stat(self._folder)
+            version = folder.st_dev, folder.st_ino, folder.st_ctime_ns
+            if version == self._checked_version:
                 return
+            if os.path.samestat(os.stat(path), opened):
+                is_settled = time.time_ns() - folder.st_ctime_ns > _SETTLED_NS
+                self._checked_version = version if is_settled else None
+                return
+        except OSError:
+            pass
         raise _replaced(Path(path))
 
     # Appending
@@ -273,10 +288,13 @@ class FileLog:
         """
         if self._broken is not None:
             raise StorageError(f"the log refuses writes until a restart: {self._broken}")
-        with suppress(OSError):  # then the write fails, and says why
-            if os.pread(self._synced_fd, SYNCED.size, 0) != self._synced:  # `cp` keeps the inodes
-                self._broken = _replaced(self.directory)
-                raise self._broken
+        try:
+            is_overwritten = os.pread(self._synced_fd, SYNCED.size, 0) != self._synced
+        except OSError:
+            is_overwritten = False  # then the write fails, and says why
+        if is_overwritten:  # as by `cp`, which keeps the inodes
+            self._broken = _replaced(self.directory)
+            raise self._broken
         segment = self._segments[-1]
         is_complete = segment.end >= self._options.segment_bytes or self._is_beginning
         if is_complete and not self._has_pieces:
