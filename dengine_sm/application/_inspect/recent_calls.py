@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm.application._inspect.browse import _SHOWN_CHARACTERS, Json, _cut, _shown
@@ -18,6 +17,11 @@ from dengine_sm.application._types.secret import secret_parameters
 RECENT_CALLS = 50
 _KEPT_BYTES = 2048
 """A larger argument is not kept."""
+_UNREAD_BYTES = 1 << 18
+"""Notes are decoded only when they are shown, or take more room; most are outdated by then."""
+
+_Recent: TypeAlias = tuple[int, int, list[Any]]
+"""The index, the time and the fields of a call."""
 
 
 class _Long(str):
@@ -29,27 +33,35 @@ class RecentCalls:
 
     def __init__(self, newest: MachineClass) -> None:
         self._newest = newest
-        self._calls: deque[tuple[int, int, list[Any]]] = deque(maxlen=RECENT_CALLS)
+        self._kept: tuple[list[_Recent], list[tuple[int, bytes]]] = [], []
+        """Calls, the newest first, and the later effects. Other threads read both in one step."""
+        self._unread_bytes = 0
 
     def add(self, effects: Sequence[tuple[int, bytes]]) -> None:
         """Keep the calls of some effects, given the index and the notes of each."""
         for index, notes in effects[-RECENT_CALLS:]:
-            self._add(index, notes)
+            self._kept[1].append((index, notes))
+            self._unread_bytes += len(notes)
+            if self._unread_bytes > _UNREAD_BYTES or calls.ERASE in notes:
+                self._kept, self._unread_bytes = (self._latest(), []), 0
 
-    def _add(self, index: int, notes: bytes) -> None:
-        with suppress(ValueError, TypeError, LookupError):  # applying must not depend on notes
-            time_ms, _, commands = decode_any(notes)
-            if calls.ERASE in notes and any(
-                type(one) is bytes and one.startswith(calls.ERASE) for one in commands
-            ):
-                self._calls.clear()
-                return
-            # Other commands, such as `SetUsers` and the reports of tasks, are bytes.
-            called = [one for one in commands if type(one) is list][-RECENT_CALLS:]
-            if len(notes) > 4 * _KEPT_BYTES:
-                for one in called:
-                    one[2] = [*map(_kept, one[2])]
-            self._calls.extend([(index, time_ms, one) for one in called])
+    def _latest(self) -> list[_Recent]:
+        """Return the calls since the last purge, the newest first."""
+        (earlier, unread), found = self._kept, list[_Recent]()
+        for index, notes in unread[::-1]:
+            with suppress(ValueError, TypeError, LookupError):  # applying must not depend on notes
+                time_ms, _, commands = decode_any(notes)
+                if any(type(one) is bytes and one.startswith(calls.ERASE) for one in commands):
+                    return found[:RECENT_CALLS]
+                # Other commands, such as `SetUsers` and the reports of tasks, are bytes.
+                called = [one for one in commands if type(one) is list][-RECENT_CALLS:]
+                if len(notes) > 4 * _KEPT_BYTES:
+                    for one in called:
+                        one[2] = [*map(_kept, one[2])]
+                found += [(index, time_ms, one) for one in reversed(called)]
+            if len(found) >= RECENT_CALLS:
+                break
+        return (found + earlier)[:RECENT_CALLS]
 
     def shown(self) -> list[Json]:
         """Describe the calls, the newest first; in any thread."""
@@ -61,7 +73,7 @@ class RecentCalls:
                 "arguments": self._arguments(call),
                 "key": call.key,
             }
-            for index, time_ms, fields in reversed(self._calls.copy())
+            for index, time_ms, fields in self._latest()
             if (call := calls.call_in(fields))
         ]
 
