@@ -5,6 +5,7 @@ import random
 from contextlib import suppress
 from datetime import date
 from enum import IntEnum
+from itertools import chain
 from typing import Annotated
 
 import attrs
@@ -101,9 +102,9 @@ def outcome(function, given):
         return str(exc)
 
 
-def decoded(codec, data):
+def decoded(decode, data):
     """Return all that a decoded argument has, and the fields that are reported as missing."""
-    args = arguments_in(lambda values: [codec.decode(values[0])], [data])
+    args = arguments_in(lambda values: [decode(values[0])], [data])
     [value], missing = args, [one[2] for one in getattr(args, "incomplete", {}).values()]
     slots = [name for cls in type(value).__mro__ for name in vars(cls).get("__slots__", ())]
     state = {name: getattr(value, name, "absent") for name in slots if name != "__weakref__"}
@@ -135,11 +136,15 @@ def test_generated_functions_give_the_results_and_errors_of_the_general_ones(kin
             assert encode(outcome(fast.encode, value)) == encode(data)
             if type(data) is str:
                 refused += 1
+                assert type(outcome(type_.copier, value)) is str
                 continue
             encoded += 1
+            assert decoded(type_.copier, value) == decoded(general.decode, data)
             for one in damaged(data, rng):
-                expected = outcome(lambda given, codec=general: decoded(codec, given), one)
-                assert outcome(lambda given, codec=fast: decoded(codec, given), one) == expected
+                expected = outcome(lambda given, codec=general: decoded(codec.decode, given), one)
+                assert (
+                    outcome(lambda given, codec=fast: decoded(codec.decode, given), one) == expected
+                )
     assert min(encoded, refused) > 15
 
 
@@ -169,6 +174,38 @@ def test_the_contents_of_a_flat_record_show_every_change_in_its_data(kind):
                 changes += 1
                 assert [*map(id, type_.contents(value))] != [*map(id, before)]
     assert changes > 5
+
+
+class Line(pydantic.BaseModel):
+    text: str = ""
+    tags: list[int] = []
+
+
+def mutable_ids(value):
+    if isinstance(value, Line):
+        return {*map(id, (value, vars(value), value.model_fields_set)), id(value.tags)}
+    parts = value if isinstance(value, list | tuple) else ()
+    return ({id(value)} if type(value) is list else set()).union(*map(mutable_ids, parts))
+
+
+@pytest.mark.parametrize("item", [*GOOD, Line, Line | None, Line | int])
+def test_a_copier_gives_what_encoding_and_decoding_give_and_shares_nothing(item):
+    items = [*BAD, *chain(*GOOD.values()), (), Line(), Line(tags=[1]), Line.model_construct(text=1)]
+    values = [shaped for one in items for shaped in (one, [one, one], (one,), (1, one), [(1, one)])]
+    for hint in (item, list[item], tuple[item, ...], tuple[int, item], list[tuple[int, item]]):
+        type_ = type_of(hint, {})
+        codec = type_.codec(type_.shape())
+        for value in values:
+            try:
+                expected = codec.decode(codec.encode(value))
+            except TypeError:
+                with pytest.raises(TypeError):
+                    type_.copier(value)
+                continue
+            observed = type_.copier(value)
+            assert repr(observed) == repr(expected)
+            assert encode(codec.encode(observed)) == encode(codec.encode(expected))
+            assert mutable_ids(observed).isdisjoint(mutable_ids(value))
 
 
 def test_a_tuple_of_fixed_length_refuses_another_class_length_or_item():

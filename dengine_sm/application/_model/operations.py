@@ -36,6 +36,7 @@ import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._containers.containers import copied
 from dengine_sm.application._model import decimals, spans
 from dengine_sm.application._types import records
 from dengine_sm.application._types.record_origins import TASK_ORIGINS
@@ -237,11 +238,13 @@ class Operation(Generic[M_contra, P, R_co]):
 
     def received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Sequence[Any]:
         """Return checked copies of all arguments, as if they had been sent; or raise TypeError."""
-        copies = []
-        for at, value in enumerate(self.bind(args, kwargs)):
+        copies = [*self.bind(args, kwargs)]
+        for at, value in enumerate(copies):
             if value is not self._defaults[at] or at in self.encoded_defaults:  # not `int = None`
-                value = self.codecs[at].decode(self._encode(at, value))
-            copies.append(value)
+                try:
+                    copies[at] = self.types[at].copier(value)
+                except TypeError:  # it may still be converted
+                    copies[at] = self.codecs[at].decode(self._encode(at, value))
         if self._has_records:
             self.validate([*args, *kwargs.values()])
         return copies
@@ -284,15 +287,18 @@ class Operation(Generic[M_contra, P, R_co]):
         """Return a result as an answer, with the version that gave it; None for None."""
         if result is None and NoneType in self.result_type.classes:
             return None
+        result = copied(result) if self.is_read_only else result
         return encode([self.version, encode_answer(self.result_type, result, codec_of)])
 
     def copy_of(self, result: Any) -> Any:
         """Return a result as a caller would decode it; raise TypeError if it has a wrong type."""
         try:
-            data = self.result.encode(result)
+            if not self.has_exact_result:
+                return self.result_type.copier(result)
+            self.result.encode(result)
         except TypeError:
-            return self.result.decode(encode_answer(self.result_type, result, call_codec))
-        return result if self.has_exact_result else self.result.decode(data)
+            return self.result.decode(encode_answer(self.result_type, copied(result), call_codec))
+        return result
 
 
 class Command(Operation[M_contra, P, R_co]):

@@ -105,7 +105,8 @@ class Scope:
     ) -> Any:
         """Call a method, and roll back what it changed if it raises.
 
-        `finish` converts the result of the outermost one, and may still fail it.
+        `finish` converts the result of the outermost one, and may still fail it. For a query, it
+        also has to replace the containers of the state, and so the result is walked only once.
         """
         rows, identity_map = self.rows, self.identity_map
         if identity_map is not None:
@@ -125,7 +126,7 @@ class Scope:
         try:
             result = function(self.machine, *args, **kwargs)
             if savepoint == 1:
-                result = copied(result)
+                result = result if read_only and finish else copied(result)
                 if identity_map is not None:
                     identity_map.flush()
                 if untraced is not None:

@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm.application._types import widening
+from dengine_sm.application._types.generated import Convert
 from dengine_sm.application._types.record_origins import NewerDataError as NewerDataError
 from dengine_sm.application._types.record_origins import Omitted, traced
 from dengine_sm.application._types.scalars import Codec
@@ -133,6 +134,16 @@ class Type:
         is_flat = not any(one._is_mutable or one.kind == "record" for one in inner)
         return self._contents() if is_flat else None
 
+    @cached_property
+    def copier(self) -> Convert:
+        """What encoding and then decoding does, in one step; its TypeError may have other words."""
+        codec = self.codec_for(self.graph({}))
+
+        def round_trip(value: Any) -> Any:
+            return codec.decode(codec.encode(value))
+
+        return round_trip if self.is_recursive else self._copier(round_trip)
+
     def shape(self) -> StoredShape:
         """Return the stored form of the type's shape; the order of fields does not affect it."""
         return serialize_shape(self.graph({}))
@@ -188,6 +199,9 @@ class Type:
 
     def _contents(self) -> Contents | None:
         return None
+
+    def _copier(self, round_trip: Convert) -> Convert:
+        return round_trip
 
     def _described(self, seen: Graph) -> Shape:
         return ScalarShape(self.kind, self.name)

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from textwrap import indent
+from types import CodeType, FunctionType
 from typing import Any, TypeAlias
 
 from dengine_sm.application._types.scalars import SCALARS
 
 Convert: TypeAlias = Callable[[Any], Any]
 Fields: TypeAlias = Sequence[tuple[Any, Any, Convert]]
-"""The name, the stored key, and the encoder or decoder of each field."""
+"""The name, the stored key, and the encoder, decoder or copier of each field."""
 
 UNSET = "-"
 """Key in the data of a model: the fields that are not in its `model_fields_set`."""
@@ -42,60 +42,66 @@ def _each(fields: Fields, text: str, separator: str = ", ") -> str:
     return separator.join(text.replace("#", str(at)) for at in range(len(fields)))
 
 
-def _is_missing(fields: Fields, key: str, mapping: str) -> str:
-    """Return the condition that some field is not in a mapping."""
-    return _each(fields, f"{key} not in {mapping}", " or ") or "False"
+def _read(fields: Fields, is_unusual: str, item: str) -> str:
+    """Return the source that reads each field, or else leaves `given` to the general function."""
+    return f"""
+    try:
+        if is_usual := not ({is_unusual}):
+            {_each(fields, f"v# = {item}", "; ") or "pass"}
+    except KeyError:
+        is_usual = False
+    if not is_usual:  # outside of the handler, or the KeyError would be the context of an error
+        return general(given)"""
 
 
-def _unusual_model(fields: Fields) -> str:
-    """Return the condition that a model has not exactly its fields; `own` gets its `__dict__`."""
-    return (
-        f"type(given) is not cls or len(own := given.__dict__) != {len(fields)} "
-        f"or {_is_missing(fields, 'n#', 'own')} or given.__pydantic_private__"
-    )
+def _read_model(fields: Fields) -> str:
+    """Return `_read` for a model, which has to have exactly its fields."""
+    has_others = f"len(own := given.__dict__) != {len(fields)} or given.__pydantic_private__"
+    return _read(fields, f"type(given) is not cls or {has_others}", "own[n#]")
 
 
-def _converted(fields: Fields, read: str) -> str:
-    """Return one line that reads each field and converts it; most scalars need no call."""
+def _converted(fields: Fields, read: str = "v#") -> str:
+    """Return one line that converts each field; most scalars need no call."""
     steps = []
     for at, (_, _, convert) in enumerate(fields):
         test = _UNCHANGED.get(convert)
-        step = f"v# = {read}; v# = v# if {test} else f#(v#)" if test else f"v# = f#({read})"
-        steps.append(step.replace("#", str(at)))
+        step = f"v# = v# if {test} else f#(v#)" if test else "v# = f#(v#)"
+        steps.append((step if read == "v#" else f"v# = {read}; {step}").replace("#", str(at)))
     return "; ".join(steps) or "pass"
 
 
 @lru_cache(1024)
-def _factory(parameters: str, body: str) -> Callable[..., Convert]:
+def _compiled(body: str) -> CodeType:
     """Compile a function's body once for all classes whose fields are of the same kinds."""
-    source = f"def make({parameters}):\n def convert(given):{indent(body, ' ')}\n return convert"
-    scope: dict[str, Any] = {"__name__": __name__}
-    exec(compile(source, "<dengine_sm codec>", "exec"), scope)  # noqa: S102 - it holds no data
-    make: Callable[..., Convert] = scope["make"]
-    return make
+    module = compile(f"def convert(given):{body}", "<dengine_sm codec>", "exec")
+    return next(one for one in module.co_consts if isinstance(one, CodeType))
 
 
 def _function(body: str, fields: Fields, **variables: Any) -> Convert:
-    """Return a function of `given`, which also sees some variables and those of the fields."""
+    """Return a function of `given`, whose globals are some variables and those of the fields."""
     variables |= {
+        "__name__": __name__,
         "names": frozenset(name for name, _, _ in fields),
         "new": object.__new__,
         "assign": object.__setattr__,
     }
     for at, (name, key, convert) in enumerate(fields):
         variables |= {f"n{at}": name, f"k{at}": key, f"f{at}": convert}
-    return _factory(", ".join(variables), body)(*variables.values())
+    # Python specializes code for its globals and classes, so each function gets its own copy.
+    return FunctionType(_compiled(body).replace(), variables)
 
 
-def tuple_converter(parts: Sequence[Convert], source: type, refuse: Convert) -> Convert:
-    """Return what turns a tuple of fixed length into a list, or such a list into a tuple."""
+def tuple_converter(
+    parts: Sequence[Convert], source: type, target: type, refuse: Convert
+) -> Convert:
+    """Return what converts a tuple or a list of fixed length to a new tuple or list."""
     fields = [(at, at, one) for at, one in enumerate(parts)]
     items = _each(fields, "v#,", " ")
     body = f"""
     if type(given) is not source or len(given) != {len(parts)}:
         refuse(given)
     {_converted(fields, "given[#]")}
-    return {f"[{items}]" if source is tuple else f"({items})"}"""
+    return {f"[{items}]" if target is list else f"({items})"}"""
     return _function(body, fields, source=source, refuse=refuse)
 
 
@@ -115,11 +121,9 @@ def record_encoder(cls: type, fields: Fields, general: Convert, *, may_have_more
 
 def record_decoder(cls: type, fields: Fields, general: Convert, *, caches_hash: bool) -> Convert:
     """Return the decoder of a dataclass or attrs class."""
-    is_missing = _is_missing(fields, "k#", "given")
     body = f"""
-    if type(given) is not dict or len(given) != {len(fields)} or {is_missing}:
-        return general(given)
-    {_converted(fields, "given[k#]")}
+    {_read(fields, f"type(given) is not dict or len(given) != {len(fields)}", "given[k#]")}
+    {_converted(fields)}
     record = new(cls)
     {_each(fields, "assign(record, n#, v#)", "; ")}
     {"assign(record, '_attrs_cached_hash', None)" if caches_hash else ""}
@@ -130,35 +134,55 @@ def record_decoder(cls: type, fields: Fields, general: Convert, *, caches_hash: 
 def model_encoder(cls: type, fields: Fields, general: Convert, add_unset: Any) -> Convert:
     """Return the encoder of a model that has only fields; `add_unset` takes the model and data."""
     body = f"""
-    if {_unusual_model(fields)}:
-        return general(given)
-    {_converted(fields, "own[n#]")}
+    {_read_model(fields)}
+    {_converted(fields)}
     data = {{{_each(fields, "k#: v#")}}}
     return data if names.issubset(given.__pydantic_fields_set__) else add_unset(given, data)"""
     return _function(body, fields, cls=cls, general=general, add_unset=add_unset)
 
 
-def model_decoder(cls: Any, fields: Fields, general: Convert) -> Convert:
+def model_decoder(cls: type, fields: Fields, general: Convert) -> Convert:
     """Return the decoder of a model that has only fields."""
-    rest = "assign(model, '__pydantic_extra__', None); assign(model, '__pydantic_private__', None)"
-    body = f"""
-    if type(given) is not dict or {_is_missing(fields, "k#", "given")}:
-        return general(given)
+    start = f"""
+    {_read(fields, "type(given) is not dict", "given[k#]")}
     if len(given) == {len(fields)}:
         is_set = {{*names}}
     elif len(given) == {len(fields) + 1} and is_names(given.get({UNSET!r})):
         is_set = set(names.difference(map(name_of, given[{UNSET!r}])))
     else:
-        return general(given)
-    {_converted(fields, "given[k#]")}
-    model = new(cls)
-    assign(model, '__dict__', {{{_each(fields, "n#: v#")}}})
-    assign(model, '__pydantic_fields_set__', is_set)
-    {"" if cls.__pydantic_root_model__ else rest}
-    return model"""
+        return general(given)"""
     names = {key: name for name, key, _ in fields}
+    return _model_builder(cls, fields, start, general=general, name_of=names.get, is_names=is_names)
 
-    return _function(body, fields, cls=cls, general=general, name_of=names.get, is_names=is_names)
+
+def model_copier(cls: type, fields: Fields, general: Convert) -> Convert:
+    """Return `Type.copier` for a model that has only fields."""
+    start = f"""
+    {_read_model(fields)}
+    is_set = {{*given.__pydantic_fields_set__}}
+    if is_set != names:
+        is_set &= names"""
+    return _model_builder(cls, fields, start, general=general)
+
+
+def _model_builder(cls: Any, fields: Fields, start: str, **variables: Any) -> Convert:
+    """Return a function that makes a model, given the source that reads its fields and `is_set`."""
+    slots = {"__dict__": f"{{{_each(fields, 'n#: v#')}}}", "__pydantic_fields_set__": "is_set"}
+    if not cls.__pydantic_root_model__:
+        slots |= {"__pydantic_extra__": "None", "__pydantic_private__": "None"}
+    body = f"""{start}
+    {_converted(fields)}
+    model = new(cls)
+    {"; ".join(f"set{name}(model, {value})" for name, value in slots.items())}
+    return model"""
+    setters = {f"set{name}": _setter(cls, name) for name in slots}
+    return _function(body, fields, cls=cls, **setters, **variables)
+
+
+def _setter(cls: type, name: str) -> Callable[[Any, Any], None]:
+    """Return what `object.__setattr__` calls for an attribute, which saves it the search."""
+    found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
+    return getattr(found, "__set__", lambda model, value: object.__setattr__(model, name, value))
 
 
 def record_contents(names: Iterable[str]) -> Convert:
@@ -173,10 +197,9 @@ def record_contents(names: Iterable[str]) -> Convert:
 def model_contents(cls: type, names: Iterable[str], general: Convert) -> Convert:
     """Return `Type.contents` for a model that has only fields."""
     fields = [(name, name, type) for name in names]
-    values = _each(fields, "own[n#],", " ")
+    values = _each(fields, "v#,", " ")
     body = f"""
-    if {_unusual_model(fields)}:
-        return general(given)
+    {_read_model(fields)}
     is_set = given.__pydantic_fields_set__
     return ({values}) if is_set == names else ({values} None, *is_set)"""
     return _function(body, fields, cls=cls, general=general)

@@ -27,7 +27,7 @@ from dengine_sm.application._types.base import (
     added,
     dict_contents,
 )
-from dengine_sm.application._types.generated import tuple_converter
+from dengine_sm.application._types.generated import Convert, tuple_converter
 from dengine_sm.application._types.scalars import (
     ACCEPTED,
     AWARE,
@@ -60,6 +60,10 @@ class Scalar(Type):
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
         return self._own_codec
+
+    def _copier(self, round_trip: Convert) -> Convert:
+        is_own_data = self.cls in (int, float, bool, bytes, str, NoneType)
+        return self._own_codec.encode if is_own_data else round_trip
 
 
 class Choice(Type):
@@ -158,6 +162,15 @@ class Collection(Type):
     def _contents(self) -> Contents:
         return dict_contents if self.cls is dict else tuple
 
+    def _copier(self, round_trip: Convert) -> Convert:
+        cls, parts = self.cls, [part.copier for part in self.parts]
+        if cls not in (list, tuple):
+            return round_trip
+        if not self.is_open:
+            return tuple_converter(parts, tuple, tuple, round_trip)
+        check, copy = checker(cls), parts[0]
+        return lambda given: cls([copy(item) for item in check(given)])
+
     def _described(self, seen: Graph) -> Shape:
         return CollectionShape(self.kind, self.name, [part.graph(seen) for part in self.parts])
 
@@ -228,9 +241,10 @@ class Collection(Type):
 
         if is_open:
             return Codec(encode, decode, identify)
+        encoders, decoders = [one.encode for one in parts], [one.decode for one in parts]
         return Codec(
-            tuple_converter([one.encode for one in parts], tuple, lambda bad: counted(check(bad))),
-            tuple_converter([one.decode for one in parts], list, lambda bad: counted(array(bad))),
+            tuple_converter(encoders, tuple, list, lambda bad: counted(check(bad))),
+            tuple_converter(decoders, list, tuple, lambda bad: counted(array(bad))),
             identify,
         )
 
@@ -294,6 +308,12 @@ class OneOf(Type):
         others = [name for name in self.members if name != NONE]
         self.only = others[0] if len(others) == 1 else None
         """The member of `X | None`."""
+
+    def _copier(self, round_trip: Convert) -> Convert:
+        if self.only is None or NONE not in self.members:
+            return round_trip
+        copy = self.members[self.only].copier
+        return lambda value: None if value is None else copy(value)
 
     def _described(self, seen: Graph) -> Shape:
         members = {name: self.members[name].graph(seen) for name in sorted(self.members)}

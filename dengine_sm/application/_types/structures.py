@@ -415,6 +415,12 @@ class Model(Structure):
             return None
         return generated.model_contents(self.cls, self.attributes, pydantic_support.contents_of)
 
+    def _copier(self, round_trip: generated.Convert) -> generated.Convert:
+        if not pydantic_support.has_only_fields(self.cls):
+            return round_trip
+        fields = [(name, name, one.copier) for name, one in self.attributes.items()]
+        return generated.model_copier(self.cls, fields, round_trip)
+
     def _described(self, seen: Graph) -> RecordShape:
         return attrs.evolve(super()._described(seen), unset=True)
 
