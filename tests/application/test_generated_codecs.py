@@ -81,7 +81,8 @@ def value_of(cls, hints, rng):
         values["unknown"] = 1
     if isinstance(value, pydantic.BaseModel):
         values["__pydantic_fields_set__"] = {name for name in hints if rng.random() < 0.8}
-        values["__pydantic_private__"] = {"_secret": 1} if rng.random() < 0.05 else None
+        if not cls.__pydantic_root_model__ or rng.random() < 0.1:
+            values["__pydantic_private__"] = {"_secret": 1} if rng.random() < 0.05 else None
     for name in rng.sample([*values], len(values)):
         object.__setattr__(value, name, values[name])
     return value
@@ -158,7 +159,10 @@ def test_the_contents_of_a_flat_record_show_every_change_in_its_data(kind):
         for _ in range(30 if type_.contents else 0):
             if type(data := outcome(codec.encode, value := value_of(cls, hints, rng))) is str:
                 continue  # a value without a row is never tracked
-            data, before = encode(data), type_.contents(value)
+            data, before = encode(data), type_.contents.take(value)
+            if before is None:
+                continue  # such a value is encoded
+            assert type_.contents.are_same(value, before)
             name = rng.choice([*hints, "unknown"])
             with suppress(AttributeError):
                 match rng.randrange(4):
@@ -172,7 +176,7 @@ def test_the_contents_of_a_flat_record_show_every_change_in_its_data(kind):
                         object.__setattr__(value, "__pydantic_private__", {"_other": 1})
             if encode(outcome(codec.encode, value)) != data:
                 changes += 1
-                assert [*map(id, type_.contents(value))] != [*map(id, before)]
+                assert not type_.contents.are_same(value, before)
     assert changes > 5
 
 

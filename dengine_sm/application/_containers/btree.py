@@ -13,11 +13,11 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from itertools import chain, pairwise, repeat
-from os.path import commonprefix
 from struct import Struct
 from typing import TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.application._containers.layout import encode_strings
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay
 
@@ -93,7 +93,8 @@ class Tree:
         self._changes[self._prefix + _number(number)] = row
 
     def _store(self, number: int, page: _Page) -> None:
-        self._changes[self._prefix + _number(number)] = row = encode(page)
+        row = b"\x82" + encode_strings(page[0]) + (encode(page[1]) if page[1] else b"\x80")
+        self._changes[self._prefix + _number(number)] = row
         _cached(row, page)
 
     def span(self) -> tuple[int, int]:
@@ -215,12 +216,14 @@ class Tree:
         return chain.from_iterable(self._leaves(_ROOT, start, stop, -1 if reverse else 1))
 
     def _leaves(self, number: int, start: bytes, stop: bytes, step: int) -> Iterator[list[bytes]]:
-        _, (entries, children) = self._page(number)
-        end = bisect_left(entries, stop)
-        if not children:
-            yield entries[bisect_left(entries, start) : end][::step]
-        for child in children[bisect_right(entries, start) : end + 1][::step]:
-            yield from self._leaves(child, start, stop, step)
+        waiting = [number]
+        while waiting:
+            _, (entries, children) = self._page(waiting.pop())
+            end = bisect_left(entries, stop)
+            if children:
+                waiting += children[bisect_right(entries, start) : end + 1][::-step]
+            else:
+                yield entries[bisect_left(entries, start) : end][::step]
 
     def skip(self, start: bytes, stop: bytes, most: int, reverse: bool) -> tuple[int, bytes | None]:
         """Skip up to `most` entries of a range; return how many were skipped, and the next one.
@@ -275,7 +278,8 @@ class Additions(list[bytes]):
 
     def __call__(self) -> None:
         """Add the entries to the tree."""
-        rows, changes = self._rows, dict[bytes, bytes | None]()
+        rows = self._rows
+        changes: dict[bytes, bytes | None] = {}
         Tree(self._prefix, rows.get, changes, rows.fail).add(*self)
         rows.update(changes)
 
@@ -322,7 +326,9 @@ def _cuts(entries: list[bytes], children: list[int], is_appended: bool) -> list[
 
 def _bound(below: bytes, entry: bytes) -> bytes:
     """Return the shortest start of an entry that is above a smaller one."""
-    return entry[: len(commonprefix([below, entry])) + 1]  # noqa: RUF071 - no paths
+    size = min(len(below), len(entry))
+    differing_bits = (int.from_bytes(below[:size]) ^ int.from_bytes(entry[:size])).bit_length()
+    return entry[: size - (differing_bits + 7) // 8 + 1]
 
 
 def entries_in_leaf(row: bytes) -> list[bytes]:

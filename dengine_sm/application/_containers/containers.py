@@ -231,7 +231,8 @@ class StateDict(MappingContainer[K, V]):
     def _setting(self, key: K, value: V) -> Changes:
         """Return the rows that set a key."""
         encoded, row = self._keys.pack(key), self._values.pack(value)
-        identity, changes = self._identity(key), Changes()
+        identity = self._identity(key)
+        changes: Changes = {}
         length, first, end, prefix = self._header()
         prefix = prefix or self._new_prefix(changes)
         item = prefix + b"k" + identity

@@ -8,8 +8,7 @@ holds the same objects.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, KeysView, Sequence
-from operator import is_
+from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping
 from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
@@ -21,6 +20,7 @@ from dengine_sm.application._containers.containers import (
     StateDict,
     StateList,
 )
+from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.undo import UndoLog
 from dengine_sm.application._containers.watch import Watch
@@ -54,16 +54,14 @@ class Tracked:
         self, value: Any, row: bytes, column: Column, save: Callable[[Any, Any], object]
     ) -> None:
         self.value, self.row, self.column, self.save = value, row, column, save
-        self.contents = column.contents(value) if column.contents else None
+        self.contents = column.contents.take(value) if column.contents else None
         """The objects that a flat value held when it was equal to its row."""
 
     def has_changed(self) -> bool:
         """Tell whether the value differs from its row, which may be of an earlier schema."""
-        if (before := self.contents) is not None and (contents := self.column.contents):
-            now = contents(self.value)
-            # Compare by identity, because 1, True and 1.0 are equal and have different rows.
-            if len(now) == len(before) and all(map(is_, now, before)):
-                return False
+        contents = self.column.contents
+        if contents and self.contents is not None and contents.are_same(self.value, self.contents):
+            return False
         row = self.column.pack(self.value)
         return row != self.row and row != self.column.pack(self.column.unpack(self.row))
 
@@ -90,8 +88,8 @@ class IdentityMap:
         Each has a watch and the number of lookups before its first one; None after each read.
         """
         self._lookups = self._comparisons = 0
-        self.paths: dict[bytes, set[Sequence[str]]] = {}
-        """For each table, the fields that its lookups depend on."""
+        self.orders: dict[bytes, Mapping[str, Order]] = {}
+        """For each table, the orders that its lookups depend on."""
         self.command = "code outside of a command"
         """The name of the outermost call, for warnings."""
         self.recent: list[Slot] | None = None
@@ -191,7 +189,10 @@ class IdentityMap:
         except (TypeError, ValueError):  # it may be right by the end of the command
             warn_once("dengine_sm.application", _UNSAVED, self.command)
             return False
-        if (watch := Watch(tracked.value, self.paths[field])).is_held(_FEWEST_REFERENCES):
+        # An inherited index has no types, and only stored names as paths.
+        orders = self.orders[field].values()
+        paths = {path if one.types else () for one in orders for path in one.paths}
+        if (watch := Watch(tracked.value, paths)).is_held(_FEWEST_REFERENCES):
             places[place] = watch, since
         else:
             del places[place]

@@ -60,6 +60,15 @@ class Order:
     """Those of the class, if they have other fields."""
     reads_values: bool = True
     """False unless `keys_of` gives the stored sort key."""
+    _plain: frozenset[type] = attrs.field(init=False, eq=False, repr=False)
+    """The classes of the lookups that need neither a conversion nor a check."""
+
+    @_plain.default
+    def _plain_classes(self) -> frozenset[type]:
+        if self.is_compound or any(self.enums):
+            return frozenset()
+        types = [*chain(*self.types)]
+        return _PLAIN.intersection(chain(*(one.classes for one in types))) if types else _PLAIN
 
     @classmethod
     def named(cls, name: str, is_unique: bool) -> Order:
@@ -129,7 +138,7 @@ class Order:
 
     def key(self, given: Any) -> bytes:
         """Return the sort key of a row's key, or of a lookup that may be of any kind."""
-        if type(given) in _PLAIN and not (self.is_compound or any(self.enums)):
+        if type(given) in self._plain:
             return sort_key(given)
         return self._as_stored(self._own_key(given))
 
@@ -142,6 +151,8 @@ class Order:
 
     def bound(self, given: Any) -> bytes:
         """Return the sort key of what a caller looks for; raise TypeError for the wrong kind."""
+        if type(given) in self._plain:
+            return sort_key(given)
         key = self._own_key(given)
         if not self._is_comparable(parse(key)[0]):
             raise TypeError(f"expected {self._expected()}, observed {given!r:.80}")

@@ -73,6 +73,29 @@ def shortened(identity: bytes) -> bytes:
     return identity if len(identity) <= LONGEST_IDENTITY else b"\xff" + sha256(identity).digest()
 
 
+class _Heads(dict[int, bytes]):
+    """The CBOR heads of one major type, by length."""
+
+    def __init__(self, major: int) -> None:
+        self._major = major
+
+    def __missing__(self, length: int) -> bytes:
+        number = encode(length)
+        head = bytes([number[0] | self._major << 5]) + number[1:]
+        return self.setdefault(length, head) if length < 4096 else head
+
+
+_BYTES, _ARRAY = _Heads(2), _Heads(4)
+
+
+def encode_strings(strings: Sequence[bytes]) -> bytes:
+    """Return what `encode` does for an array of byte strings, in half the time."""
+    row = [_ARRAY[len(strings)]]
+    for one in strings:
+        row += _BYTES[len(one)], one
+    return b"".join(row)
+
+
 def field_key(name: str) -> bytes:
     """Return the key of a field's row."""
     return b"\x02" + shortened(name.encode())

@@ -100,10 +100,8 @@ class Table(MappingContainer[K, V]):
         super().__init__(rows, key, values, pending)
         self._keys, self._orders, self._in_force = keys, orders, in_force
         self._identity_map = loans
-        if loans is not None:  # an inherited index has no types, and only stored names as paths
-            loans.paths[key] = {
-                path if one.types else () for one in orders.values() for path in one.paths
-            }
+        if loans is not None:
+            loans.orders[key] = orders
 
     def _read_header(self) -> tuple[int, dict[str, bytes], list[str]]:
         row = self._rows.get(self._key)
@@ -183,6 +181,7 @@ class Table(MappingContainer[K, V]):
         reverse: bool,
         keys: bool = True,
         values: bool = True,
+        most: int | None = None,
     ) -> Iterator[tuple[bytes, Any, Any]]:
         """Do what `selection.Walk` says, in one of the trees.
 
@@ -193,8 +192,9 @@ class Table(MappingContainer[K, V]):
 
         def read(tree: Tree, items: bytes) -> Iterator[tuple[bytes, Any, Any]]:
             get, prefix, overwritten = self._rows.get, _item_key(items, b""), pinned.overwritten
+            entries = tree.walk(start, stop, reverse=reverse)
             # This loop runs for every row, so it has `sort_key_in` and `_item_key` written out.
-            for entry in tree.walk(start, stop, reverse=reverse):
+            for entry in islice(entries, most):
                 sort = entry[-2 - (entry[-2] << 8 | entry[-1]) : -2] if name else entry
                 is_short = len(sort) <= layout.LONGEST_IDENTITY
                 row = get(prefix + sort if is_short else _item_key(items, sort))
@@ -207,6 +207,8 @@ class Table(MappingContainer[K, V]):
                     key_in(key) if keys else None,
                     value_in(sort, value) if values else None,
                 )
+            for entry in entries:
+                yield entry, None, None
 
         if name not in trees:
             return iter(())
@@ -364,7 +366,7 @@ class Table(MappingContainer[K, V]):
         old = rows.get(key := _item_key(trees[""], sort))
         stored_key, packed = decode_prefix(old) if old else (None, None)
         item = item and [stored_key or item[0], self._values.replacing(item[1], packed)]
-        changes[key] = None if item is None else encode(item)
+        changes[key] = None if item is None else layout.encode_strings(item)
         # As it is stored, since that is what a later change removes from the indexes.
         before = self._index_keys(packed, self._in_force) if packed else {}
         after = self._index_keys(item[1], self._in_force, value) if item else {}
@@ -373,9 +375,9 @@ class Table(MappingContainer[K, V]):
             was, now, prefix = before.get(name, {}), after.get(name, {}), trees[name]
             if was == now:
                 continue
-            for fields in sorted(was.keys() - now.keys()):
+            for fields in sorted(was.keys() - now.keys()) if was else ():
                 self._tree(prefix, changes).remove(_entry(fields, sort))
-            for fields in sorted(now.keys() - was.keys()):
+            for fields in sorted(now.keys() - was.keys() if was else now):
                 added.append((prefix, entry := self._entry_of(name, fields, sort)))
                 if now[fields] and later is None:
                     self._require_free(name, self._tree(prefix, changes), fields, entry)
@@ -393,18 +395,17 @@ class Table(MappingContainer[K, V]):
 
     def _write(self, changes: Changes, added: list[tuple[bytes, bytes]]) -> None:
         """Write rows, and add entries to the trees with some prefixes: all of that, or nothing."""
-        rows, waiting = self._rows, list[tuple[Any, bytes]]()
-        may_defer = rows.has_savepoint and not GROWS_AS_RELEASED.get()
-        for prefix, entry in added:
-            if not may_defer:
+        rows, deferred = self._rows, self._rows.deferred
+        if not rows.has_savepoint or GROWS_AS_RELEASED.get():
+            for prefix, entry in added:
                 self._tree(prefix, changes).add(entry)
-                continue
-            if prefix not in rows.deferred:
-                rows.deferred[prefix] = Additions(rows, prefix)
-            waiting.append((rows.deferred[prefix], entry))
+            added = []
+        for prefix, _ in added:
+            if prefix not in deferred:
+                deferred[prefix] = Additions(rows, prefix)
         rows.update(changes)
-        for additions, entry in waiting:
-            additions.append(entry)
+        for prefix, entry in added:
+            deferred[prefix].append(entry)  # type: ignore[attr-defined]  # it is `Additions`
 
     def _index_keys(
         self, packed: bytes, names: Iterable[str], value: Any = _UNREAD

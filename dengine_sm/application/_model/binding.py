@@ -136,17 +136,18 @@ class Binding:
 
     def container(self, name: str, rows: Overlay, identity_map: IdentityMap | None = None) -> Any:
         """Return the container of a field; only an identity map saves changes in place."""
-        field, (*keys, values) = self.cls.fields[name], self.columns[name]
-        arguments = rows, self.keys[name], values, self.pending[name]
+        field, columns = self.cls.fields[name], self.columns[name]
+        key, values, pending = self.keys[name], columns[-1], self.pending[name]
         identity_map = identity_map if name in self.mutable else None
         if field.container is Table:
-            return Table(*arguments, keys[0], *self._orders[name], identity_map)
+            orders, in_force = self._orders[name]
+            return Table(rows, key, values, pending, columns[0], orders, in_force, identity_map)
         held: Any
         if field.container is list:
-            held = (StateList if identity_map is None else TrackingList)(*arguments)
+            held = (StateList if identity_map is None else TrackingList)(rows, key, values, pending)
         else:
             kind = StateDict if identity_map is None else TrackingDict
-            held = kind(*arguments, keys[0], *self._lookups[name])
+            held = kind(rows, key, values, pending, columns[0], *self._lookups[name])
         if identity_map is not None:
             held.identity_map = identity_map
         return StateSet(held) if field.container is set else held

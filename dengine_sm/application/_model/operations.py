@@ -112,7 +112,7 @@ class Operation(Generic[M_contra, P, R_co]):
         scope = machine.__scope__
         if scope.is_called_from_outside():
             return self.run_in(scope, self.received(args, kwargs))
-        return scope.run(self.function, args, kwargs, self.is_read_only)
+        return scope.run(self.function, args, kwargs, self.is_read_only, machine=machine)
 
     def invoke(self, scope: Any, args: Sequence[Any], codec_of: CodecOf | None = None) -> Any:
         """Run the method, and return its result: as an answer, or without `codec_of` as a copy."""
@@ -355,7 +355,7 @@ def require(kind: type[Operation[Any, Any, Any]], call: object, machine: Any = N
 def own_method(kind: type[Operation[Any, Any, Any]], call: Any, machine: Any) -> Any:
     """Return a method as a machine has it, if it is one of a part; raise as `require` does."""
     require(kind, call, machine)
-    return of_part(machine, call) or call
+    return call if call.version else of_part(machine, call) or call
 
 
 def of_part(machine: Any, call: Any) -> Operation[Any, Any, Any] | None:

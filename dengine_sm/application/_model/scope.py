@@ -102,11 +102,13 @@ class Scope:
         kwargs: Mapping[str, Any],
         read_only: bool,
         finish: Callable[[Any], Any] | None = None,
+        machine: Any = None,
     ) -> Any:
         """Call a method, and roll back what it changed if it raises.
 
         `finish` converts the result of the outermost one, and may still fail it. For a query, it
         also has to replace the containers of the state, and so the result is walked only once.
+        A caller that has the `machine` passes it, since the scope of a finished query has none.
         """
         rows, identity_map = self.rows, self.identity_map
         if identity_map is not None:
@@ -124,7 +126,7 @@ class Scope:
         if (self.binding.lacks_fields or self.origins) and savepoint == 1 and not read_only:
             untraced, before = ORIGINS.set(origins := self.origins or Origins({})), rows.pin()
         try:
-            result = function(self.machine, *args, **kwargs)
+            result = function(self.machine if machine is None else machine, *args, **kwargs)
             if savepoint == 1:
                 result = result if read_only and finish else copied(result)
                 if identity_map is not None:

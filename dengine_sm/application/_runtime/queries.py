@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from functools import cached_property, partial
 from threading import current_thread, main_thread
 from time import perf_counter
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.signals import raise_interruption
@@ -84,9 +84,10 @@ class ReadableState:
 
     def scope_on(self, rows: Overlay) -> Scope:
         """Return a machine on some rows; before the first entry, one of the oldest version."""
-        if rows.get(SCHEMA) is None:
+        if (row := rows.get(SCHEMA)) is None:
             rows.update(first_rows(schema.version_of(self.newest, min(self.newest.versions))))
-        scope, (time_ms, elapsed_ms) = Scope(self.bind(rows), rows), PRESENT.get()
+        scope = Scope(self._bindings.get(row) or self.bind(rows), rows)
+        time_ms, elapsed_ms = PRESENT.get()
         progress = self.progress_in(Overlay.get(rows, STATE))  # no part of a read set
         time_ms = wall_clock.now_ms(rows, progress.time_ms, time_ms)
         scope.set_times(time_ms, max(progress.elapsed_ms, elapsed_ms))
@@ -177,6 +178,8 @@ class ReadableState:
                         raise_interruption(exc)
                         if previews or not rows.has_missed_index:
                             raise
+                    finally:
+                        del scope.machine  # ends a cycle, so the garbage collector has no work
                     if read and scope.has_read_time:
                         read.clear()
                     if previews or not rows.has_missed_index:
@@ -239,7 +242,7 @@ class ReadableState:
     ) -> T:
         """Run a query of this program; return and raise what a server's client would."""
 
-        def run(scope: Scope) -> T:
+        def run(scope: Scope) -> Any:
             query = scope.binding.cls.operations.get(call.name)
             if not isinstance(query, Query):
                 text = "expected a query that this version of the machine has"
@@ -248,9 +251,10 @@ class ReadableState:
             succeeded, value = query.attempt(raise_if_foreign, query.invoke, scope, copies)
             if not succeeded:
                 raise query.error_in(value)
-            return cast("T", value)
+            return value
 
-        return self.query(run, call.version)
+        result: T = self.query(run, call.version)
+        return result
 
 
 class PatchedView(Patched):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cached_property
+from operator import is_
 from typing import Any, TypeAlias
 
 import attrs
@@ -33,8 +34,26 @@ TOO_DEEP = f"expected at most {MAX_NESTING} levels of nesting, and no value that
 
 Graph: TypeAlias = "dict[Type, Shape]"
 Codecs: TypeAlias = "dict[tuple[Type, Shape], Codec]"
-Contents: TypeAlias = Callable[[Any], tuple[Any, ...]]
-"""Lists objects in a value; while it lists the very same ones, the value has not changed."""
+
+
+@attrs.frozen
+class Contents:
+    """Notices that a flat value has not changed, without encoding it."""
+
+    take: Convert
+    """Lists the objects in a value, or returns None if that would not show every change."""
+    are_same: Callable[[Any, Any], bool]
+    """Tells whether a value still has the very objects that `take` has listed."""
+
+    @classmethod
+    def listed_by(cls, take: Convert) -> Contents:
+        """Return those of a function that can list the objects in any value."""
+
+        def are_same(value: Any, before: tuple[Any, ...]) -> bool:
+            # Compare by identity, because 1, True and 1.0 are equal and have different rows.
+            return len(now := take(value)) == len(before) and all(map(is_, now, before))
+
+        return cls(take, are_same)
 
 
 class NotInForceError(Exception):

@@ -71,14 +71,16 @@ def _converted(fields: Fields, read: str = "v#") -> str:
 
 
 @lru_cache(1024)
-def _compiled(body: str) -> CodeType:
+def _compiled(parameters: str, body: str) -> CodeType:
     """Compile a function's body once for all classes whose fields are of the same kinds."""
-    module = compile(f"def convert(given):{body}", "<dengine_sm codec>", "exec")
+    module = compile(f"def convert({parameters}):{body}", "<dengine_sm codec>", "exec")
     return next(one for one in module.co_consts if isinstance(one, CodeType))
 
 
-def _function(body: str, fields: Fields, **variables: Any) -> Convert:
-    """Return a function of `given`, whose globals are some variables and those of the fields."""
+def _function(
+    body: str, fields: Fields, parameters: str = "given", **variables: Any
+) -> FunctionType:
+    """Return a function whose globals are some variables and those of the fields."""
     variables |= {
         "__name__": __name__,
         "names": frozenset(name for name, _, _ in fields),
@@ -88,7 +90,7 @@ def _function(body: str, fields: Fields, **variables: Any) -> Convert:
     for at, (name, key, convert) in enumerate(fields):
         variables |= {f"n{at}": name, f"k{at}": key, f"f{at}": convert}
     # Python specializes code for its globals and classes, so each function gets its own copy.
-    return FunctionType(_compiled(body).replace(), variables)
+    return FunctionType(_compiled(parameters, body).replace(), variables)
 
 
 def tuple_converter(
@@ -175,8 +177,8 @@ def _model_builder(cls: Any, fields: Fields, start: str, **variables: Any) -> Co
     model = new(cls)
     {"; ".join(f"set{name}(model, {value})" for name, value in slots.items())}
     return model"""
-    setters = {f"set{name}": _setter(cls, name) for name in slots}
-    return _function(body, fields, cls=cls, **setters, **variables)
+    variables |= {f"set{name}": _setter(cls, name) for name in slots}
+    return _function(body, fields, cls=cls, **variables)
 
 
 def _setter(cls: type, name: str) -> Callable[[Any, Any], None]:
@@ -186,7 +188,7 @@ def _setter(cls: type, name: str) -> Callable[[Any, Any], None]:
 
 
 def record_contents(names: Iterable[str]) -> Convert:
-    """Return `Type.contents` for a dataclass or attrs class."""
+    """Return `Contents.take` for a dataclass or attrs class."""
     fields = [(name, name, type) for name in names]
     values = _each(fields, "getattr(given, n#, missing),", " ")
     body = f"""
@@ -194,12 +196,18 @@ def record_contents(names: Iterable[str]) -> Convert:
     return _function(body, fields, missing=object())
 
 
-def model_contents(cls: type, names: Iterable[str], general: Convert) -> Convert:
-    """Return `Type.contents` for a model that has only fields."""
+def model_contents(cls: type, names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:
+    """Return the functions of `Contents` for a model that has only fields."""
     fields = [(name, name, type) for name in names]
-    values = _each(fields, "v#,", " ")
-    body = f"""
+    take = f"""
     {_read_model(fields)}
     is_set = given.__pydantic_fields_set__
-    return ({values}) if is_set == names else ({values} None, *is_set)"""
-    return _function(body, fields, cls=cls, general=general)
+    return {_each(fields, "v#, ", "")} names if is_set == names else frozenset(is_set),"""
+    are_same = f"""
+    {_read_model(fields)}
+    {_each(fields, "old#, ", "")}was_set, = before
+    return {_each(fields, "v# is old# and ", "")} given.__pydantic_fields_set__ == was_set"""
+    return (
+        _function(take, fields, cls=cls, general=lambda _: None),
+        _function(are_same, fields, "given, before", cls=cls, general=lambda _: False),
+    )

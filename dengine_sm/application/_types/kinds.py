@@ -160,7 +160,7 @@ class Collection(Type):
         self._is_exact = cls is tuple  # a copy of a frozenset may have another order
 
     def _contents(self) -> Contents:
-        return dict_contents if self.cls is dict else tuple
+        return Contents.listed_by(dict_contents if self.cls is dict else tuple)
 
     def _copier(self, round_trip: Convert) -> Convert:
         cls, parts = self.cls, [part.copier for part in self.parts]

@@ -143,12 +143,6 @@ def has_only_fields(cls: Any) -> bool:
     return not cls.__private_attributes__ and cls.model_config.get("extra") != "allow"
 
 
-def contents_of(model: Any) -> tuple[Any, ...]:
-    """List all that decides the data of a model for which `has_only_fields` holds."""
-    own, is_set = model.__dict__, model.__pydantic_fields_set__
-    return type(model), not model.__pydantic_private__, len(own), *own, *own.values(), *is_set
-
-
 def builder_of(cls: Any) -> Callable[[dict[str, Any], Sequence[str]], Any]:
     """Return what makes a model of final attributes and the names of the unset fields.
 

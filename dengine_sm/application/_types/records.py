@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, MappingView, Set
 from contextlib import suppress
 from copy import deepcopy
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, get_args, get_origin
 
 import attrs
@@ -192,7 +192,11 @@ def _validator_of(cls: type) -> Callable[[Any, _Excuse | None], None] | None:
         return _validate_record
     if issubclass(cls, list | tuple | Set | Mapping | MappingView):
         return _validate_items
-    return _validate_model if pydantic_support.is_model(cls) else None
+    if not pydantic_support.is_model(cls):
+        return None
+    model: Any = cls
+    fields = {*model.__pydantic_fields__} if pydantic_support.has_only_fields(cls) else None
+    return partial(_validate_model, fields)
 
 
 def _validate_items(items: Any, excuse: _Excuse | None) -> None:
@@ -216,7 +220,12 @@ def _validate_record(record: Any, excuse: _Excuse | None) -> None:
         cls(**(_copied(given) if may_change else given))
 
 
-def _validate_model(model: Any, excuse: _Excuse | None) -> None:
+def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None) -> None:
+    own = model.__dict__
+    is_complete = own.keys() == fields == model.__pydantic_fields_set__
+    if is_complete and _LEAVES.issuperset(map(type, own.values())):  # nothing to omit or protect
+        pydantic_support.check_fields(type(model), {**own})
+        return
     given = pydantic_support.attributes_of(model)
     if not _LEAVES.issuperset(map(type, given.values())):
         _validate_items(given.values(), excuse)

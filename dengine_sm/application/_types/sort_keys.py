@@ -27,6 +27,8 @@ _MICROSECOND = timedelta(microseconds=1)
 _INVERTED = bytes(range(255, -1, -1))
 _SHORT_INTEGER = 10**30
 _BIAS = 1 << 31
+_SHORT_STARTS = [b"\x14" + (_BIAS + digits).to_bytes(4) for digits in range(31)]
+"""How the sort key of a short positive integer begins, by the number of its digits."""
 _LEAF = re.compile(
     rb"[\x01\x11\x13\x15\x16]|\x14.{4}\d*\0|\x12.{4}[^\xff]*\xff|\x34.{16}"
     rb"|[\x20\x21](?:[^\0]|\0\xff)*+\0\x01",
@@ -66,8 +68,8 @@ def sort_key(value: Any) -> bytes:
     """
     if type(value) is int and 0 < value < _SHORT_INTEGER:
         digits = b"%d" % value
-        return b"\x14" + _magnitude(len(digits), digits)
-    if isinstance(value, Enum):
+        return _SHORT_STARTS[len(digits)] + digits.rstrip(b"0") + b"\0"
+    if type(value) is not str and isinstance(value, Enum):
         return b"\x40" + sort_key(_names_in(value) if isinstance(value, Flag) else value.name)
     if isinstance(value, str):
         return b"\x20" + _ended(value.encode(errors="surrogatepass"))

@@ -310,7 +310,7 @@ class Record(Structure):
         return records.compared(self.cls)
 
     def _contents(self) -> Contents:
-        return generated.record_contents(self.attributes)
+        return Contents.listed_by(generated.record_contents(self.attributes))
 
     def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
         cls, check, build = self.cls, checker(self.cls), records.builder_of(self.cls)
@@ -413,7 +413,7 @@ class Model(Structure):
     def _contents(self) -> Contents | None:
         if not pydantic_support.has_only_fields(self.cls):
             return None
-        return generated.model_contents(self.cls, self.attributes, pydantic_support.contents_of)
+        return Contents(*generated.model_contents(self.cls, self.attributes))
 
     def _copier(self, round_trip: generated.Convert) -> generated.Convert:
         if not pydantic_support.has_only_fields(self.cls):
@@ -557,7 +557,7 @@ class TypedKeys(Structure):
         return values
 
     def _contents(self) -> Contents:
-        return dict_contents
+        return Contents.listed_by(dict_contents)
 
     def _codec(self, shape: RecordShape, made: Codecs) -> Codec:
         check, codecs = checker(dict), self._codecs(shape, made)
