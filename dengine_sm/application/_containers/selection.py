@@ -19,11 +19,10 @@ END = b"\xff"
 """Follows every sort key, and every part of one."""
 _MOST_ROWS = 1 << 62
 
-Walk: TypeAlias = Callable[..., Iterator[tuple[bytes, K, V]]]
+Walk: TypeAlias = Callable[[bytes, bytes, bool, bool, bool], Iterator[tuple[bytes, K, V]]]
 """Yields entry, key and value, from a start to before a stop, or in reverse.
 
-The next two arguments say whether keys and values are needed, and an optional one for how many
-rows. None stands for the others.
+The last two arguments say whether keys and values are needed; None stands for the others.
 """
 Renew: TypeAlias = Callable[[bytes], bytes]
 """Returns the present form of an entry that a cursor holds; raises ValueError for another kind."""
@@ -115,10 +114,11 @@ class Selection(Generic[K, V]):
             if (first := self._skip(start, stop, offset, self._reverse)[1]) is None:
                 return Page([], None)
             start, stop = (start, first + b"\0") if self._reverse else (first, stop)
-        walk = self._walk(start, stop, self._reverse, True, True, most := min(limit, _MOST_ROWS))
-        rows = [*islice(walk, most)]
-        cursor = urlsafe_b64encode(rows[-1][0]).decode().rstrip("=") if any(walk) else None
-        return Page([(key, value) for _, key, value in rows], cursor)
+        walk = self._walk(start, stop, self._reverse, True, True)
+        rows = [*islice(walk, min(limit + 1, _MOST_ROWS))]
+        last = rows[limit - 1][0] if len(rows) > limit else None
+        cursor = None if last is None else urlsafe_b64encode(last).decode().rstrip("=")
+        return Page([row[1:] for row in rows[:limit]], cursor)
 
 
 class Index(Generic[K, V]):

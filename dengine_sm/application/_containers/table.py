@@ -181,7 +181,6 @@ class Table(MappingContainer[K, V]):
         reverse: bool,
         keys: bool = True,
         values: bool = True,
-        most: int | None = None,
     ) -> Iterator[tuple[bytes, Any, Any]]:
         """Do what `selection.Walk` says, in one of the trees.
 
@@ -192,9 +191,8 @@ class Table(MappingContainer[K, V]):
 
         def read(tree: Tree, items: bytes) -> Iterator[tuple[bytes, Any, Any]]:
             get, prefix, overwritten = self._rows.get, _item_key(items, b""), pinned.overwritten
-            entries = tree.walk(start, stop, reverse=reverse)
             # This loop runs for every row, so it has `sort_key_in` and `_item_key` written out.
-            for entry in islice(entries, most):
+            for entry in tree.walk(start, stop, reverse=reverse):
                 sort = entry[-2 - (entry[-2] << 8 | entry[-1]) : -2] if name else entry
                 is_short = len(sort) <= layout.LONGEST_IDENTITY
                 row = get(prefix + sort if is_short else _item_key(items, sort))
@@ -207,8 +205,6 @@ class Table(MappingContainer[K, V]):
                     key_in(key) if keys else None,
                     value_in(sort, value) if values else None,
                 )
-            for entry in entries:
-                yield entry, None, None
 
         if name not in trees:
             return iter(())
