@@ -8,10 +8,14 @@ from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import pairwise
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query, table
+from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import btree, layout
 from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._types.sort_keys import sort_key
@@ -148,3 +152,17 @@ def test_a_replay_of_calls_gives_the_pages_of_release_0_3_0():
     rows = catalog.__scope__.commit().items()
     pages = sorted(row for row in rows if row[0][:1] + row[0][2:3] == layout.ITEMS + b"o")
     assert sha256(repr(pages).encode()).hexdigest()[:16] == "c7d79204753e98e3"
+
+
+@given(st.lists(st.sampled_from([0, 1, 23, 24, 255, 256, 4096, 65_536]), max_size=30))
+def test_joined_strings_equal_their_encoding(sizes):
+    strings = [*map(bytes, sizes)]
+
+    assert layout.encode_strings(strings) == encode(strings)
+
+
+@given(st.sets(st.lists(st.sampled_from([0, 1, 128]), max_size=4).map(bytes), min_size=2))
+def test_a_bound_is_the_shortest_start_above_the_entry_before(entries):
+    for below, entry in pairwise(sorted(entries)):
+        starts = (entry[:size] for size in range(len(entry) + 1))
+        assert btree._bound(below, entry) == next(one for one in starts if one > below)
