@@ -25,6 +25,7 @@ from datetime import date, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from queue import SimpleQueue
+from typing import cast
 
 from pydantic import BaseModel, Field
 
@@ -43,6 +44,8 @@ from dengine_sm import (
 from dengine_sm.application import pending_tasks
 from dengine_sm.config import NodeSection
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.log._embedded import FileLog
+from dengine_sm.node._internal import core_of
 
 BUDGET = Path(__file__).with_name("budget.json")
 _BATCHES, _BATCH, _CUSTOMERS, _SAMPLES = 5, 500, 50, 60
@@ -213,6 +216,8 @@ def _count_machine(meter: _Meter, data: Path) -> None:
 
 async def _count_puts(meter: _Meter, data: Path) -> None:
     async with NodeBuilder(NodeConfig(NodeSection(data_dir=data))).build() as node:
+        # With the sync in a thread, the scheduler would decide how many turns the loop takes.
+        cast("FileLog", core_of(node).log).may_block = True
         with meter.kind("put", data):
             for number in range(_SAMPLES):
                 put = encode_command(Put(b"%08d" % number, b"x" * 256))
