@@ -41,3 +41,13 @@ def test_the_last_calls_since_a_purge_are_shown(effects, unread_bytes):
 
     shown = [one["arguments"]["text"].strip('"') for one in recent.shown()]
     assert shown == expected[::-1][:50]
+
+
+@pytest.mark.parametrize("later", [Notes.add.fields(["later"], {}), b"a report"])
+def test_a_purge_early_in_a_long_chunk_erases_the_calls_before_it(later):
+    recent = recent_calls.RecentCalls(Notes)
+    recent.add([(1, encode([0, 0, [Notes.add.fields(["erased"], {})]]))])
+    chunk = [ERASE, *[later] * recent_calls.RECENT_CALLS]
+    recent.add([(index, encode([0, 0, [one]])) for index, one in enumerate(chunk, 2)])
+
+    assert "erased" not in repr([vars(recent), recent.shown()])

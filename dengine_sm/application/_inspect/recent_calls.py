@@ -39,7 +39,8 @@ class RecentCalls:
 
     def add(self, effects: Sequence[tuple[int, bytes]]) -> None:
         """Keep the calls of some effects, given the index and the notes of each."""
-        for index, notes in effects[-RECENT_CALLS:]:
+        purges = [one for one in effects[:-RECENT_CALLS] if calls.ERASE in one[1]]
+        for index, notes in (*purges, *effects[-RECENT_CALLS:]):
             self._kept[1].append((index, notes))
             self._unread_bytes += len(notes)
             if self._unread_bytes > _UNREAD_BYTES or calls.ERASE in notes:
