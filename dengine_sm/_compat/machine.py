@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from copy import deepcopy
 from typing import Any
 
+from dengine_sm.application._containers.containers import copied
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.scope import BareScope, OwnRows
@@ -22,7 +23,9 @@ def run(
     finish: Callable[[Any], Any] | None = None,
 ) -> Any:
     """Call a method, and roll back what it changed if it raises."""
-    return self.__scope__.run(function, args, kwargs, read_only, finish)
+    # The scope leaves it to `finish` to replace the containers in the result of a query.
+    finish_copy = (lambda result: finish(copied(result))) if finish and read_only else finish
+    return self.__scope__.run(function, args, kwargs, read_only, finish_copy, machine=self)
 
 
 def commit(self: Any) -> None:

@@ -1,4 +1,4 @@
-"""`ApplicationStateMachine`, with and without a node."""
+"""`ApplicationStateMachine`, with and without a node, and the old methods of `Machine`."""
 
 import zipfile
 from pathlib import Path
@@ -133,3 +133,15 @@ async def test_a_node_refills_it_from_snapshot_and_log(tmp_path):
     async with builder.state_machine(notes(tmp_path / "two")).build() as node:
         assert await node.read_many([b" "]) == [expected]
     assert expected.count(old_put) == 2  # only commands of a key-value machine are rewritten
+
+
+def test_run_gives_finish_a_copy_of_what_a_query_returns():
+    class Numbers(application.Machine):
+        items: list[int]
+
+    numbers = Numbers()
+    numbers.items.append(1)
+    result = numbers.run(lambda self: self.items, (), {}, read_only=True, finish=lambda one: one)
+    numbers.items.append(2)
+
+    assert (type(result), result) == (list, [1])
