@@ -70,9 +70,8 @@ def newest_branch(target: BackupTarget, note: Note) -> Branch | None:
         for number, found in layout.list_branches(target).items()
         for index in found.ranges[-1:] + found.snapshots[-1:]
     ):
-        raise OtherWriterError(
-            target, "the backup has grown since this directory was restored; its writer may be live"
-        )
+        reason = "the backup has grown since this directory was restored; its writer may be live"
+        raise OtherWriterError(target, f"{reason}. To take over, stop it, and restore again")
     return branch
 
 

@@ -255,7 +255,8 @@ def restore(
     if since and bump_revision:
         raise ConfigError("--since: a restore with --bump-revision keeps no history")
     if take_over and not (source.continuous or until):
-        raise ConfigError("--take-over: expected a continuous backup, or --until")
+        text = "found no continuous backup at the source; any other source needs --until"
+        raise ConfigError(f"--take-over: {text}")
     data_dir = _destination(file, data_dir, config_file, bump_revision)
     if (
         isinstance(file, LogUrl)

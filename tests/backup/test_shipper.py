@@ -353,10 +353,11 @@ def test_abandoning_commits_needs_both_until_and_take_over(data, target, source)
     end = entries_in(target)[-1].index
     refused = {restored("drill", "--until", end): "another data directory writes"}
     if source == "backup":
-        refused[restored("outdated", "--take-over")] = "has grown since"
+        refused[restored("outdated", "--take-over")] = "has grown since.*stop it, and restore again"
         write(data)
     else:
-        assert "or --until" in run("restore", origin, "--data-dir", data, "--take-over", code=3)
+        refusal = run("restore", origin, "--data-dir", data, "--take-over", code=3)
+        assert "found no continuous backup" in refusal
     before = objects_in(target)
     for path, reason in refused.items():
         with pytest.raises(ConfigError, match=reason):
