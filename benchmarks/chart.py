@@ -135,6 +135,7 @@ def _table(rows: list[Row]) -> str:
     lines = ["| Workload | Ours | Compared with | Ratio | Release |", "|---|---:|---|---:|---|"]
     for row in rows:
         rate = f"{int(row['rate']):,}/s" if row["rate"] else ""
+        rate = "below 1/s" if rate == "0/s" else rate
         ratio = row["ratio"] + (f" ({row['low']} to {row['high']})" if row["low"] else "")
         lines.append(f"| {row['name']} | {rate} | {row['peer']} | {ratio} | {row['release']} |")
     return "\n".join(lines) + "\n"
