@@ -20,10 +20,11 @@ from dengine_sm.application._containers.layout import TASK_DEATHS
 from dengine_sm.application._deploy import peers
 from dengine_sm.application._internal import Limits, periodic, plan_of
 from dengine_sm.application._model import schema_agreement, tasks
+from dengine_sm.application._model.operations import result_of
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._tasks import scheduler, workers
 from dengine_sm.client import Client
-from dengine_sm.node._session import Once
+from dengine_sm.node._session import until_deployed
 from dengine_sm.server import NodeServer
 from dengine_sm.storage._overlay import Overlay
 
@@ -169,8 +170,10 @@ async def test_a_version_waits_only_as_long_as_older_code_runs(cluster, monkeypa
     assert len(plan.changes) == 3
     ahead = await cluster.start(new)
 
+    # Only the repetition has a time limit, so a slow attempt cannot end with an unknown outcome.
+    visit = new.visit.to_bytes((), {}, "key")
     with pytest.raises(DeployPending, match="version 2"):
-        await Once("key", ahead.propose, timeout_s=0.2).execute(new.visit)
+        result_of(new.visit, await until_deployed(lambda: ahead.propose(visit), 0.2))
     waiting = asyncio.create_task(ahead.once("key").execute(new.visit))
     await behind.execute(old.put, 1, "x")
     assert not waiting.done()
