@@ -83,5 +83,5 @@ def _to_directory(
     first = moved.snapshot.metadata.last_included.index if moved.snapshot else 0
     return facts | {"history_from": first}, [
         f"the retained history came along, from position {first} on",
-        f"{name} is kept, and is sealed: nodes refuse it, as having the format 'DSM0'",
+        f"{name} is kept, and is sealed, so nodes refuse it",
     ]
