@@ -26,7 +26,7 @@ from dengine_sm.log._retry import PAUSE_S, RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
 from dengine_sm.log.store import LogStore, Place, Record, StoreUnavailableError
-from dengine_sm.node._log_identity import find_log_identity, replaced_log
+from dengine_sm.node._log_identity import replaced_log
 from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import SnapshotStore
 
@@ -143,7 +143,7 @@ class LogFollower:
             try:
                 async with asyncio.timeout(open_timeout_s):
                     # Without an identity, a store would create a log that is missing.
-                    identity = await find_log_identity(log, self._identity)
+                    identity = await log.find_identity(self._identity)
                     if self._identity not in ("", identity):
                         raise replaced_log()
                     if not identity:

@@ -78,7 +78,7 @@ class SupportsIdentity(Protocol):
 
     store: LogStore
 
-    async def find_identity(self) -> str:
+    async def find_identity(self, expected: str = "") -> str:
         """Return the identity of the log, or nothing if it does not exist; not while it is open."""
 
 

@@ -161,19 +161,24 @@ class SharedLog:
         if last.index and last not in [one.origin for one in await self._manifest.published()]:
             raise self._foreign(f"the embedded log in {self._directory}")
 
-    async def find_identity(self) -> str:
-        """Return the identity of the log, or nothing if it does not exist; not while it is open."""
+    async def find_identity(self, expected: str = "") -> str:
+        """Return the identity of the log, or nothing if it does not exist; not while it is open.
 
-        async def look() -> str:
+        A store with several endpoints may meet another cluster's log first, and keeps looking only
+        if it knows which log is wanted. So it is asked again for the `expected` one, if given.
+        """
+
+        async def look(identity: str = _NO_IDENTITY) -> str:
             try:
-                return (await self.store.open(_NO_IDENTITY)).text
+                return (await self.store.open(identity)).text
             except MissingLogError:
                 return ""
             finally:
                 await self.store.close()
 
         retry = RetryPolicy(self._timeout_s)
-        return await retry.call(f"open {self.store.name}", look, may_be_long=True)
+        found = await retry.call(f"open {self.store.name}", look, may_be_long=True)
+        return await look(expected) if expected and found not in ("", expected) else found
 
     async def _open_store(self) -> Identity:
         try:

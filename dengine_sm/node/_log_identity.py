@@ -15,7 +15,6 @@ from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._optional import SupportsIdentity
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.log.store import MissingLogError
 from dengine_sm.node._directory import DataDirectory
 
 _UNUSED_DAYS = 7
@@ -57,7 +56,7 @@ async def check_log_identity(
     if config.log.create and not (known or cached):
         return
     try:
-        found = await find_log_identity(asked, known or cached)
+        found = await asked.find_identity(known or cached)
     except CommitLogError:
         if config.log.create and cached:  # the log checks this identity, and names the cause
             return
@@ -71,23 +70,6 @@ async def check_log_identity(
         )
     if cached not in ("", found) and is_cache(config):
         await in_thread(_set_aside, directory, asked.store.name)
-
-
-async def find_log_identity(log: SupportsIdentity, expected: str) -> str:
-    """Return the identity of the log, or nothing; prefer the expected one, if that is not empty.
-
-    A store with several endpoints may meet another cluster's log first, and keeps looking only if
-    it knows which log is wanted.
-    """
-    found = await log.find_identity()
-    if not (expected and found) or found == expected:
-        return found
-    try:
-        return (await log.store.open(expected)).text
-    except MissingLogError:
-        return ""
-    finally:
-        await log.store.close()
 
 
 def _set_aside(directory: DataDirectory, name: str) -> None:
