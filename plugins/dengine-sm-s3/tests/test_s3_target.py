@@ -129,16 +129,20 @@ def test_a_helper_outlasts_sigterm_and_is_replaced_after_sigkill(s3, target_of):
 
 PRELOADED = """
 from gevent import monkey; monkey.patch_all()
-import os, sys, gevent
+import os, signal, sys, gevent
 from dengine_sm_s3 import ObjectStoreTarget
 target = ObjectStoreTarget(sys.argv[1])
 target.create("a", b"x")
+helper = target._idle[0].process
+helper.send_signal(signal.SIGSTOP)  # the read must still be under way at the fork
 reading = gevent.spawn(target.read, "a")
-gevent.sleep(0)
+while not target._busy:
+    gevent.sleep(0.01)
 if not (child := os.fork()):
     reading.join()  # this copy must not take the parent's answer
     target.create("b", b"y")
     os._exit("helper process failed" not in str(reading.exception))
+helper.send_signal(signal.SIGCONT)
 assert os.waitpid(child, 0)[1] == 0
 assert reading.get() + target.read("b") == b"xy" and "obstore" not in sys.modules
 print(target._idle[0].process.pid, flush=True)
