@@ -30,6 +30,7 @@ from dengine_sm.kv import Delete, Put, encode_command
 from dengine_sm.log._embedded import Tail
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import _shipper, _timer
+from dengine_sm.node._internal import core_of
 from dengine_sm.server import NodeServer
 from dengine_sm.server._monitoring import Monitoring
 from dengine_sm.snapshots import verify_archive
@@ -75,11 +76,16 @@ class Faults:
 def faults(monkeypatch):
     monkeypatch.setattr(_shipper, "_INTERVAL_S", 0.01)
     monkeypatch.setattr(_shipper, "_RETRY_SNAPSHOT_S", 0.01)
-    faults = Faults()
+    for limit in ("_START_S", "_EMPTY_START_S", "_CLOSE_S", "_BRIEF_CLOSE_S", "_SILENT_S"):
+        monkeypatch.setattr(_shipper, limit, 3600)  # a slow host must not count as an outage
+    faults, earlier = Faults(), threading.enumerate()
     for name in ("create", "read", "list", "delete"):
         monkeypatch.setattr(DirectoryTarget, name, faults.around(getattr(DirectoryTarget, name)))
     yield faults
     faults.answering.set()
+    for thread in threading.enumerate():  # an abandoned one would use the next test's faults
+        if thread.name == "dengine-sm-backup" and thread not in earlier:
+            thread.join()
 
 
 @pytest.fixture
@@ -112,19 +118,25 @@ async def put(node, value=b"value", key=b"key"):
 
 async def shipped(node, index=None):
     index = index or await put(node)
-    await until_async(lambda: node.status().backup.shipped_index >= index, timeout_s=20)
+    await until_async(lambda: node.status().backup.shipped_index >= index)
     return index
 
 
 async def failing(node):
-    return await until_async(lambda: node.status().backup.error, timeout_s=20)
+    return await until_async(lambda: node.status().backup.error)
+
+
+async def settled(node):
+    """Wait for the end of an upload and its expiry, during which the log is shipped too."""
+    await core_of(node).shipper.flush()
 
 
 async def snapshot_shipped(node, target, branch=1):
     await put(node)
     index = (await node.take_snapshot()).last_included.index
-    await until_async(lambda: index in listing(target, branch).snapshots, timeout_s=20)
-    await shipped(node)  # the thread expires objects before it ships again
+    await until_async(lambda: index in listing(target, branch).snapshots)
+    await settled(node)
+    await shipped(node)  # two ranges follow the snapshot
     await shipped(node)
     return index
 
@@ -161,7 +173,7 @@ async def test_a_close_ships_the_rest_and_a_start_without_the_setting_goes_on(
             await put(node)
         assert entries_in(target) == local_entries(data)
     assert [*layout.list_branches(target)] == [1]
-    assert others_in(data, data / "state-3") == [one.name for one in data.glob("state-[12]")]
+    assert others_in(data, data / "state-3") == sorted(one.name for one in data.glob("state-[12]"))
 
 
 @pytest.mark.slow
@@ -243,13 +255,16 @@ async def test_an_outage_keeps_the_log_and_is_logged_once(data, target, faults, 
 
 
 async def test_a_silent_target_delays_no_commit_close_or_start(data, target, faults, monkeypatch):
-    monkeypatch.setattr(_shipper, "_SILENT_S", 0.02)
-    monkeypatch.setattr(_shipper, "_BRIEF_CLOSE_S", 0.01)
-    async with node_on(data, target) as node:
-        await shipped(node)
-        faults.answering.clear()
-        await put(node)
-        assert "does not answer" in await failing(node)
+    with monkeypatch.context() as limits:
+        async with node_on(data, target) as node:
+            await shipped(node)
+            faults.answering.clear()
+            before = faults.requests.total()
+            await put(node)
+            await until_async(lambda: faults.requests.total() > before)
+            limits.setattr(_shipper, "_SILENT_S", 0.02)
+            limits.setattr(_shipper, "_BRIEF_CLOSE_S", 0.01)
+            assert "does not answer" in await failing(node)
     async with node_on(data, target) as node:
         last = await put(node)
         faults.answering.set()  # the first node's request takes effect now
@@ -320,6 +335,7 @@ async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(da
             assert trial.status().backup is None
         async with node_on(restored, target) as new:
             await shipped(new)
+            await settled(new)
             branch = layout.read_branch(target, 2)
             assert (branch.parent, branch.fork, branch.start.index) == (1, fork, fork)
             assert entries_in(target, 1)[-1].index == fork + 1
@@ -562,8 +578,8 @@ async def test_heartbeats_of_an_idle_node_cause_no_request(data, target, faults,
         last = (await node.propose(encode_command(Put(b"key", b"value", 3600)))).index
         await shipped(node, last)
         await until_async(lambda: node.last_applied.index > last + 1)
-        before = faults.requests.total()
-        await until_async(lambda: node.last_applied.index > last + 8)
+        before, index = faults.requests.total(), node.last_applied.index
+        await until_async(lambda: node.last_applied.index > index + 6)
         assert faults.requests.total() == before
         await until_async(lambda: not node.status().backup.lag_entries)
     assert entries_in(target) == local_entries(data)
@@ -609,7 +625,7 @@ def test_a_worker_with_a_backup_takes_over_from_a_script_without(data, target):
         script.execute(Notes.write, 1, "one")
         with connect(Notes, data, backup=target.name) as worker:
             worker.execute(Notes.write, 2, "two")
-            until(lambda: listing(target).snapshots, timeout_s=20)
+            until(lambda: listing(target).snapshots)
         script.execute(Notes.write, 3, "three")
     assert entries_in(target)[-1] == local_entries(data)[-1]
 
