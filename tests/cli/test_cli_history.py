@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import random
 import tarfile
 from datetime import datetime
@@ -17,6 +18,7 @@ from support.applications import config_of, node_of, program
 from support.site import run, site, version_2
 
 from dengine_sm import NodeBuilder, connect, kv
+from dengine_sm.application._runtime import executor
 from dengine_sm.cli import main
 from dengine_sm.config import ServerSection
 from dengine_sm.server import NodeServer
@@ -135,7 +137,9 @@ def test_tells_what_changed_an_order_while_the_service_runs(shop, tmp_path):
     assert datetime.fromisoformat(everything[-1]["time"]).tzinfo
 
 
-async def test_tells_which_call_of_a_commit_failed_or_wrote(shop, tmp_path):
+async def test_tells_which_call_of_a_commit_failed_or_wrote(shop, tmp_path, monkeypatch):
+    for limit in ("_BATCH_S", "_LONGEST_BATCH_S"):  # a slow host would split the commit
+        monkeypatch.setattr(executor, limit, math.inf)
     async with node_of(shop.Shop, tmp_path) as node:
         for id in (7, 8):
             await node.execute(shop.Shop.place, id, shop.Order("new"))
