@@ -290,11 +290,14 @@ def test_systemd_is_told_and_log_lines_are_json(tmp_path: Path) -> None:
         variables = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "20000"}
         with running(tmp_path / "node", "--log-format", "json", **variables) as node:
             told = [systemd.recv(100) for _ in range(4)]
-            code, stderr = node.stop(signal.SIGTERM)
-        while told[-1] != b"STOPPING=1":
-            told.append(systemd.recv(100))
+            node.process.terminate()
+            # The node blocks once ten messages are unread, so this reads or refuses all of them.
+            while told[-1] != b"STOPPING=1":
+                told.append(systemd.recv(100))
+            systemd.close()
+            _, stderr = node.process.communicate(timeout=30)
 
-    assert code == 0
+    assert node.process.returncode == 0
     assert told[:4] == [b"READY=1", *[b"WATCHDOG=1"] * 3]
     lines = [json.loads(line) for line in stderr.splitlines()]
     assert {(line["level"], line["logger"]) for line in lines} == {("info", "dengine_sm.node")}
