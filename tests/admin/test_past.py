@@ -6,7 +6,7 @@ import asyncio
 import json
 import os
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -37,7 +37,9 @@ def status(directory):
 
 
 def files_in(directory):
-    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+    while True:
+        with suppress(FileNotFoundError):  # a running node has renamed or deleted a listed file
+            return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 @pytest.mark.parametrize(

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import json
-import socket
+import runpy
 import sqlite3
-from contextlib import ExitStack, closing, suppress
+import uuid
+from contextlib import ExitStack, closing
+from pathlib import Path
 from random import Random
 
 import pytest
 from admin.test_past import cli
 from admin.test_purge import ENGINES
 from support.effort import EFFORT
-from support.etcd import free_port, run_etcd
+from support.etcd import run_etcd
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.site import site, version_2
 
 from dengine_sm import ConfigError, connect
 
+LOCAL_CLUSTER = Path(__file__).parents[2] / "examples/three_nodes/local_cluster.py"
 SEEDS = EFFORT
 STEPS = 8
 EDITS = [
@@ -29,12 +32,6 @@ CODES = [*(site(**one) for one in EDITS), site(**EDITS[-1], more=version_2())]
 SHOWN = "[(key, user.age) for key, user in self.users.items()]"
 
 
-def is_free(port):
-    with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-        return True
-    return False
-
-
 @pytest.fixture
 def log(request, tmp_path):
     """Yield `[log]` for a log's name."""
@@ -44,12 +41,12 @@ def log(request, tmp_path):
         if name == "postgres":
             options = {
                 "dsn": request.getfixturevalue("postgres_dsn"),
-                "schema": f"log_{free_port()}",
+                "schema": f"log_{uuid.uuid4().hex}",
             }
         elif name == "etcd":
             options = {"endpoints": [stack.enter_context(run_etcd(tmp_path / "etcd"))]}
         elif name == "nats":
-            port = next(one for one in range(9100, 9900) if is_free(one + 10) and is_free(one + 20))
+            port = runpy.run_path(str(LOCAL_CLUSTER))["free_ports"]()
             server = local.start_server(local.configure_server(tmp_path, 0, 1, port))
             stack.enter_context(server)
             stack.callback(server.kill)

@@ -7,7 +7,7 @@ import json
 import os
 import signal
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import attrs
@@ -257,8 +257,10 @@ async def test_no_record_of_a_shared_log_has_a_deleted_value(tmp_path):
 @pytest.mark.parametrize("backend", [one for one in ENGINES if one != "file"])
 def test_an_idle_worker_closes_the_old_state(tmp_path, backend):
     def deleted_files():
-        links = [os.path.realpath(one) for one in Path(f"/proc/{worker.pid}/fd").iterdir()]
-        lines = links + Path(f"/proc/{worker.pid}/maps").read_text().splitlines()
+        lines = Path(f"/proc/{worker.pid}/maps").read_text().splitlines()
+        for one in Path(f"/proc/{worker.pid}/fd").iterdir():
+            with suppress(FileNotFoundError):  # the worker has just closed it
+                lines.append(str(one.readlink()))
         return [one for one in lines if str(tmp_path) in one and one.endswith("(deleted)")]
 
     with connect(SITE, configured(tmp_path, backend)) as host:

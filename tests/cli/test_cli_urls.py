@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import runpy
 import subprocess
 import sys
 import uuid
@@ -12,9 +13,10 @@ from pathlib import Path
 from typing import Annotated
 
 import pytest
+from admin.test_past import files_in
 from click.testing import CliRunner
 from support.counter import InMemory
-from support.etcd import free_port, run_etcd
+from support.etcd import run_etcd
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
@@ -41,6 +43,7 @@ from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._snapshotter import Snapshotter
 
+LOCAL_CLUSTER = Path(__file__).parents[2] / "examples/three_nodes/local_cluster.py"
 PASSWORD = "hunter2"
 CLUB = "--machine", f"{__name__}:Club"
 COUNTER = "--machine", "support.counter:InMemory"
@@ -114,8 +117,7 @@ def fill(club):
 
 
 def files_with(text, *roots):
-    paths = [path for root in roots for path in Path(root).rglob("*") if path.is_file()]
-    return [path for path in paths if text in path.read_bytes()]
+    return [path for root in roots for path, data in files_in(Path(root)).items() if text in data]
 
 
 @pytest.fixture(autouse=True)
@@ -315,7 +317,8 @@ def any_url(request, tmp_path):
         with run_etcd(tmp_path / "etcd") as address:
             yield f"etcd://{address}/club"
     else:
-        local, port = pytest.importorskip("dengine_sm_nats._local"), free_port() - 10
+        local = pytest.importorskip("dengine_sm_nats._local")
+        port = runpy.run_path(str(LOCAL_CLUSTER))["free_ports"]()
         with local.start_server(local.configure_server(tmp_path, 0, 1, port)) as server:
             monitoring = f"http://127.0.0.1:{port + 20}"
             yield f"nats://127.0.0.1:{port + 10}/club?replicas=1&monitoring={monitoring}"
