@@ -161,7 +161,6 @@ VERSION = """
 
 @pytest.mark.parametrize("ending", ["stop", "kill"])
 async def test_a_version_waits_only_as_long_as_older_code_runs(cluster, monkeypatch, ending):
-    monkeypatch.setattr(peers, "_GONE_S", 0.5)
     old, new = release().Site, release(fields="a", body=VERSION).Next
     behind = await cluster.start(old)
     with state_of(behind).pinned() as rows:
@@ -177,6 +176,7 @@ async def test_a_version_waits_only_as_long_as_older_code_runs(cluster, monkeypa
     waiting = asyncio.create_task(ahead.once("key").execute(new.visit))
     await behind.execute(old.put, 1, "x")
     assert not waiting.done()
+    monkeypatch.setattr(peers, "_GONE_S", 0.5)  # earlier, a paused node could count as gone
     await (behind.stop() if ending == "stop" else cluster.kill(behind))
 
     assert await waiting == 1
@@ -281,19 +281,21 @@ async def test_a_busy_runner_hands_over_a_task_that_it_does_not_know(cluster, mo
     ahead = await cluster.start(new.Site)
     await ahead.execute(new.Site.order, [1])
 
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(120):  # a missed hand-over is repeated after 20 s
         while not new.RUNS:
             await behind.execute(old.Site.order, [0])
 
 
 async def test_a_pending_deploy_is_no_failure_of_a_task(cluster):
-    code = with_task("early", "if len(RUNS) < 2: raise DeployPending('wait')", "attempts=1")
+    body = "if len(RUNS) < 2 or not GO_ON.wait(): raise DeployPending('wait')"
+    code = with_task("early", body, "attempts=1")
     node = await cluster.start(code.Site)
 
     await node.execute(code.Site.order, [1])
 
     await until_async(lambda: tasks_of(node).failing)
     assert [stored[4] for _, stored in tasks_of(node).items()] == [0]
+    code.GO_ON.set()
     await until_async(lambda: not state_of(node).has_tasks())
     assert code.RUNS == [1, 1]
 
@@ -314,8 +316,9 @@ def quick_tasks(monkeypatch):
 
 @pytest.mark.usefixtures("quick_tasks")
 async def test_a_task_that_kills_its_node_is_quarantined_without_a_disk(cluster, monkeypatch):
-    monkeypatch.setattr(tasks, "_FIRST_QUARANTINE_MS", 1500)
-    code = with_task("risky", "number == 3 or GO_ON.wait()")
+    monkeypatch.setattr(tasks, "_FIRST_QUARANTINE_MS", hour_ms := 3_600_000)
+    code = with_task("risky", "number in HARMLESS or GO_ON.wait()")
+    code.HARMLESS = {3}
     node = await cluster.start(code.Site)
     await node.execute(code.Site.order, [3])
     await until_async(lambda: code.RUNS and not state_of(node).has_tasks())
@@ -333,17 +336,19 @@ async def test_a_task_that_kills_its_node_is_quarantined_without_a_disk(cluster,
     for _ in range(3):
         node = await crash_during(1, 2)
     await until_async(lambda: code.RUNS)
-    code.GO_ON, hanging = type(code.GO_ON)(), code.GO_ON
-    code.GO_ON.set()  # the other task is innocent
+    code.HARMLESS.add(2)
     node = await crash_during(1)
 
     await until_async(lambda: code.RUNS == [2] and not tasks_of(node).new)
     assert [stored[3] for _, stored in tasks_of(node).items()] == [{"number": 1}]
     assert tasks_of(node).describe({})["parked"] == "risky"
+    code.HARMLESS.add(1)
+    due = Tasks.due_in_quarantine
+    monkeypatch.setattr(Tasks, "due_in_quarantine", lambda self, now: due(self, now + hour_ms))
     await until_async(lambda: not state_of(node).has_tasks())
     assert code.RUNS == [2, 1]
     assert TASK_DEATHS not in rows_of(node)
-    hanging.set()
+    code.GO_ON.set()
 
 
 @pytest.mark.usefixtures("quick_tasks")

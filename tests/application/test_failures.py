@@ -249,6 +249,8 @@ watchdog._POLL_S, watchdog._FIRST_REPORT_S = 0.02, 0.2
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
 asyncio.run(main(*sys.argv[1:]))
 """
+FIXED = HANGING.replace('while "hangs"', "while False").replace("0.02, 0.2", "0.02, 120")
+"""Its watchdog is patient, since a report would get it killed on a slow host."""
 
 
 def run_worker(directory: Path, *names: str, source: str = HANGING) -> str:
@@ -276,7 +278,7 @@ def test_a_hanging_command_is_reported_and_gone_after_a_restart(tmp_path: Path) 
 def test_a_hanging_timer_is_parked_after_two_kills_until_it_is_edited(tmp_path: Path) -> None:
     killed = [run_worker(tmp_path, "plan"), run_worker(tmp_path)]
     parked = [run_worker(tmp_path, "note"), run_worker(tmp_path)]
-    edited = run_worker(tmp_path, source=HANGING.replace('while "hangs"', "while False"))
+    edited = run_worker(tmp_path, source=FIXED)
 
     assert all("the command spin has run for" in shown for shown in killed)
     assert all("timer 1 is parked, because spin did not return" in shown for shown in parked)
@@ -289,7 +291,7 @@ def test_a_timer_that_is_fixed_after_two_kills_is_not_parked(tmp_path: Path) -> 
     run_worker(tmp_path, "plan")
     run_worker(tmp_path)
 
-    edited = run_worker(tmp_path, source=HANGING.replace('while "hangs"', "while False"))
+    edited = run_worker(tmp_path, source=FIXED)
 
     assert edited.endswith("['spun'] None\n")
 
@@ -307,8 +309,8 @@ def test_a_command_that_hangs_in_a_regular_expression_is_reported(tmp_path: Path
     with subprocess.Popen(run, **pipes) as node:
         try:
             target = json.loads(node.stdout.readline())["listen"]
-            subprocess.run([*program, "call", "--target", target, "--timeout=1", "accept"], **pipes)
-            report = next(line for line in node.stderr if "has run for" in line)
+            with python(*program[1:], "call", "--target", target, "--timeout=120", "accept"):
+                report = next(line for line in node.stderr if "has run for" in line)
         finally:
             node.kill()
 

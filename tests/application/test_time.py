@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from support.applications import application_of, builder
@@ -79,7 +81,10 @@ async def test_no_timer_runs_early(start, clock):
 
 
 async def test_all_due_timers_run_before_a_call_in_several_effects(start, clock, monkeypatch):
-    monkeypatch.setattr(executor, "_BATCH_S", 0.001)
+    # Each look at the clock takes a hundredth of a batch's time, however fast the host is.
+    ticks = itertools.count(step=executor._BATCH_S / 100).__next__
+    clocks = SimpleNamespace(monotonic=ticks, perf_counter=ticks, thread_time=ticks)
+    monkeypatch.setattr(executor, "time", clocks)
     async with start() as node:
         await node.execute(Alarms.at, START + DAY, 500)
         before = node.last_applied.index
