@@ -188,9 +188,12 @@ async def test_an_idle_watch_gets_notices(client: Client, watching: Watching) ->
     await watching.create(key=b"a", progress_notify=True)
     revision = await client.put(b"b")
 
-    notice = await watching.next()
+    notices = [await watching.next()]
+    while notices[-1].header.revision < revision:  # a notice may precede a slow put
+        notices.append(await watching.next())
 
-    assert (notice.watch_id, notice.header.revision, len(notice.events)) == (1, revision, 0)
+    assert {(one.watch_id, len(one.events)) for one in notices} == {(1, 0)}
+    assert notices[-1].header.revision == revision
 
 
 async def test_large_revisions_come_in_fragments_if_the_client_asks(

@@ -9,6 +9,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -68,6 +69,7 @@ from dengine_sm.users import (
     User,
     Users,
     change_users,
+    check_password,
     hash_password,
     hash_token,
 )
@@ -531,22 +533,34 @@ def short_queue(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_queue")
-async def test_guesses_do_not_keep_others_waiting(address: str) -> None:
+async def test_guesses_do_not_keep_others_waiting(
+    address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    go_on = threading.Event()
+
+    def check_later(password: str, stored: str) -> str | None:
+        go_on.wait()
+        return check_password(password, stored)
+
     async def guess(number: int) -> str:
         with pytest.raises(ClientError) as refusal:
             async with Client(address, user=("shop", str(number)), timeout_s=60) as client:
                 await client.get(b"shop/1")
         return refusal.value.code
 
+    monkeypatch.setattr("dengine_sm.server._access.check_password", check_later)
     guesses = [asyncio.create_task(guess(number)) for number in range(100)]
-    async with Client(address, token="shop") as client:
-        await client.put(b"shop/1", b"")
+    try:
+        await until_async(lambda: sum(task.done() for task in guesses) >= 96)
+        async with Client(address, token="shop") as client:
+            await client.put(b"shop/1", b"")
         under_way = sum(not task.done() for task in guesses)
+    finally:
+        go_on.set()
     observed = Counter(await asyncio.gather(*guesses))
 
-    assert under_way > 0
-    assert set(observed) == {"RESOURCE_EXHAUSTED", "UNAUTHENTICATED"}
-    assert observed["RESOURCE_EXHAUSTED"] > observed["UNAUTHENTICATED"]
+    assert under_way == 4
+    assert observed == {"RESOURCE_EXHAUSTED": 96, "UNAUTHENTICATED": 4}
 
 
 @pytest.mark.slow
