@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 import socketserver
 import sqlite3
@@ -22,6 +23,7 @@ from conformance.stores import (
     Unsynced,
 )
 from conformance.test_doors import run
+from support.polling import until_async
 
 from dengine_sm import ConfigError
 from dengine_sm.conformance import LogStoreTests
@@ -86,6 +88,16 @@ def routed_trial_of(store, directory, echo_port):
     return trial
 
 
+def cut_until(monkeypatch, trial, condition):
+    """Let the cuts of STORE-12 last until a condition holds, in place of a fixed time."""
+    sleep, trial.cut_s = asyncio.sleep, math.inf
+
+    def wait(delay_s, *result):
+        return until_async(condition) if delay_s == trial.cut_s else sleep(delay_s, *result)
+
+    monkeypatch.setattr(asyncio, "sleep", wait)
+
+
 def install(directory, code=PLUGIN):
     info = directory / "sqlite_log-1.0.dist-info"
     info.mkdir()
@@ -123,10 +135,24 @@ def test_a_store_that_drops_silent_connections_passes(tmp_path, echo_port):
         ("DeniesALostAnswer", "refused commands stored in a silent drop"),
     ],
 )
-def test_a_store_that_mishandles_a_network_fault_fails(name, found, tmp_path, echo_port):
+def test_a_store_that_mishandles_a_network_fault_fails(
+    name, found, tmp_path, echo_port, monkeypatch
+):
+    append, in_doubt = Remote.append, []
+
+    async def note_lost_answer(self, key, kind, data, after):
+        try:
+            return await append(self, key, kind, data, after)
+        except StoreUnavailableError:
+            in_doubt.append(data)
+            raise
+
     trial = routed_trial_of(BROKEN[name][1], tmp_path, echo_port)
     if name in ("KeepsADeadConnection", "WaitsForTheGreeting"):
         trial.recovery_s = 1
+    else:  # the mistake needs an append whose answer is lost; node0 is the one in a silent drop
+        monkeypatch.setattr(Remote, "append", note_lost_answer)
+        cut_until(monkeypatch, trial, lambda: any(b"node0-" in data for data in in_doubt))
 
     (finding,) = trial.run(CHECKS["STORE-12"])
 
@@ -134,9 +160,17 @@ def test_a_store_that_mishandles_a_network_fault_fails(name, found, tmp_path, ec
 
 
 @pytest.mark.slow
-def test_a_store_that_bypasses_the_proxy_fails(tmp_path, echo_port):
-    trial = routed_trial_of(lambda path, _: Unsynced(path), tmp_path, echo_port)
-    trial.cut_s = 1.5
+def test_a_store_that_bypasses_the_proxy_fails(tmp_path, echo_port, monkeypatch):
+    appended = []
+
+    class Direct(Unsynced):
+        async def append(self, key, kind, data, after):
+            appended.append(data)
+            return await super().append(key, kind, data, after)
+
+    trial = routed_trial_of(lambda path, _: Direct(path), tmp_path, echo_port)
+    # node4 starts during the cut, and its second write shows that it has finished a round.
+    cut_until(monkeypatch, trial, lambda: any(b"node4-1" in data for data in appended))
 
     assert [one.what for one in trial.run(CHECKS["STORE-12"])] == ["create_routed_store"]
 
@@ -170,17 +204,18 @@ def test_a_long_blob_that_never_gets_through_is_not_tested(tmp_path, monkeypatch
     assert [part["what"] for _, part in trial.properties] == ["a blob of many chunks"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("pause_s", "found"), [(0.05, []), (3600, ["store1.write_blob(...)"])])
+@pytest.mark.parametrize(("pause_s", "found"), [(10, []), (3600, ["store1.write_blob(...)"])])
 def test_the_time_limit_is_for_one_chunk_of_a_blob(tmp_path, pause_s, found):
     async def chunks():
+        loop = asyncio.get_running_loop()
         for _ in range(30):
             yield b"chunk"
-            await asyncio.sleep(pause_s)
+            loop.time = lambda earlier=loop.time: earlier() + pause_s
+            await asyncio.sleep(0.001)  # a time limit that is due now expires first
 
     async def check(trial):
         (connection,) = await trial.new_log(1)
-        trial.timeout_s = 1
+        trial.timeout_s = 100
         await connection.write_blob(chunks)
 
     assert [one.what for one in trial_of(Unsynced, tmp_path).run(check)] == found
