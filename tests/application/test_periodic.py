@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from datetime import UTC, datetime, timedelta
 
@@ -9,6 +10,7 @@ import pytest
 from support.applications import application_of, builder, program
 
 from dengine_sm import ManualClock, command, connect, connect_async, cron, every, query
+from dengine_sm.application._runtime import executor
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -126,7 +128,10 @@ async def test_a_schedule_comes_back_with_a_clock_that_was_ahead(tmp_path):
         ("@cron('0 1 * * *')", 86400 + 40, 20, ["31 01:00"]),  # due before the node has noticed
     ],
 )
-async def test_a_clock_that_is_set_back(tmp_path, schedule, back_s, idle_s, expected):
+async def test_a_clock_that_is_set_back(tmp_path, monkeypatch, schedule, back_s, idle_s, expected):
+    # If a slow host split the batch, the node's own tick could be under way while the clock moves.
+    for limit in ("_BATCH_S", "_LONGEST_BATCH_S"):
+        monkeypatch.setattr(executor, limit, math.inf)
     code, clock = jobs(schedule), clock_at(START + HOUR / 2)
     async with builder(code.Jobs, tmp_path).clock(clock).build() as node:
         clock.advance(1830)
