@@ -165,20 +165,19 @@ class SharedLog:
         """Return the identity of the log, or nothing if it does not exist; not while it is open.
 
         A store with several endpoints may meet another cluster's log first, and keeps looking only
-        if it knows which log is wanted. So it is asked again for the `expected` one, if given.
+        if it knows which log is wanted. So it is asked for the `expected` one, if given.
         """
 
-        async def look(identity: str = _NO_IDENTITY) -> str:
+        async def look() -> str:
             try:
-                return (await self.store.open(identity)).text
+                return (await self.store.open(expected or _NO_IDENTITY)).text
             except MissingLogError:
                 return ""
             finally:
                 await self.store.close()
 
         retry = RetryPolicy(self._timeout_s)
-        found = await retry.call(f"open {self.store.name}", look, may_be_long=True)
-        return await look(expected) if expected and found not in ("", expected) else found
+        return await retry.call(f"open {self.store.name}", look, may_be_long=True)
 
     async def _open_store(self) -> Identity:
         try:
