@@ -103,6 +103,10 @@ class Binding:
         """Name the fields that newer code has added or extended."""
         return [*dict.fromkeys(text.partition(": ")[0] for text in self.unknown)]
 
+    def waits_for_drop(self) -> bool:
+        """Tell whether the class drops a field that is still stored, and knows all the others."""
+        return not self.unknown and any(one.kind == "drop" for one in self.changes)
+
     def _columns(self, name: str, shapes: Sequence[Shapes], own: dict[str, Any]) -> list[Column]:
         field, limits = self.cls.fields[name], self.limits
         *keys, values = zip(field.types, shapes, strict=True)

@@ -142,10 +142,12 @@ class Scope:
                 raise TypeError("a query changed the state: expected a command for that")
             if savepoint == 1 and finish:
                 result = finish(result)
-        except BaseException:
+        except BaseException as exc:
             rows.rollback(savepoint)
             if identity_map is not None:
                 identity_map.rollback(is_outermost=savepoint == 1)
+            if isinstance(exc, NewerDataError) and self.binding.waits_for_drop():
+                raise NotInForceError("a record without a dropped field") from exc
             raise
         finally:
             RUNNING.reset(outer)

@@ -29,8 +29,11 @@ Incomplete: TypeAlias = dict[int, tuple[Any, dict[str, Any], set[str], Callable[
 """Arguments by their ids: the record, its data, the missing fields, and the encoder of calls."""
 INCOMPLETE: ContextVar[Incomplete | None] = ContextVar("incomplete", default=None)
 
-_CACHED_NUMBERS = frozenset(range(-5, 257))
-"""CPython has only one object for each of these integers, and for each single character."""
+_CACHED_NUMBERS = frozenset(range(-5, 1025))
+"""CPython 3.15 has only one object for each of these integers, and for each single character.
+
+Earlier versions stop at 256, but use the same range, so that all nodes refuse the same commands.
+"""
 _MAY_BE_DEFAULT = (
     "%s has changed %s for an older caller, whose argument has only the default in that field; "
     "if the new value depends on it, read the stored value instead"
