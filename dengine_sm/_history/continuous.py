@@ -15,6 +15,7 @@ import attrs
 
 from dengine_sm._admin.backup import unpack_backup
 from dengine_sm._backup import layout
+from dengine_sm._backup.detect import no_backup
 from dengine_sm._backup.targets import open_target
 from dengine_sm._base.points_in_time import shown
 from dengine_sm.backup import BackupTarget, ObjectMissingError
@@ -92,7 +93,7 @@ class InContinuousBackup:
         self._listings = layout.list_branches(target)
         self.numbers = [*self._listings]
         if not self.numbers:
-            raise ConfigError(f"{self.name}: has no backup; check the path or the URL")
+            raise ConfigError(f"{no_backup(self.name, target.list(''))}; check the path or the URL")
         if number is not None and number not in self.numbers:
             known = ", ".join(map(str, self.numbers))
             raise ConfigError(f"{self.name}: has no branch {number}, only {known}")

@@ -17,6 +17,7 @@ from typing import Protocol
 import attrs
 
 from dengine_sm._admin.backup import open_backup, unpack_backup
+from dengine_sm._backup.detect import why_no_data
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
@@ -243,7 +244,8 @@ class InDirectory:
         self._log = path / "log"
         if not segment_paths(self._log):
             raise NoHistoryError(
-                f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
+                why_no_data(path)
+                or f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
                 "cluster, name a running node or its configuration"
             )
         self.format = stored_formats(path).get(path / "STATE", "")

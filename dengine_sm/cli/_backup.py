@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from dengine_sm._backup.detect import why_no_data
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import _exit_codes
@@ -134,12 +135,13 @@ def verify(path: Path | LogUrl, branch: int | None, as_json: bool) -> None:
     if where := Past(path).continuous:
         _verify_continuous(where, branch, as_json)
         return
-    if branch or isinstance(path, LogUrl):
+    no_data = why_no_data(path) if isinstance(path, Path) else ""
+    if (branch and not no_data) or isinstance(path, LogUrl):
         expected = "a continuous backup" if branch else "a path or a backup's URL, not a log's"
         raise ConfigError(f"{'--branch' if branch else 'PATH'}: expected {expected}")
     findings: Iterable[Finding]
     if path.is_dir():
-        findings = verify_directory(path)
+        findings = [Finding(path, None, no_data)] if no_data else verify_directory(path)
     else:
         try:
             findings = [Finding(path, verify_backup(path).last_included)]
@@ -249,6 +251,8 @@ def restore(
     from dengine_sm._admin.backup import open_backup
     from dengine_sm._admin.backup import restore as restore_from
 
+    if isinstance(file, Path) and (no_data := why_no_data(file)):
+        raise ConfigError(no_data)
     source = Past(file, branch=branch)
     if (since or branch) and not source.continuous:
         raise ConfigError(f"{'--since' if since else '--branch'}: expected a continuous backup")
