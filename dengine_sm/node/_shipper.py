@@ -68,7 +68,7 @@ class BackupStatus:
     lag_s: float
     """For how long a commit has been waiting, at most; 0 if none waits."""
     lag_entries: int
-    """How many entries would be lost with the disk."""
+    """How many entries would be lost with the disk, at most: those after `shipped_index`."""
     error: str | None
     """Why the backup makes no progress."""
 
@@ -256,7 +256,7 @@ class Shipper:
                 self._wake.set()
                 await asyncio.wait([thread], timeout=_BRIEF_CLOSE_S if self._error else _CLOSE_S)
                 if (status := self.status()) and status.lag_entries and not self._refusal:
-                    text = "the node stops with %d entries that are not in the backup %s"
+                    text = "the node stops with up to %d entries that are not in the backup %s"
                     logger.error(text, status.lag_entries, status.target)
         finally:
             self._is_abandoned = True

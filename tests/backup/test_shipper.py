@@ -254,6 +254,21 @@ async def test_an_outage_keeps_the_log_and_is_logged_once(data, target, faults, 
     assert len(errors_in(caplog)) == caplog.text.count("works again") == 1
 
 
+async def test_a_restart_in_an_outage_reports_an_upper_bound(data, target, faults, caplog):
+    async with node_on(data, target) as node:
+        await shipped(node)
+    faults.is_down = True
+    async with node_on(data, target) as node:
+        last = await put(node)
+        await failing(node)
+        assert (node.status().backup.shipped_index, node.status().backup.lag_entries) == (0, last)
+    assert f"stops with up to {last} entries" in errors_in(caplog)[-1]
+    async with node_on(data, target) as node:
+        faults.is_down = False
+        await shipped(node, last)
+        assert node.status().backup.lag_entries == 0
+
+
 async def test_a_silent_target_delays_no_commit_close_or_start(data, target, faults, monkeypatch):
     with monkeypatch.context() as limits:
         async with node_on(data, target) as node:
