@@ -19,6 +19,7 @@ from urllib.request import urlopen
 import grpc
 import pytest
 from click.testing import CliRunner
+from support.polling import until_async
 
 from dengine_sm import (
     ClientError,
@@ -43,6 +44,8 @@ from dengine_sm.server import NodeServer
 from dengine_sm.snapshots import verify_archive
 
 CLOCK = ManualClock()
+TIMEOUT_S = 600
+"""A call reaches this timeout only when a test moves the clock of the event loop."""
 
 
 @pytest.fixture
@@ -61,11 +64,37 @@ async def client(node: Node) -> AsyncIterator[Client]:
         yield client
 
 
+class Silent(asyncio.Protocol):
+    """A server that takes requests and never answers."""
+
+    def __init__(self) -> None:
+        self.address, self.transports = "", list[asyncio.BaseTransport]()
+        self._received = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transports.append(transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+
+    async def stall(self, calls: Awaitable[Any], seconds: float, requests: int = 1) -> Any:
+        """Await calls; once their requests have arrived, move the clock of the event loop on."""
+        self._received, running = b"", asyncio.ensure_future(calls)
+        await until_async(lambda: self._received.count(b"Service/") >= requests or running.done())
+        loop = asyncio.get_running_loop()
+        now = loop.time
+        loop.time = lambda: now() + seconds  # each test has a loop of its own
+        return await running
+
+
 @pytest.fixture
-def silent() -> Iterator[str]:
-    """The address of a server that takes connections and never answers."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        yield "{}:{}".format(*server.getsockname())
+async def silent() -> AsyncIterator[Silent]:
+    silent, loop = Silent(), asyncio.get_running_loop()
+    async with await loop.create_server(lambda: silent, "127.0.0.1", 0) as server:
+        silent.address = "{}:{}".format(*server.sockets[0].getsockname())
+        yield silent
+        for transport in silent.transports:
+            transport.close()
 
 
 @pytest.fixture
@@ -160,15 +189,14 @@ async def test_a_session_executes_once(client: Client) -> None:
     assert again.index > first.index
 
 
-@pytest.mark.slow
-async def test_no_answer_leaves_the_outcome_open(silent: str) -> None:
-    async with Client(silent, timeout_s=1) as client:
+async def test_no_answer_leaves_the_outcome_open(silent: Silent) -> None:
+    async with Client(silent.address, timeout_s=TIMEOUT_S) as client:
         with pytest.raises(ClientError, match="may or may not have happened") as write:
-            await client.put(b"k", b"v")
+            await silent.stall(client.put(b"k", b"v"), TIMEOUT_S)
         with pytest.raises(ClientError) as read:
-            await client.get(b"k")
+            await silent.stall(client.get(b"k"), TIMEOUT_S)
         with pytest.raises(ProposalOutcomeUnknown):
-            await client.open_session()
+            await silent.stall(client.open_session(), TIMEOUT_S)
 
     assert (write.value.outcome_known, read.value.outcome_known) == (False, True)
 
@@ -263,8 +291,7 @@ async def test_a_key_of_a_wrong_type_does_not_harm_calls_beside_it(
     assert str(refused) == f"expected bytes, observed {wrong!r}"
 
 
-@pytest.mark.slow
-async def test_goes_on_at_the_next_address(node: Node, silent: str) -> None:
+async def test_goes_on_at_the_next_address(node: Node, silent: Silent) -> None:
     async with NodeServer(node) as first, NodeServer(node) as second:
         targets = first.address, second.address
         async with Client(*targets) as client:
@@ -272,9 +299,9 @@ async def test_goes_on_at_the_next_address(node: Node, silent: str) -> None:
             await first.stop()
             await client.put(b"k", b"2")
             assert await client.get(b"k") == b"2"
-        async with Client(silent, second.address, timeout_s=2) as client:
+        async with Client(silent.address, second.address, timeout_s=TIMEOUT_S) as client:
             with pytest.raises(ClientError) as in_doubt:
-                await client.put(b"k", b"3")
+                await silent.stall(client.put(b"k", b"3"), TIMEOUT_S)
             await client.put(b"k", b"4")
 
     assert not in_doubt.value.outcome_known
@@ -282,10 +309,10 @@ async def test_goes_on_at_the_next_address(node: Node, silent: str) -> None:
 
 
 async def test_a_silent_server_leaves_time_for_the_next(
-    node: Node, silent: str, switched_off: str
+    node: Node, silent: Silent, switched_off: str
 ) -> None:
     async def use(first: str, call: Callable[[Client], Awaitable[object]]) -> object:
-        async with Client(first, server.address, timeout_s=2) as client:
+        async with Client(first, server.address, timeout_s=TIMEOUT_S) as client:
             return await call(client)
 
     async def increment(client: Client) -> bool:
@@ -293,13 +320,14 @@ async def test_a_silent_server_leaves_time_for_the_next(
         return (await session.propose(CompareAndSwap(b"n", None, b"1"))).succeeded
 
     async with NodeServer(node) as server:
-        observed = await asyncio.gather(
-            use(silent, lambda client: client.get(b"k")),
-            use(silent, increment),
+        calls = asyncio.gather(
             use(switched_off, lambda client: client.put(b"k", b"v")),
+            use(silent.address, lambda client: client.get(b"other")),
+            use(silent.address, increment),
         )
+        observed = await silent.stall(calls, TIMEOUT_S / 2, requests=2)
 
-    assert observed == [None, True, None]
+    assert observed == [None, None, True]
     assert await node.read(b"k") == b"v"
 
 

@@ -23,6 +23,7 @@ from support.effort import EFFORT
 from support.polling import until_async
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig, RevisionError
+from dengine_sm._base.clock import SystemClock
 from dengine_sm.cli import _exit_codes
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection, StateMachineSection
@@ -110,21 +111,43 @@ async def test_a_lock_is_taken_over_from_killed_and_stopped_holders(
         assert max(took_s) < 3
 
 
+class HeldClock(SystemClock):
+    """No time passes until `release`; after that, it passes as usual."""
+
+    def __init__(self) -> None:
+        self._released_ms: int | None = None
+
+    def release(self) -> None:
+        self._released_ms = super().boot_ms()
+
+    def boot_ms(self) -> int:
+        return 0 if self._released_ms is None else super().boot_ms() - self._released_ms
+
+
 @pytest.mark.slow
 async def test_a_holder_without_a_server_knows_first_that_its_lock_is_lost(
-    node: Node, client: Client
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[str] = []
+    clock = HeldClock()  # the lease must last until its holder is cut off
+    monkeypatch.setattr("dengine_sm.client.coordination.SystemClock", lambda: clock)
 
     async def take_over() -> None:
         async with client.lock("l"):
             told.append("new holder")
 
-    async with NodeServer(node) as server, Client(server.address) as cut_off:
+    async with (
+        NodeBuilder(NodeConfig(node=NodeSection(data_dir=tmp_path))).clock(clock).build() as node,
+        NodeServer(node) as reachable,
+        Client(reachable.address) as client,
+        NodeServer(node) as server,
+        Client(server.address) as cut_off,
+    ):
         async with cut_off.lock("l", ttl=2) as lock:
             other = asyncio.create_task(take_over())
             await server.stop()
             assert lock.is_held
+            clock.release()
             await lock.wait_lost()
             told.append("old holder")
             assert not lock.is_held
@@ -272,9 +295,9 @@ async def test_a_watch_begins_at_once_though_its_first_server_hangs(
 
     async with await asyncio.start_server(hang, "127.0.0.1", 0) as hanging:
         address = "{}:{}".format(*hanging.sockets[0].getsockname())
-        async with Client(address, server.address) as reader:
+        async with Client(address, server.address, timeout_s=3600) as reader:
             watching = asyncio.create_task(changes(reader, 0, b"k"))
-            await until_async(lambda: watched(server), timeout_s=5)
+            await until_async(lambda: watched(server))
             await client.put(b"k", b"")
 
             assert await watching == [(2, b"k")]
@@ -413,15 +436,14 @@ def running(data_dir: Path) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
 @pytest.mark.slow
 async def test_a_cancelled_holder_does_not_wait_for_a_server_that_hangs(tmp_path: Path) -> None:
     with running(tmp_path) as (process, address):
-        async with Client(address) as client:
+        async with asyncio.timeout(120), Client(address, timeout_s=3600) as client:
             with pytest.raises(TimeoutError):
-                async with asyncio.timeout(60) as timer, client.lock("l"):
+                async with asyncio.timeout(None) as timer, client.lock("l"):
                     process.send_signal(signal.SIGSTOP)
                     os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)  # else it may answer
-                    begin_s = time.monotonic()
                     timer.reschedule(0)
-                    await asyncio.sleep(60)
-            assert time.monotonic() - begin_s < client.servers.timeout_s / 2
+                    await asyncio.Event().wait()
+            assert timer.expired()
 
 
 @pytest.mark.slow
