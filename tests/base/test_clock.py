@@ -18,9 +18,12 @@ from dengine_sm.node import Node
 YEAR_MS = 365 * 24 * 3600 * 1000
 
 
-async def put(node: Node, key: bytes, ttl_s: float | None = None) -> None:
+async def put(node: Node, key: bytes, ttl_s: float | None = None) -> int:
+    """Write a key, and return the index of its entry."""
     ttl_ms = None if ttl_s is None else round(ttl_s * 1000)
-    assert (await node.propose(encode_command(Put(key, b"1", ttl_ms)))).succeeded
+    result = await node.propose(encode_command(Put(key, b"1", ttl_ms)))
+    assert result.succeeded
+    return result.index
 
 
 @pytest.mark.parametrize("jump_ms", [YEAR_MS, -YEAR_MS])
@@ -61,8 +64,7 @@ async def test_restarts_neither_expire_early_nor_keep_for_ever(tmp_path: Path) -
 async def test_an_idle_node_expires_by_itself(tmp_path: Path) -> None:
     async with node_on(tmp_path) as node, asyncio.timeout(30):
         await put(node, b"long", 1000)
-        await put(node, b"short", 0.05)
-        last = node.status().last_applied.index
+        last = await put(node, b"short", 0.05)
         while await node.read(b"short") is not None:
             await asyncio.sleep(0.005)
         assert await node.read(b"long") == b"1"
