@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from decimal import Decimal
 
 import pytest
+from connect.directories import delete_at_once
 from support.applications import builder, node_of
 from support.site import site
 
@@ -185,11 +186,15 @@ ADD = "self.queue.append(User(''))"
 @pytest.mark.parametrize("part", ["", "log"])
 def test_no_write_is_acknowledged_into_a_replaced_directory(tmp_path, part):
     data, acknowledged = tmp_path / "data", 1
+
+    async def replace():
+        (data / part).rename(tmp_path / "old")
+        (tmp_path / "copy").rename(data / part)
+
     with connect(SITE, data) as service:
         service.execute(SITE.do, ADD)
         shutil.copytree(data / part, tmp_path / "copy", ignore=shutil.ignore_patterns(".connect"))
-        (data / part).rename(tmp_path / "old")
-        (tmp_path / "copy").rename(data / part)
+        service._dispatcher().run(replace())  # in the node's thread, so that it sees no gap
 
         while acknowledged < 3:
             try:
@@ -234,7 +239,7 @@ def test_a_directory_that_is_gone_is_not_begun_anew(tmp_path):
 
 def test_a_host_whose_sockets_were_deleted_makes_new_ones(tmp_path):
     with connect(SITE, tmp_path):
-        shutil.rmtree(tmp_path / ".connect")
+        delete_at_once(tmp_path / ".connect")
         while not (tmp_path / ".connect" / "peers").exists():
             time.sleep(0.05)
 

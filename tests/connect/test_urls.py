@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
+from connect.directories import delete_at_once
 from support.polling import until
 
 from dengine_sm import (
@@ -144,7 +145,7 @@ def test_a_cache_may_vanish_while_it_is_in_use(on, tmp_path):
 def test_a_host_whose_cache_was_deleted_leaves_that_of_the_next_alone(on, url):
     (first := on("a")).execute(Counter.add)
     directory = core(first).directory
-    shutil.rmtree(directory.path)
+    delete_at_once(directory.path)
     assert on("a").execute(Counter.add) == 2
     with pytest.raises(StorageError, match="was deleted while the node ran"):
         directory.note_reached(LogId(1, 1))
@@ -183,7 +184,7 @@ def test_a_running_process_begins_no_other_log_without_its_cache(on, tmp_path, i
     delete_log(tmp_path)
     if is_replaced:
         on("b").open()
-    shutil.rmtree(tmp_path / "a")
+    delete_at_once(tmp_path / "a")
     until(lambda: running._opener.dispatcher().hosting.own.failure)
     with pytest.raises(DataLossError, match="deleted or replaced"):
         running.execute(Counter.add)
