@@ -6,7 +6,6 @@ import asyncio
 import json
 import multiprocessing
 import os
-import socket
 import stat
 import subprocess
 import sys
@@ -19,6 +18,7 @@ from typing import Any
 
 import psutil
 import pytest
+from cluster.network import reserved_ports
 from support import tickets as program
 from support.tickets import SoldOut, Tickets
 
@@ -104,9 +104,11 @@ def node_in(data: Path) -> Node:
     return NodeBuilder(NodeConfig(NodeSection(data_dir=data))).state_machine(Tickets).build()
 
 
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        return f"127.0.0.1:{listening.getsockname()[1]}"
+@pytest.fixture
+def address() -> Iterator[str]:
+    """An address that no other test gets, even while nothing listens on it."""
+    with reserved_ports() as port:
+        yield f"127.0.0.1:{port}"
 
 
 # Where
@@ -165,8 +167,10 @@ def test_a_long_path_gets_a_private_socket(data: Path) -> None:
     assert os.listdir(data / ".connect") == []
 
 
-def test_the_server_of_a_config_moves_with_the_host(tmp_path: Path, data: Path) -> None:
-    file, address = tmp_path / "node.toml", free_address()
+def test_the_server_of_a_config_moves_with_the_host(
+    tmp_path: Path, data: Path, address: str
+) -> None:
+    file = tmp_path / "node.toml"
     file.write_text(
         f"[node]\ndata_dir='{data}'\n[server]\nlisten='{address}'\nroot_token='{TOKEN}'"
     )
@@ -232,16 +236,15 @@ def test_one_connection_serves_many_threads_and_event_loops(data: Path) -> None:
     assert sorted(one for part in parts for one in part) == [*range(1, 101)]
 
 
-def test_a_call_without_a_server_times_out() -> None:
-    tickets = connect(Tickets, free_address(), timeout_s=0.2)
+def test_a_call_without_a_server_times_out(address: str) -> None:
+    tickets = connect(Tickets, address, timeout_s=0.2)
 
     with pytest.raises(ClientError, match=r"no result within 0\.2 s"):
         tickets.execute(Tickets.sell, 1)
     tickets.close()
 
 
-async def test_calls_and_watches_wait_for_a_server_that_restarts(data: Path) -> None:
-    address = free_address()
+async def test_calls_and_watches_wait_for_a_server_that_restarts(data: Path, address: str) -> None:
     tickets = connect_async(Tickets, address)
     totals = tickets.watch(Tickets.total)
 
