@@ -12,11 +12,12 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, closing, contextmanager
+from contextlib import aclosing, closing, contextmanager, suppress
 
 import psutil
 import pytest
 from support.applications import node_of, python
+from support.polling import until
 from support.site import site, version_2
 
 from dengine_sm import ClientError, CommandFailed, ConfigError, NodeConfig, connect, connect_async
@@ -388,13 +389,20 @@ async def test_a_restored_directory_gives_no_session_to_two_callers(tmp_path):
 def test_a_stuck_command_times_out_as_unknown_and_many_callers_leak_no_socket(tmp_path):
     NAMES["released"] = released = threading.Event()
     before = psutil.Process().num_fds()
+
+    def has_session(connection):
+        """Only a connection with a session sends the next command at once, however late it is."""
+        with suppress(ClientError):
+            do(connection, "pass")
+            return True
+
     with connect(SITE, tmp_path) as host, connect(SITE, tmp_path) as other:
         with ThreadPoolExecutor(40) as pool:
             [*pool.map(do, [other] * 200, ["self.queue.append(User(''))"] * 200)]
         assert show(host, "len(self.queue)") == "200"
         do(host, "pass")
         with closing(connect(SITE, tmp_path, timeout_s=1)) as hasty:
-            do(hasty, "pass")
+            until(lambda: has_session(hasty))
             with pytest.raises(ClientError, match="no result within 1 s") as raised:
                 do(hasty, "released.wait()")
             released.set()

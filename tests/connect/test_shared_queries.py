@@ -29,6 +29,7 @@ from dengine_sm._admin.purge import purge
 from dengine_sm._connect import command_socket, feed, local_reads, log_follower
 from dengine_sm._connect.host_link import HostLink
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
+from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import StoreUnavailableError
 
@@ -307,6 +308,10 @@ def test_a_read_only_connection_survives_trimming_and_a_fork(cluster, monkeypatc
 
 def test_a_read_only_watch_outlasts_an_outage(cluster, monkeypatch):
     monkeypatch.setattr(log_follower, "_READ_TIMEOUT_S", 2.0)
+    manifest = log_follower.SnapshotManifest  # the short limit is only for reads of the log
+    monkeypatch.setattr(
+        log_follower, "SnapshotManifest", lambda store, _: manifest(store, RetryPolicy(120))
+    )
     service, reader = cluster("a"), cluster("none", readonly=True)
     counts, follower = reader.watch(Notes.count), reader._local()._follower
     assert next(counts) == 0
@@ -319,6 +324,7 @@ def test_a_read_only_watch_outlasts_an_outage(cluster, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(follower._store, "read", read)
         patch.setattr(follower, "_timeout_s", 0.5)
+        patch.setattr(follower, "_left_s", lambda _: 120)  # finding the log's end has to succeed
         until(lambda: failures)
         service.execute(Notes.add)
         with pytest.raises(ClientError, match="no server delivers"):

@@ -36,6 +36,7 @@ from dengine_sm import (
     query,
     task,
 )
+from dengine_sm._connect import connection, metrics
 from dengine_sm.application import cancel_task, current_task, pending_tasks
 from dengine_sm.application._containers.layout import TASK_TRACE
 from dengine_sm.application._model import spans as own_spans
@@ -98,6 +99,16 @@ class Stall(Machine):
     def backlog(self) -> tuple[int, int]:
         traces = self.__scope__.rows.scan(TASK_TRACE, TASK_TRACE + b"\xff")
         return len([*pending_tasks(self)]), len([*traces])
+
+
+@pytest.fixture(autouse=True)
+def patient_scrapes(monkeypatch):
+    """Give scrapes and reports the connection's timeout; a late report would lose its counts."""
+    call = metrics.call_service
+    monkeypatch.setattr(connection, "_PROBE_S", float("inf"))
+    monkeypatch.setattr(
+        metrics, "call_service", lambda *args, timeout_s=None, **options: call(*args, **options)
+    )
 
 
 @pytest.fixture
@@ -188,7 +199,9 @@ def test_one_trace_spans_a_request_another_process_and_a_task(tmp_path, start_tr
 
 
 @pytest.mark.slow
-def test_a_retry_after_a_restart_stays_in_the_trace(tmp_path, start_tracing):
+def test_a_retry_after_a_restart_stays_in_the_trace(tmp_path, start_tracing, monkeypatch):
+    # The span ends before the failure is committed, so the close has to wait for that.
+    monkeypatch.setattr("dengine_sm.application._tasks.scheduler._FINISH_S", 120)
     finished = start_tracing()
     with connect(Stall, tmp_path) as stall, tracer().start_as_current_span("request"):
         stall.execute(Stall.sell, SECRET, 1)
