@@ -3,7 +3,8 @@
     unshare --net --ipc --pid --fork --kill-child --mount-proc \\
         .venv/bin/python tests/cluster/network_faults.py postgres /tmp/new-directory
 
-It prints the seconds that each host took to write again, and fails if a write is lost or doubled.
+It prints the seconds that each host took to write again. It fails if a host took more than the
+promised 10 s, if a write failed during the deploy, or if one is lost or doubled.
 """
 
 from __future__ import annotations
@@ -199,9 +200,18 @@ def main():
     parser.add_argument("log", choices=LOGS)
     parser.add_argument("directory", type=Path, help="for the data and logs; it must not exist")
     parser.add_argument("--cut", type=float, default=60, metavar="SECONDS")
+    parser.add_argument(
+        "--within", type=float, default=10, metavar="SECONDS", help="the limit for writing again"
+    )
     options = parser.parse_args()
     options.directory.mkdir()
-    print(json.dumps(run(options.log, options.directory.resolve(), options.cut)))
+    report = run(options.log, options.directory.resolve(), options.cut)
+    print(json.dumps(report))
+    slowest_s = max(*report["after_cut_s"].values(), *report["after_dead_connections_s"].values())
+    if slowest_s > options.within:
+        sys.exit(f"a host wrote again after {slowest_s} s, expected at most {options.within:g} s")
+    if report["failed_in_deploy"]:
+        sys.exit("writes failed during the deploy")
 
 
 if __name__ == "__main__":
