@@ -16,7 +16,7 @@ import httpx
 import pytest
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
-from support.ticket_sale import EXAMPLE, Answer, Buyer, check, serving
+from support.ticket_sale import EXAMPLE, PATIENCE_S, Answer, Buyer, check, serving
 
 KINDS = "uvicorn", "gunicorn", "gunicorn"
 SEATS = 500
@@ -125,7 +125,8 @@ class Sale:
             list(pool.map(self._hosts.book, 2 * [Buyer.of(self.sold), Buyer.of(self.sold)]))
 
     def _sell(self, stop):
-        while not stop.wait(0.25):
+        # The last seats sell slowly, so they outlast the test's time limit on a slow computer.
+        while not stop.wait(0.25 if self.sold < 300 else 1.25):
             self.sell_one()
 
     def _wait_for_sale(self, server, selling):
@@ -179,7 +180,7 @@ def check_gates(hosts):
             if status == 201:
                 shown[body["number"]].add(body.get("gate"))
     with httpx.Client(
-        base_url=f"http://127.0.0.1:{hosts.balanced[0].port}", trust_env=False
+        base_url=f"http://127.0.0.1:{hosts.balanced[0].port}", trust_env=False, timeout=PATIENCE_S
     ) as api:
         stored = {number: api.get(f"/tickets/{number}").json()["gate"] for number in shown}
 

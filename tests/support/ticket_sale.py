@@ -216,13 +216,18 @@ def check(server: Server, seats: int) -> None:
     assert sorted(ticket["number"] for ticket in sold.values()) == [*range(1, seats + 1)]
 
     expected = sorted(f"To: {b.email}\nSubject: Ticket {t['number']}" for b, t in sold.items())
-    until(lambda: set(expected) <= set(server.receipts()), "a receipt for each booking")
-    assert server.receipts() == expected
+
+    def complete_receipts() -> list[str] | None:
+        """A task that is repeated after a kill empties its file before it writes it again."""
+        found = server.receipts()
+        return found if all(found) and set(expected) <= set(found) else None
+
+    assert until(complete_receipts, "a receipt for each booking") == expected
 
     with ThreadPoolExecutor(4) as pool:
         late = pool.map(server.book, map(Buyer.of, range(1, seats + 1)))
         assert {answer.status for answer in late} == {409}, "a sold seat was lost"
-    assert server.receipts() == expected
+    assert until(complete_receipts, "a receipt for each booking") == expected
 
 
 def run(kind: str, directory: Path, seats: int, kills: int) -> str:
