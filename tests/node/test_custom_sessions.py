@@ -21,6 +21,7 @@ from conformance.stores import Unsynced
 from support import counter, postgres
 from support.counter import InMemory, OnDisk
 from support.polling import until
+from support.ports import free_port
 
 from dengine_sm import (
     CommitLogError,
@@ -324,7 +325,7 @@ def test_a_counter_is_exact_under_kills(tmp_path, machine):
             except ResultLostError:
                 done.append(None)
 
-    (process, address), done, stop = serve("0"), [], False
+    (process, address), done, stop = serve(str(free_port())), [], False
     try:
         with BlockingClient(address) as client, ThreadPoolExecutor() as pool:
             adding = [pool.submit(add) for _ in range(4)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from dengine_sm.etcd.messages import SERVICES
+from support.ports import free_port
 
 ETCD = os.environ.get("ETCD") or shutil.which("etcd")
 METHODS = {
@@ -22,12 +22,6 @@ METHODS = {
     if method.name != "RangeStream"  # it takes the request of Range
 }
 """Path and descriptor of a call, by the name of its request."""
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port: int = probe.getsockname()[1]
-        return port
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +10,7 @@ import pytest
 from dengine_sm_postgres._local import LocalServer, programs
 
 from dengine_sm import ConfigError
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
+from support.ports import free_port
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +23,7 @@ def postgres_dsn() -> Iterator[str]:
         pytest.skip(str(exc))
     # Not pytest's directory, which another user cannot enter.
     with tempfile.TemporaryDirectory(prefix="dengine-sm-postgres-") as root:
-        server = LocalServer(Path(root), _free_port())
+        server = LocalServer(Path(root), free_port())
         server.create()
         server.start()
         try:
