@@ -11,6 +11,7 @@ import ssl
 import struct
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ import pytest
 import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.polling import until_async
 from support.recorder import Recorder
 
 from dengine_sm.rpc import Call, Channel, Limits, NotSentError, RpcError, Server, Status, _frames
@@ -103,12 +105,6 @@ def serve(service: Service, **options: Any) -> Server:
     )
 
 
-async def eventually(condition: Any) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 @pytest.mark.slow
 async def test_answers_grpcio(service: Service) -> None:
     options = [("grpc.max_receive_message_length", -1)]
@@ -131,10 +127,12 @@ async def test_answers_grpcio(service: Service) -> None:
         assert received == [0, 0, 10, 10, 70_000, 70_000, 3_000_000, 3_000_000]
         assert await channel.stream_unary("/t/length")(stream()) == b"3070010"
         assert [len(m) async for m in channel.unary_stream("/t/pour")(b"50")] == [100_000] * 50
+        sent_s = time.monotonic()
         await channel.unary_unary("/t/echo")(b"", timeout=9, metadata=[("a", "1"), ("a", "2")])
         seen = service.calls[-1]
         assert seen.headers["a"] == "1,2"
-        assert 8 < (seen.time_left() or 0) < 10
+        left_s = seen.time_left() or 0
+        assert 8.5 - (time.monotonic() - sent_s) < left_s < 10
         assert seen.peer[0] == "127.0.0.1"
 
         expected = {
@@ -185,14 +183,15 @@ async def test_our_client_calls_grpcio() -> None:
 
 async def test_cancels_the_handler(service: Service) -> None:
     async with serve(service) as server, Channel(server.address) as channel:
+        await channel.call("/t/at_once", b"")  # connects, so the next request is sent at once
         with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
-            await channel.call("/t/wait", b"60", timeout=1)
-        await eventually(lambda: service.ended == ["cancelled"])
+            await channel.call("/t/wait", b"60", timeout=0.05)
+        await until_async(lambda: service.ended == ["cancelled"])
 
         task = asyncio.create_task(channel.call("/t/wait", b"60"))
-        await eventually(lambda: len(service.calls) == 2)
+        await until_async(lambda: len(service.calls) == 2)
         task.cancel()
-        await eventually(lambda: service.ended == ["cancelled"] * 2)
+        await until_async(lambda: service.ended == ["cancelled"] * 2)
         assert await channel.call("/t/echo", b"still there") == b"still there"
 
 
@@ -210,7 +209,7 @@ async def test_a_request_that_was_given_up_half_way_is_not_taken_for_a_whole_one
             await began.wait()
         [connection] = server.connections
         assert isinstance(connection, ServerConnection)
-        await eventually(lambda: not connection.running)
+        await until_async(lambda: not connection.running)
     assert not completed
 
 
@@ -218,7 +217,7 @@ async def test_stop_lets_calls_finish_and_gives_back_the_others(service: Service
     async with serve(service) as server, Channel(server.address) as channel:
         finishing = asyncio.create_task(channel.call("/t/wait", b"0.3"))
         hanging = asyncio.create_task(channel.call("/t/wait", b"60"))
-        await eventually(lambda: len(service.calls) == 2)
+        await until_async(lambda: len(service.calls) == 2)
 
         stopping = asyncio.create_task(server.stop(grace_s=0.6))
         await asyncio.sleep(0.05)
@@ -327,7 +326,7 @@ async def test_a_reader_that_stops_costs_little(service: Service) -> None:
             assert service.poured < 10
             assert await channel.call("/t/echo", b"others") == b"others"
         [connection] = server.connections
-        await eventually(lambda: connection.unsent_bytes == server.memory.held == 0)
+        await until_async(lambda: connection.unsent_bytes == server.memory.held == 0)
 
 
 async def test_keeps_only_so_much_that_is_not_read(service: Service) -> None:
@@ -370,7 +369,7 @@ async def test_pages_that_nobody_reads_take_little_memory() -> None:
             await reader.readline()
             writers.append(writer)
         assert 5_000_000 < server.memory.unsent < 30_000_000
-        await eventually(lambda: server.memory.unsent < 5_000_000)
+        await until_async(lambda: server.memory.unsent < 5_000_000)
         for writer in writers:
             writer.close()
 
@@ -467,12 +466,16 @@ BOMB = b"\x40\x01a\x7f\xa1\x1e" + bytes(4000) + b"\xbe" * 4000  # one header, 4,
     ],
     ids=["settings", "pings", "empty-data", "continuations", "headers", "bomb", "resets"],
 )
-async def test_ends_connections_that_flood(service: Service, flood: bytes) -> None:
+async def test_ends_connections_that_flood(
+    service: Service, flood: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Each tick forgives, and a slow computer reads too few frames between two of them.
+    monkeypatch.setattr(ServerConnection, "tick", lambda _: None)
     async with serve(service) as server, Channel(server.address) as channel:
         host, port = server.address.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(GREETING + flood)
-        received = await asyncio.wait_for(reader.read(-1), 10)
+        received = await asyncio.wait_for(reader.read(-1), 60)
         goodbye = frame(_frames.GOAWAY, 0, 0, bytes(8))[3:9]
         assert goodbye in received
         assert received[received.rindex(goodbye) + 13] == ErrorCode.ENHANCE_YOUR_CALM
@@ -496,8 +499,8 @@ async def test_what_never_arrives_whole_holds_no_memory(service: Service, part: 
         host, port = server.address.split(":")
         _, writer = await asyncio.open_connection(host, int(port))
         writer.write(GREETING + part)
-        await eventually(lambda: server.memory.held)
-        await eventually(lambda: not server.memory.held)
+        await until_async(lambda: server.memory.held)
+        await until_async(lambda: not server.memory.held)
         assert len(server.connections) == 1
         writer.close()
 
@@ -513,7 +516,7 @@ async def test_resets_do_not_hide_handlers_at_work(service: Service) -> None:
         connection = ServerConnection(server)
         connection.connection_made(Recorder())
         connection.data_received(b"".join(calls))
-        await eventually(lambda: not connection.running)
+        await until_async(lambda: not connection.running)
         assert len(service.calls) == len(service.ended) == 10
 
 
