@@ -87,7 +87,6 @@ async def test_a_snapshot_is_published_when_the_other_node_restarts_past_the_mar
 
 
 async def test_a_read_that_hangs_is_cancelled(tmp_path, monkeypatch):
-    monkeypatch.setattr("dengine_sm.log.shared._ANSWER_S", 0.5)
     hangs, is_cancelled = [], asyncio.Event()
 
     class Hanging(Unsynced):
@@ -99,7 +98,12 @@ async def test_a_read_that_hangs_is_cancelled(tmp_path, monkeypatch):
                     is_cancelled.set()
             return await super().read(after)
 
-    async with node_of(tmp_path, "a", Hanging, timeout_s=2) as node, asyncio.timeout(60):
+    with monkeypatch.context() as patch:
+        patch.setattr("dengine_sm.log.shared._ANSWER_S", 0.5)
+        node = node_of(tmp_path, "a", Hanging, timeout_s=2)
+    node._core.log._timeout_s = FOR_EVER_S  # only reads keep the short limit, and they are repeated
+
+    async with node, asyncio.timeout(60):
         hangs.append(True)
         await is_cancelled.wait()
 

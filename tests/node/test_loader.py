@@ -406,12 +406,23 @@ def test_the_time_limit_applies_to_each_call(monkeypatch) -> None:
 
 def test_a_call_that_hangs_is_named(monkeypatch) -> None:
     monkeypatch.setattr(_preflight, "_TIMEOUT_S", 0.05)
-    released = threading.Event()
+    hangs, released, threads = threading.Event(), threading.Event(), []
 
     class Hanging(Plain):
         def start(self):
+            hangs.set()
             released.wait()
+
+    class Thread(threading.Thread):
+        def start(self):
+            threads.append(self)
+            super().start()
+            assert hangs.wait(60)  # the short limit is only for the call that hangs
+
+    monkeypatch.setattr(_preflight, "threading", SimpleNamespace(Thread=Thread))
 
     with pytest.raises(PluginError, match="starting: still busy"):
         check_machine("hanging", Hanging, Survives.NOTHING)
     released.set()
+    for thread in threads:
+        thread.join()  # the rest of the check must not run during the next test

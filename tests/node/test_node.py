@@ -119,7 +119,9 @@ async def test_snapshots_under_load_hold_the_state_at_their_label(tmp_path: Path
     async with node_on(tmp_path) as node, asyncio.timeout(60):
 
         async def write() -> None:
-            for start in range(1, 20_001, 20):
+            for start in count(1, 20):
+                if start > 20_000 and checked > 10:
+                    return
                 numbers = range(start, start + 20)
                 await node.propose_many([put(b"%d" % (n % 50), b"%d" % n) for n in numbers])
 
@@ -136,7 +138,6 @@ async def test_snapshots_under_load_hold_the_state_at_their_label(tmp_path: Path
                     assert machine.get(b"%d" % (n % 50)) == b"%d" % n, label
                 checked += 1
         await writing
-    assert checked > 10
 
 
 def damage_row(node: Node, key: bytes) -> None:
@@ -248,13 +249,22 @@ async def test_a_command_that_the_log_does_not_take_is_refused_alone(
         assert (await node.scan()).entries == ((b"small", b"1"),)
 
 
+def open_files() -> set[tuple[str, str]]:
+    """Return the number and the target of each descriptor of this process."""
+    found = set()
+    for number in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):  # that of the listing is closed again
+            found.add((number, os.readlink(f"/proc/self/fd/{number}")))
+    return found
+
+
 @pytest.mark.parametrize("backend", ["file", "journal"])
 async def test_a_start_that_is_cancelled_or_stopped_leaves_nothing_open(
     tmp_path: Path, backend: str
 ) -> None:
     async with node_on(tmp_path, backend) as node:
         await node.propose(put(b"key"))
-    descriptors = len(os.listdir("/proc/self/fd"))
+    before = open_files()  # the garbage collector may yet close those of earlier tests
     for delay in range(60):
         node = node_on(tmp_path, backend)
         starting = asyncio.create_task(node.start())
@@ -266,7 +276,7 @@ async def test_a_start_that_is_cancelled_or_stopped_leaves_nothing_open(
             await node.stop()
         await asyncio.wait([starting])
         await node.stop()
-        assert len(os.listdir("/proc/self/fd")) == descriptors, delay
+        assert open_files() - before == set(), delay
     async with node:
         assert await node.read(b"key") == b"1"
 
