@@ -38,6 +38,6 @@ def why_no_data(path: Path) -> str:
     with storage_errors(path, "open"):
         names = [name for name in os.listdir(path) if not is_clutter(name)]
     return (
-        f"{no_backup(path, names)}; expected a backup, or a data directory. For a continuous "
-        "backup, check the path, and that its disk is mounted"
+        f"{no_backup(path, names)}; it is not a data directory of dengine-sm either. For a "
+        "continuous backup, check the path, and that its disk is mounted"
     )

@@ -179,7 +179,7 @@ def test_refuses_what_it_cannot_read(data, tmp_path):
     for machine, where, error, message in [
         (SITE, "127.0.0.1:1", ConfigError, "expected a directory or a backup"),
         (SITE, tmp_path / "typo", ConfigError, "does not exist"),
-        (SITE, tmp_path, ConfigError, "expected a backup, or a data directory"),
+        (SITE, tmp_path, ConfigError, "has no backup: .* not a data directory"),
         (site(("(Machine)", "(Machine, data_name='Other')")), data, ConfigError, "has the format"),
         (site(("age: int = 0", "")), data, SchemaError, "the stored field age is missing"),
     ]:
