@@ -112,6 +112,8 @@ class SharedLog:
         self._keys = count(secrets.randbits(62) + 1)
         self._outage = Outage()
         self._identity = Identity("", 0)
+        self._expected = ""
+        """The identity of the log that this node has data of, or else that it has just found."""
         self._decoder: RecordDecoder | None = None
 
     # Life
@@ -126,12 +128,12 @@ class SharedLog:
         self._beating: asyncio.Task[None] | None = None
         self._metadata = metadata = await in_thread(LocalMetadata, self._directory)
         self._sent.clear()
-        self._is_open = True
+        self._is_open, self._expected = True, metadata.identity or self._expected
         try:
             self._identity = await self._retry.call(
                 f"open {self.store.name}", self._open_store, may_be_long=True
             )
-            if metadata.identity not in ("", self._identity.text):
+            if self._expected not in ("", self._identity.text):
                 raise self._foreign("this node's data")
             if not metadata.identity:
                 await self._check_embedded()
@@ -166,6 +168,7 @@ class SharedLog:
 
         A store with several endpoints may meet another cluster's log first, and keeps looking only
         if it knows which log is wanted. So it is asked for the `expected` one, if given.
+        The next `open` accepts only the log that was found, and creates none in its place.
         """
 
         async def look() -> str:
@@ -177,11 +180,12 @@ class SharedLog:
                 await self.store.close()
 
         retry = RetryPolicy(self._timeout_s)
-        return await retry.call(f"open {self.store.name}", look, may_be_long=True)
+        self._expected = await retry.call(f"open {self.store.name}", look, may_be_long=True)
+        return self._expected
 
     async def _open_store(self) -> Identity:
         try:
-            return await self.store.open(self._metadata.identity)
+            return await self.store.open(self._expected)
         except StoreUnavailableError:
             await self.store.close()
             raise

@@ -30,6 +30,7 @@ from dengine_sm import (
 from dengine_sm._connect.target import resolve
 from dengine_sm._urls import with_url
 from dengine_sm.config import HistorySection, LogSection, load_config
+from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
 
 PLUGIN = """
@@ -166,6 +167,22 @@ def test_creating_a_log_can_be_forbidden(on, url, tmp_path):
         connect(Counter, tmp_path / "empty", create=False),
     ):
         pass
+
+
+def test_a_log_that_vanishes_during_a_start_is_not_created_again(on, tmp_path, monkeypatch):
+    with on("a") as first:
+        first.execute(Counter.add)
+    find = SharedLog.find_identity
+
+    async def find_and_delete(log, expected=""):
+        found = await find(log, expected)
+        delete_log(tmp_path)
+        return found
+
+    monkeypatch.setattr(SharedLog, "find_identity", find_and_delete)
+    with pytest.raises(CommitLogError, match="is missing"):
+        on("b", create=False).open()
+    assert not (tmp_path / "log.db").exists()
 
 
 def test_a_new_process_accepts_a_new_log_and_keeps_the_old_cache(on, tmp_path, caplog):

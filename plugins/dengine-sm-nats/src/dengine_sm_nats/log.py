@@ -59,7 +59,7 @@ class NatsLog(SharedLog):
             await Migration(
                 store, self._manifest, self._options, self._directory, self._clock, self._source
             ).run()
-        identity = await store.open(metadata.identity, metadata.place)
+        identity = await store.open(self._expected, metadata.place)
         if await self._has_first_format() and not await self._manifest.published():
             raise CommitLogError(  # servers that had just started did not know the stream yet
                 f"{store.name} of release d706cf8 is not migrated; start again"
