@@ -64,7 +64,10 @@ class UserPath(click.Path):
     def __init__(self, *, takes_url: bool = False, **checks: Any) -> None:
         super().__init__(path_type=Path, **checks)
         self._takes_url = takes_url
-        self.name = f"{self.name}|url" if takes_url else self.name
+
+    def get_metavar(self, *_: Any, **__: Any) -> str | None:
+        """Name both kinds of value in the help; errors are about a path, and keep click's name."""
+        return f"{self.name.upper()}|URL" if self._takes_url else None
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the checked path."""
