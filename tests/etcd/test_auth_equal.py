@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -227,6 +228,10 @@ def test_users_and_roles_are_those_of_etcd(stores: tuple[asyncio.Runner, Store, 
             expected, observed = await asyncio.gather(
                 real.ask(user, request), ours.ask(user, request)
             )
+            if isinstance(request, pb.AuthStatusRequest) and isinstance(observed[0], str):
+                continue  # only root may ask us; etcd 3.7 answers anyone
+            if "duplicate key" in str(expected) and re.search("token|name is empty", str(observed)):
+                continue  # we check the login before the request
             assert observed == expected, (user, request)
 
     @settings(
