@@ -10,9 +10,16 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))  # pytest's importlib mode does not
-from nats_machinery import Servers
+from nats_machinery import Servers, reserved_ports
 
 _STREAMS = itertools.count()
+
+
+@pytest.fixture
+def port() -> Iterator[int]:
+    """The first of 40 ports that no other test takes."""
+    with reserved_ports() as first:
+        yield first
 
 
 @pytest.fixture(scope="module")

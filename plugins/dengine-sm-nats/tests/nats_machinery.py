@@ -9,6 +9,8 @@ import shutil
 import signal
 import socket
 import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Self
 
@@ -18,18 +20,20 @@ from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.node import Node, NodeBuilder
 
 
-def free_port(count: int = 40) -> int:
-    """Return the first of some ports that nothing listens on, below those that clients get."""
+@contextmanager
+def reserved_ports() -> Iterator[int]:
+    """Yield the first of 40 free ports. Listening on the last keeps other tests away from all."""
     while True:
-        port = random.randrange(10_000, 32_000, 40)
-        try:
-            for number in range(port, port + count):
-                with socket.socket() as probe:
-                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                    probe.bind(("127.0.0.1", number))
-        except OSError:
-            continue
-        return port
+        first = random.SystemRandom().randrange(10_000, 32_000, 40)
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(socket.create_server(("127.0.0.1", first + 39)))
+                for port in range(first, first + 39):
+                    socket.create_server(("127.0.0.1", port)).close()
+            except OSError:
+                continue
+            yield first
+            return
 
 
 class Servers:
@@ -37,7 +41,8 @@ class Servers:
 
     def __init__(self, directory: Path, count: int = 3, port: int | None = None) -> None:
         self.directory = directory
-        self.port = port or free_port()
+        self._reservation = ExitStack()
+        self.port = port or self._reservation.enter_context(reserved_ports())
         self.stream = "dengine"
         self.configs = [configure_server(directory, n, count, self.port) for n in range(count)]
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -50,6 +55,7 @@ class Servers:
     def __exit__(self, *exc_info: object) -> None:
         for number in list(self._processes):
             self.kill(number)
+        self._reservation.close()
 
     def start(self, number: int) -> None:
         self._processes[number] = start_server(self.configs[number])

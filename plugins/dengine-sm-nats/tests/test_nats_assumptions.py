@@ -195,7 +195,7 @@ async def test_a_large_message_passes_a_slow_link_both_ways(server, open_store):
     "address", ["me:s3cret@{}", "s3cret@{}", "me:s3/cr@et@{}", "me:s3cret", "{}/?token=s3cret"]
 )
 async def test_secrets_in_addresses_are_not_shown(server, open_store, caplog, address):
-    secret = address.format(f"127.0.0.1:{server.port + 39}")  # nothing listens there
+    secret = address.format(f"127.0.0.1:{server.port + 38}")  # nothing listens there
     for changes in ({"servers": [f"nats://{secret}"]}, {"monitoring": [f"http://{secret}"]}):
         with pytest.raises(CommitLogError) as refused:
             await open_store(server, timeout_s=0.1, **changes)

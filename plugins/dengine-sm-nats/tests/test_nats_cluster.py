@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from dengine_sm_nats.cluster import cluster
-from nats_machinery import free_port
 
 from dengine_sm.errors import StorageError
 from dengine_sm.files import DirectoryLock
@@ -26,8 +25,9 @@ def dengine_sm(*arguments: str) -> str:
 
 
 @pytest.mark.slow
-def test_cluster_up_goes_on_at_the_same_addresses_with_the_same_users(tmp_path: Path) -> None:
-    port = free_port()
+def test_cluster_up_goes_on_at_the_same_addresses_with_the_same_users(
+    tmp_path: Path, port: int
+) -> None:
     seen = []
     for start in range(2):
         up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port)]
@@ -54,10 +54,10 @@ def test_cluster_up_goes_on_at_the_same_addresses_with_the_same_users(tmp_path: 
 
 
 @pytest.mark.slow
-def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path) -> None:
+def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path, port: int) -> None:
     (tmp_path / "servers").mkdir()
     (tmp_path / "servers" / "cluster-name").write_text("first")
-    up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(free_port()), "--json"]
+    up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port), "--json"]
     up += ["--nodes", "2", "--backend", "file", "--backend", "memory"]
 
     with subprocess.Popen(up, stdout=subprocess.PIPE, text=True) as cluster:
@@ -74,8 +74,7 @@ def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_cluster_up_stores_a_machine_in_the_backend(tmp_path: Path) -> None:
-    port = free_port()
+def test_cluster_up_stores_a_machine_in_the_backend(tmp_path: Path, port: int) -> None:
     up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port), "--json"]
     up += ["--nodes", "2", "--machine", "registers:Plain", "--backend", "sqlite"]
 

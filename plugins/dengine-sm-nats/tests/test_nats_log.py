@@ -26,7 +26,7 @@ from dengine_sm_nats.log import NatsLog
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers as Connection
 from nats.js import JetStreamContext
-from nats_machinery import Servers, free_port
+from nats_machinery import Servers
 
 from dengine_sm._base.clock import LogClock, ManualClock
 from dengine_sm.api.cluster_pb2 import ClusterMembership
@@ -462,7 +462,7 @@ async def test_a_cluster_begins_with_the_state_of_a_node(server: Servers, tmp_pa
 
 
 @pytest.mark.slow
-async def test_servers_must_sync_and_let_the_node_in(tmp_path: Path) -> None:
+async def test_servers_must_sync_and_let_the_node_in(tmp_path: Path, port: int) -> None:
     """One server with TLS and passwords, which syncs by its default: now and then."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -474,7 +474,6 @@ async def test_servers_must_sync_and_let_the_node_in(tmp_path: Path) -> None:
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"word"))
     )
     encrypted = {"tls_cert": f"{tmp_path}/server.pem", "tls_key": f"{tmp_path}/encrypted.key"}
-    port = free_port()
     (tmp_path / "server.conf").write_text(
         f'listen: "127.0.0.1:{port}"\nhttp: "127.0.0.1:{port + 1}"\n'
         f'jetstream {{ store_dir: "{tmp_path}/store", max_file_store: 1GB }}\n'

@@ -11,7 +11,7 @@ import trustme
 from dengine_sm_nats._local import spawn
 from dengine_sm_nats._url import url_options
 from dengine_sm_nats.options import NatsLogOptions
-from nats_machinery import Servers, free_port
+from nats_machinery import Servers
 
 from dengine_sm import CommitLogError, ConfigError, Machine, command, connect
 from dengine_sm._base.structuring import structure
@@ -39,8 +39,8 @@ def cache(tmp_path, monkeypatch):
 
 
 @contextmanager
-def development_server(directory, settings=""):
-    port, config = free_port(), directory / "server.conf"
+def development_server(directory, port, settings=""):
+    config = directory / "server.conf"
     config.write_text(
         f'listen: "127.0.0.1:{port}"\n'
         f'jetstream {{ store_dir: "{directory}/store", max_file_store: 32GB }}\n{settings}'
@@ -108,8 +108,8 @@ def test_a_wrong_url_is_refused_without_its_secret(url, message):
 
 
 @pytest.mark.slow
-def test_a_development_server_works_with_the_parameters_that_the_refusal_names(tmp_path):
-    with development_server(tmp_path) as address:
+def test_a_development_server_works_with_the_parameters_that_the_refusal_names(tmp_path, port):
+    with development_server(tmp_path, port) as address:
         with pytest.raises(CommitLogError, match=r"'\?replicas=1&require_sync=false'"):
             add(f"nats://{address}")
         with pytest.raises(CommitLogError, match="set 'replicas=1'"):
@@ -120,7 +120,7 @@ def test_a_development_server_works_with_the_parameters_that_the_refusal_names(t
 
 
 @pytest.mark.slow
-def test_a_token_goes_over_tls_and_into_no_message_or_file(tmp_path, caplog):
+def test_a_token_goes_over_tls_and_into_no_message_or_file(tmp_path, port, caplog):
     caplog.set_level("DEBUG")
     authority, pem = trustme.CA(), tmp_path / "server.pem"
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -130,7 +130,7 @@ def test_a_token_goes_over_tls_and_into_no_message_or_file(tmp_path, caplog):
     )
     rest = f"shop?replicas=1&require_sync=false&tls_ca={tmp_path}/ca.pem"
 
-    with development_server(tmp_path, settings) as address:
+    with development_server(tmp_path, port, settings) as address:
         assert add(f"nats+tls://s3cret%2F@{address}/{rest}") == 1
         with pytest.raises(CommitLogError, match="Authorization") as caught:
             add(f"nats+tls://s3cret@{address}/{rest}&timeout_s=1")

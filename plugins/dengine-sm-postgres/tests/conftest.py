@@ -10,7 +10,7 @@ import pytest
 from dengine_sm_postgres._local import LocalServer
 
 sys.path.insert(0, str(Path(__file__).parent))  # pytest's importlib mode does not
-from postgres_machinery import Database, databases, free_port, server_directory
+from postgres_machinery import Database, databases, reserved_ports, server_directory
 
 _SCHEMAS = itertools.count()
 
@@ -18,8 +18,8 @@ _SCHEMAS = itertools.count()
 @pytest.fixture(scope="session")
 def template():
     """What initdb creates; copying that is far quicker."""
-    with server_directory() as directory:
-        LocalServer(directory, free_port()).create()
+    with server_directory() as directory, reserved_ports() as port:
+        LocalServer(directory, port).create()
         yield directory
 
 

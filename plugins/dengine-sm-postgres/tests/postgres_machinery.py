@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import socket
 import subprocess
 import tempfile
@@ -30,9 +31,20 @@ AWKWARD_SETTINGS = {
 }
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
+@contextmanager
+def reserved_ports():
+    """Yield the first of 40 free ports. Listening on the last keeps other tests away from all."""
+    while True:
+        first = random.SystemRandom().randrange(10_000, 32_000, 40)
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(socket.create_server(("127.0.0.1", first + 39)))
+                for port in range(first, first + 39):
+                    socket.create_server(("127.0.0.1", port)).close()
+            except OSError:
+                continue
+            yield first
+            return
 
 
 def until(is_reached):
@@ -45,7 +57,8 @@ def until(is_reached):
 class Database:
     """Servers, of which the first begins as the primary."""
 
-    def __init__(self, servers):
+    def __init__(self, servers, spare_ports):
+        self.spare_ports = spare_ports
         self.servers, self.primary, self.schema = servers, servers[0], "dengine"
 
     def options(self, **changes):
@@ -117,16 +130,16 @@ def databases(standbys, template=None):
         template: the directory of a server that never ran; the primary begins as its copy.
     """
     with ExitStack() as stack:
-        servers = []
-        for _ in range(standbys + 1):
+        servers, port = [], stack.enter_context(reserved_ports())
+        for number in range(standbys + 1):
             root = stack.enter_context(server_directory())
             if template and not servers:  # unlike shutil, cp keeps the owner
                 subprocess.run(["cp", "-a", f"{template}/.", root], check=True)
-            servers.append(server := LocalServer(root, free_port()))
+            servers.append(server := LocalServer(root, port + number))
             server.create(servers[0] if len(servers) > 1 else None)
             stack.callback(server.stop)
             server.start()
-        database = Database(servers)
+        database = Database(servers, range(port + 10, port + 20))
         if standbys:
             database.set("synchronous_standby_names", "*")
         yield database

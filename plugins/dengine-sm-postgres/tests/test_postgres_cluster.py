@@ -6,16 +6,16 @@ import asyncio
 import json
 import os
 import shlex
-import socket
 import subprocess
 import sys
 import tempfile
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from postgres_machinery import reserved_ports
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, query, task
 from dengine_sm.application import Table, pending_tasks, table
@@ -37,16 +37,6 @@ async def in_thread(*arguments, code=0):
     return await asyncio.to_thread(cli, *arguments, code=code)
 
 
-def free_ports():
-    """Return a port for a node, whose servers' ports are free too, and below those of clients."""
-    for port in range(12000 + os.getpid() % 100 * 50, 20000, 50):
-        with suppress(OSError), ExitStack() as stack:
-            for offset in range(40):
-                stack.enter_context(socket.create_server(("127.0.0.1", port + offset)))
-            return port
-    raise AssertionError("no free ports")
-
-
 @contextmanager
 def cluster_up(directory, port, *options):
     up = [sys.executable, "-m", "dengine_sm.cli", "cluster", "up", "--json", "--dir", directory]
@@ -66,8 +56,11 @@ def cluster_up(directory, port, *options):
 
 @pytest.mark.slow
 def test_cluster_up_goes_on_with_its_log_and_keeps_the_password_private():
-    with tempfile.TemporaryDirectory(prefix="dengine-sm-postgres-") as name:
-        root, port = Path(name), free_ports()
+    with (
+        tempfile.TemporaryDirectory(prefix="dengine-sm-postgres-") as name,
+        reserved_ports() as port,
+    ):
+        root = Path(name)
         with cluster_up(root, port, "--log", "postgres", "--nodes", "1") as events:
             cli("put", "greeting", "hello", "--target", f"127.0.0.1:{port}")
         with cluster_up(root, port + 1, "--nodes", "2"):
@@ -148,8 +141,8 @@ def nats_options(tmp_path_factory):
         pytest.skip("the plugin nats is not installed")
     from dengine_sm_nats.cluster import configure_server, local_options, start_server
 
-    port = free_ports()
-    with start_server(configure_server(tmp_path_factory.mktemp("nats"), 0, 1, port)) as server:
+    directory = tmp_path_factory.mktemp("nats")
+    with reserved_ports() as port, start_server(configure_server(directory, 0, 1, port)) as server:
         yield {**local_options(port, 1), "replicas": 1}
         server.terminate()
 

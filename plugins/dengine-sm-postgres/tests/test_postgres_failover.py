@@ -8,7 +8,7 @@ import signal
 
 import pytest
 from dengine_sm_postgres._local import programs
-from postgres_machinery import free_port, until
+from postgres_machinery import until
 
 from dengine_sm import CommitLogError, DataLossError, ProposalOutcomeUnknown
 from dengine_sm.kv import Put, encode_command
@@ -87,7 +87,7 @@ async def test_a_node_goes_on_after_pg_upgrade_has_reset_the_timeline(pair, tmp_
         server.stop()
         (server.directory / "data").rename(server.directory / "old")
         server._run("initdb", "-D", "data", "-U", "dengine", "-N", "--no-locale", "-E", "UTF8")
-        ports = "-p", str(free_port()), "-P", str(free_port())
+        ports = "-p", str(pair.spare_ports[0]), "-P", str(pair.spare_ports[1])
         server._run("pg_upgrade", "-b", str(programs()), "-d", "old", "-D", "data", *ports)
         server.start()
 
@@ -136,10 +136,8 @@ async def test_nodes_stop_when_commits_were_lost_though_the_log_has_grown(pair, 
             await running.read(b"lost")
             shutil.copytree(tmp_path / "stopped", tmp_path / "killed")
         old.send(signal.SIGKILL)
-        port, standby.port = (
-            standby.port,
-            free_port(),
-        )  # so that the running node does not find it yet
+        # The running node must not find it yet.
+        port, standby.port = standby.port, pair.spare_ports[0]
         standby.start()
         promote(pair)
         async with pair.node(tmp_path, "new") as new:

@@ -13,7 +13,7 @@ from itertools import cycle
 
 import asyncpg
 import pytest
-from postgres_machinery import AWKWARD_SETTINGS, free_port, until, write_together
+from postgres_machinery import AWKWARD_SETTINGS, until, write_together
 
 from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm.kv import Put, encode_command
@@ -31,7 +31,7 @@ def is_listening(port):
 @pytest.fixture(scope="module")
 def pooler(one_database):
     """Yield a connection string that lacks the database: one for each pool mode."""
-    server, port = one_database.primary, free_port()
+    server, port = one_database.primary, one_database.spare_ports[0]
     target = f"host=127.0.0.1 port={server.port} dbname=postgres"
     (server.directory / "users").write_text(f'"dengine" "{server.password}"\n')
     (server.directory / "pgbouncer.ini").write_text(
