@@ -90,6 +90,17 @@ class Database:
         until(lambda: self.primary.sql(f"SHOW {name}") == value)
 
 
+@contextmanager
+def giving_up_after(timeout_s, node):
+    """Limit the calls of a running node to its log; its start and its stop get the usual time."""
+    retry = node._core.log._retry
+    usual_s, retry.timeout_s = retry.timeout_s, timeout_s
+    try:
+        yield
+    finally:
+        retry.timeout_s = usual_s
+
+
 async def write_together(database, directory, **options):
     """Let three nodes write at once and take snapshots; no statement may fail on the server."""
     log = database.primary.directory / "log"
@@ -142,4 +153,6 @@ def databases(standbys, template=None):
         database = Database(servers, range(port + 10, port + 20))
         if standbys:
             database.set("synchronous_standby_names", "*")
+            # Commits wait only after the checkpointer has read that setting.
+            database.primary.sql("CHECKPOINT")
         yield database

@@ -10,9 +10,11 @@ import attrs
 import pytest
 from support.applications import program
 from support.deploys import COMMITTED, Call, History, Worker, outcome_of, seeds
+from support.polling import until
 from support.shops import Code
 
 from dengine_sm import DeployPending, NodeBuilder, connect
+from dengine_sm.node._session import until_deployed
 
 NAMES = "abc"
 
@@ -140,7 +142,18 @@ NEXT = """
 
 
 @pytest.mark.slow
-def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_path):
+def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_path, monkeypatch):
+    impatient_s, answers = 29, []
+
+    async def until_deployed_or_impatient(send, timeout_s):
+        """Leave one connection no time to wait for a deploy, but all of it for an attempt."""
+
+        async def send_and_note():
+            answers.append(answer := await send())
+            return answer
+
+        return await until_deployed(send_and_note, 0 if timeout_s == impatient_s else timeout_s)
+
     def host(name, machine, **options):
         config = database.config(tmp_path, name)
         server = attrs.evolve(config.server, enabled=False)
@@ -155,9 +168,13 @@ def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_pa
             behind.execute(old.pay)
         with host("b", new) as ahead:
             assert [ahead.execute(new.pay), behind.execute(old.pay)] == [3, 4]
-        with host("b", last, timeout_s=2) as impatient, host("b", last) as patient:
+        with host("b", last, timeout_s=impatient_s) as impatient, host("b", last) as patient:
             assert behind.execute(old.pay) == 5
+            monkeypatch.setattr(
+                "dengine_sm._connect.router.until_deployed", until_deployed_or_impatient
+            )
             refund = threads.submit(patient.execute, last.refund)
+            until(lambda: len(answers) > 1 or refund.done(), "a second attempt")
             with pytest.raises(DeployPending):
                 impatient.execute(last.refund)
             assert not refund.done()

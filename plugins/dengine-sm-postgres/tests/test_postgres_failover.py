@@ -8,7 +8,7 @@ import signal
 
 import pytest
 from dengine_sm_postgres._local import programs
-from postgres_machinery import until
+from postgres_machinery import giving_up_after, until
 
 from dengine_sm import CommitLogError, DataLossError, ProposalOutcomeUnknown
 from dengine_sm.kv import Put, encode_command
@@ -43,12 +43,12 @@ async def test_a_standby_and_a_deposed_primary_answer_no_read(pair, tmp_path):
     with pytest.raises(CommitLogError, match="it is a standby"):
         await pair.node(tmp_path, dsn=standby.dsn(), timeout_s=1).start()
 
-    async with pair.node(tmp_path, "stale", dsn=old.dsn(), timeout_s=1) as stale:
+    async with pair.node(tmp_path, "stale", dsn=old.dsn()) as stale:
         promote(pair)
         async with pair.node(tmp_path, "current") as current:
             await current.propose(put(b"new"))
 
-        with pytest.raises(CommitLogError, match="no answer"):
+        with giving_up_after(1, stale), pytest.raises(CommitLogError, match="no answer"):
             await stale.read(b"new")
 
 
@@ -57,11 +57,12 @@ async def test_a_commit_that_the_standby_lacks_is_not_acknowledged(pair, tmp_pat
     primary, standby = pair.servers
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     primary.sql("ALTER ROLE dengine SET client_min_messages = error")  # hides the only report
-    async with pair.node(tmp_path, timeout_s=3) as node:
+    async with pair.node(tmp_path) as node:
         standby.send(signal.SIGSTOP)
-        writing = asyncio.ensure_future(node.propose(put(b"k")))
-        while not writing.done():
-            await asyncio.to_thread(primary.sql, cancel)
+        with giving_up_after(3, node):
+            writing = asyncio.ensure_future(node.propose(put(b"k")))
+            while not writing.done():
+                await asyncio.to_thread(primary.sql, cancel)
         visible = primary.sql("SELECT count(*) FROM dengine.records WHERE data LIKE '%k%v%'")
         standby.send(signal.SIGCONT)
 
@@ -106,9 +107,10 @@ async def test_a_node_goes_on_after_pg_upgrade_has_reset_the_timeline(pair, tmp_
 async def test_calls_that_were_given_up_keep_no_connection(pair, tmp_path):
     primary, standby = pair.servers
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event IN ('SyncRep', 'advisory')"
-    async with pair.node(tmp_path, timeout_s=2) as node:
+    async with pair.node(tmp_path) as node:
         standby.send(signal.SIGSTOP)
-        await asyncio.gather(node.propose(put(b"k")), node.read(b"k"), return_exceptions=True)
+        with giving_up_after(2, node):
+            await asyncio.gather(node.propose(put(b"k")), node.read(b"k"), return_exceptions=True)
     try:
         await asyncio.to_thread(until, lambda: primary.sql(waiting) == "0")
     finally:

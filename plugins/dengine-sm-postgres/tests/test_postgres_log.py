@@ -10,6 +10,7 @@ from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._dsn import servers_of
 from dengine_sm_postgres._primary import Primary
 from dengine_sm_postgres._store import PostgresStore
+from support.polling import until_async
 
 from dengine_sm import CommitLogError, ConfigError, DataLossError
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
@@ -29,8 +30,12 @@ async def test_nodes_that_start_together_share_one_log(database, tmp_path, pgbou
         await node.propose(put(key := b"%d" % number))
         assert await nodes[number % 2].read(key) == b"v"
 
+    async def description_with_all_nodes():
+        described = await nodes[0].describe_log()  # it omits a node whose heartbeat is late
+        return len(described.get("nodes", ())) >= 3 and described
+
     await asyncio.gather(*(write(nodes[number % 3], number) for number in range(300)))
-    described = await nodes[0].describe_log()
+    described = await until_async(description_with_all_nodes)
     await asyncio.gather(*(node.stop() for node in nodes))
 
     assert len({node.cluster_id for node in nodes}) == 1

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 from dengine_sm_postgres import _primary
-from postgres_machinery import until
+from postgres_machinery import giving_up_after, until
 
 from dengine_sm import CommitLogError
 from dengine_sm.kv import Put, encode_command
@@ -75,10 +75,11 @@ async def proxied(database):
             await proxy.close()
 
 
-@pytest.fixture(autouse=True)
-def short_limits(monkeypatch):
-    monkeypatch.setattr(_primary, "_FIRST_LIMIT_S", 0.5)
+@pytest.fixture
+def shorten_limits(monkeypatch):
+    """Return a function to call at a fault; the statements before it get the usual time."""
     monkeypatch.setattr(_primary, "_CONNECT_S", 0.5)
+    return lambda: monkeypatch.setattr(_primary, "_FIRST_LIMIT_S", 0.5)
 
 
 def put(key):
@@ -86,10 +87,13 @@ def put(key):
 
 
 @pytest.mark.parametrize("directions", [("up", "down"), ("up",), ("down",)])
-async def test_a_node_writes_once_when_its_connections_have_died(database, tmp_path, directions):
+async def test_a_node_writes_once_when_its_connections_have_died(
+    database, tmp_path, shorten_limits, directions
+):
     async with proxied(database) as (proxy, dsn), database.node(tmp_path, dsn=dsn) as node:
         await asyncio.gather(*(node._core.log.store.read_manifest() for _ in range(20)))
         before = (await node.propose(put(b"before"))).index
+        shorten_limits()
         proxy.kill(*directions)
 
         assert (await node.propose(put(b"after"))).index == before + 1
@@ -97,14 +101,14 @@ async def test_a_node_writes_once_when_its_connections_have_died(database, tmp_p
         assert node.last_applied.index == before + 1
 
 
-async def test_a_cut_leaves_no_long_limit_and_no_wait_for_a_dead_handshake(database, tmp_path):
-    async with (
-        proxied(database) as (proxy, dsn),
-        database.node(tmp_path, dsn=dsn, timeout_s=3) as node,
-    ):
+async def test_a_cut_leaves_no_long_limit_and_no_wait_for_a_dead_handshake(
+    database, tmp_path, shorten_limits
+):
+    async with proxied(database) as (proxy, dsn), database.node(tmp_path, dsn=dsn) as node:
+        shorten_limits()
         proxy.dead_for_new = {"up", "down"}
         proxy.kill("up", "down")
-        with pytest.raises(CommitLogError):
+        with giving_up_after(3, node), pytest.raises(CommitLogError):
             await node.read(b"k")
         assert set(node._core.log.store._primary._limits_s.values()) <= {0.5}
 
@@ -114,9 +118,10 @@ async def test_a_cut_leaves_no_long_limit_and_no_wait_for_a_dead_handshake(datab
         await writing
 
 
-async def test_a_listener_that_has_died_alone_is_replaced(database, tmp_path):
+async def test_a_listener_that_has_died_alone_is_replaced(database, tmp_path, shorten_limits):
     async with proxied(database) as (proxy, dsn), database.node(tmp_path, dsn=dsn) as node:
         await asyncio.gather(*(node._core.log.store.read_manifest() for _ in range(20)))
+        shorten_limits()
         for link in proxy.links:
             link.dead = {"up", "down"} if link.is_listener else set()
 
@@ -128,7 +133,7 @@ async def test_a_listener_that_has_died_alone_is_replaced(database, tmp_path):
 async def test_the_lock_of_a_node_that_was_cut_off_is_taken_away(
     database, tmp_path, caplog, monkeypatch
 ):
-    monkeypatch.setattr(_primary, "_FIRST_LIMIT_S", 5.0)
+    monkeypatch.setattr(_primary, "_CONNECT_S", 0.5)
     held = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"
     async with (
         proxied(database) as (proxy, dsn),
@@ -144,10 +149,10 @@ async def test_the_lock_of_a_node_that_was_cut_off_is_taken_away(
         proxy.dead_for_new = set()
 
         assert (await writing).index == first.index + 1
-    assert "ended the session of a silent node" in caplog.text
+        await asyncio.to_thread(until, lambda: "ended the session of a silent node" in caplog.text)
 
 
-async def test_a_statement_that_is_only_slow_gets_more_time(database, tmp_path):
+async def test_a_statement_that_is_only_slow_gets_more_time(database, tmp_path, shorten_limits):
     s = database.schema
     async with database.node(tmp_path) as node:
         database.primary.sql(
@@ -155,6 +160,7 @@ async def test_a_statement_that_is_only_slow_gets_more_time(database, tmp_path):
             "AS $$BEGIN PERFORM pg_sleep(0.6); RETURN NEW; END$$",
             f"CREATE TRIGGER slow AFTER INSERT ON {s}.records EXECUTE FUNCTION {s}.slow()",
         )
+        shorten_limits()
 
         await node.propose(put(b"k"))
 

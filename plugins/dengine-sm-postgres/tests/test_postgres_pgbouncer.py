@@ -13,6 +13,7 @@ from itertools import cycle
 
 import asyncpg
 import pytest
+from dengine_sm_postgres import _primary
 from postgres_machinery import AWKWARD_SETTINGS, until, write_together
 
 from dengine_sm._base.platform import signal_at_parent_death
@@ -56,10 +57,31 @@ def pooler(one_database):
             process.kill()
 
 
+def await_notifications(monkeypatch):
+    """Let a node's test of its pooler wait for the notification, however late that comes."""
+    ask, heard = _primary._ask, {}
+
+    async def ask_and_wait(connection, sql):
+        verb, _, channel = sql.partition(" ")
+        if verb == "LISTEN":
+            hear, heard[channel] = connection.on_notification, asyncio.Event()
+            connection.on_notification = lambda pid: (hear(pid), heard[channel].set())
+        rows = await ask(connection, sql)
+        if verb == "NOTIFY":
+            await heard[channel].wait()
+        return rows
+
+    monkeypatch.setattr(_primary, "_ask", ask_and_wait)
+
+
 @pytest.mark.parametrize(
     ("mode", "is_set"), [("session", False), ("transaction", False), ("transaction", True)]
 )
-async def test_nodes_work_through_a_pooler(database, pooler, tmp_path, caplog, mode, is_set):
+async def test_nodes_work_through_a_pooler(
+    database, pooler, tmp_path, caplog, monkeypatch, mode, is_set
+):
+    if mode == "session":
+        await_notifications(monkeypatch)
     options = {"dsn": pooler + mode, "pgbouncer": is_set}
 
     async with (
@@ -112,7 +134,7 @@ async def test_a_setting_that_the_pooler_ignores_works_as_in_0_3_0(
 ):
     dsn = f"{pooler}session?search_path=shop"
 
-    async with database.node(tmp_path, "one", dsn=dsn, timeout_s=3) as node:
+    async with database.node(tmp_path, "one", dsn=dsn) as node:
         await node.propose(encode_command(Put(b"key", b"value")))
 
         assert await node.read(b"key") == b"value"

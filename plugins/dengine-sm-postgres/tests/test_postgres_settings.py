@@ -69,7 +69,7 @@ async def test_a_published_log_is_trimmed(database, tmp_path):
 
 async def test_another_warning_is_logged_once_and_fails_no_commit(database, tmp_path, caplog):
     s = database.schema
-    async with database.node(tmp_path, timeout_s=2) as node:
+    async with database.node(tmp_path) as node:
         database.primary.sql(
             f"CREATE FUNCTION {s}.audit() RETURNS trigger LANGUAGE plpgsql "
             "AS $$BEGIN RAISE WARNING 'audited %', NEW.at; RETURN NEW; END$$",
@@ -146,7 +146,7 @@ async def test_a_node_waits_for_a_server_that_is_slow_to_connect(database, tmp_p
     async with await asyncio.start_server(relay, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         dsn = database.primary.dsn().replace(f":{database.primary.port}/", f":{port}/")
-        async with database.node(tmp_path, dsn=dsn, timeout_s=10) as node:
+        async with database.node(tmp_path, dsn=dsn) as node:
             await node.propose(PUT)
             assert await node.read(b"k") == b"v"
         await asyncio.gather(*relays)
