@@ -14,13 +14,16 @@ from functools import partial
 
 import pytest
 from dengine_sm_etcd import EtcdLogOptions
+from dengine_sm_etcd._link import Link
 from dengine_sm_etcd._local import LocalCluster, program
 from dengine_sm_etcd._store import EtcdStore
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.log._retry import RetryPolicy
-from dengine_sm.log.store import Place
+from dengine_sm.log.store import Place, StoreUnavailableError
+
+_frozen_ports = set()
 
 
 @contextmanager
@@ -64,10 +67,27 @@ class Etcd(LocalCluster):
 
     @asynccontextmanager
     async def opened(self, **changes):
+        """Open a store as a node does, until etcd answers."""
+
+        async def attempt():
+            try:
+                await store.open("")
+            except StoreUnavailableError:
+                await store.close()
+                raise
+
         store = self.store(**changes)
         try:
-            await store.open("")
+            await ask(attempt)
             yield store
+        finally:
+            await store.close()
+
+    async def open_once(self, identity="", **changes):
+        """Make a single attempt to open a store, and return the identity of its log."""
+        store = self.store(**changes)
+        try:
+            return (await store.open(identity)).text
         finally:
             await store.close()
 
@@ -83,12 +103,17 @@ class Etcd(LocalCluster):
         """Enter when a member stands still: its threads go on for a while after the signal."""
         process = self.processes[number]
         process.send_signal(signal.SIGSTOP)
+        _frozen_ports.add(self.ports[number])
         try:
             os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             yield
         finally:
-            process.send_signal(signal.SIGCONT)
+            self.resume(number)
         until(self.is_ready)
+
+    def resume(self, number):
+        self.processes[number].send_signal(signal.SIGCONT)
+        _frozen_ports.discard(self.ports[number])
 
     def restart(self):
         for number in self.processes:
@@ -151,6 +176,22 @@ class Etcd(LocalCluster):
                 yield f"127.0.0.1:{port}"
             finally:
                 process.kill()
+
+
+def shorten_searches(monkeypatch):
+    """Give up a frozen member soon, and repeat a search that a running member was too slow for."""
+    survey = Link._survey
+
+    async def survey_running_members(link, is_enough):
+        while True:
+            frozen = tuple(f":{port}" for port in _frozen_ports)
+            found = await survey(link, is_enough)
+            silent = [name for name, one in found.outcomes.items() if "no answer" in str(one)]
+            if is_enough(found) or all(name.endswith(frozen) for name in silent):
+                return found
+
+    monkeypatch.setattr("dengine_sm_etcd._link._SEARCH_S", 0.6)
+    monkeypatch.setattr(Link, "_survey", survey_running_members)
 
 
 def accepts(port):

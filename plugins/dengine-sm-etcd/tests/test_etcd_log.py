@@ -13,7 +13,8 @@ from functools import partial
 
 import pytest
 from click.testing import CliRunner
-from etcd_machinery import ask, fill, read_to, reserved_ports, skip_without_etcd, until
+from etcd_machinery import ask, fill, read_to, reserved_ports, skip_without_etcd
+from support.polling import until
 
 from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig
 from dengine_sm.cli import main
@@ -33,21 +34,28 @@ def encoded(text):
     return b64encode(text.encode()).decode()
 
 
-def is_compacted(etcd):
-    until(etcd.is_ready)  # else no answer could also mean an election
-    return not etcd.ask(0, "kv/range", key="AA==", revision=1)
+def put(etcd, key, value=""):
+    """Write as another program, also across an election; return the revision."""
+    answer = until(lambda: etcd.ask(0, "kv/put", key=encoded(key), value=encoded(value)))
+    return answer["header"]["revision"]
+
+
+def is_compacted(etcd, revision):
+    until(etcd.is_ready)  # so the member has applied everything, and may answer without a leader
+    return not etcd.ask(0, "kv/range", key="AA==", revision=revision, serializable=True)
 
 
 async def test_history_is_compacted_only_if_asked(etcd):
+    revision = put(etcd, "other")  # another test may have compacted the earlier ones
     async with etcd.opened() as store, etcd.opened(compact=True) as compacting:
         for key in range(128):
             await ask(store.append, key + 1, "log", b"", Place(key))
-        await store.trim(64)
-        assert not is_compacted(etcd)
+        await ask(store.trim, 64)
+        assert not is_compacted(etcd, revision)
 
-        await compacting.trim(128)
+        await ask(compacting.trim, 128)
 
-        assert is_compacted(etcd)
+        assert is_compacted(etcd, revision)
 
 
 @pytest.mark.slow
@@ -60,19 +68,19 @@ async def test_a_key_is_stored_once_across_pages_and_never_after_a_trim(etcd):
         assert written == [followed, followed]
         assert followed == await read_to(one, 140)
 
-        await one.trim(130)
+        await ask(one.trim, 130)
 
         for call in partial(two.append, followed[1], "log", b"%d" % followed[1]), two.read:
             with pytest.raises(PurgedError):
-                await call(Place(127))
+                await ask(call, Place(127))
         assert [*followed.items()][128:] == [*(await read_to(two, 140, Place(128))).items()]
-        assert await two.tail(Place(3, followed[3])) == 140
+        assert await ask(two.tail, Place(3, followed[3])) == 140
 
 
 async def test_readers_need_no_history(etcd):
     async with etcd.opened() as writer, etcd.opened() as reader:
         written = await fill(writer, range(1, 4))
-        revision = etcd.ask(0, "kv/put", key="AA==")["header"]["revision"]
+        revision = put(etcd, "other")
         assert etcd.ask(0, "kv/compaction", revision=revision, physical=True)
 
         assert written == await read_to(reader, 3)
@@ -85,13 +93,13 @@ async def test_keys_that_another_program_deleted_are_a_loss(etcd):
         record = f"{etcd.prefix}@records/{0:016}/{2:016x}-1"
         assert etcd.ask(0, "kv/deleterange", key=encoded(record))["deleted"] == "1"
         with pytest.raises(DataLossError, match="has 2 keys, expected 3"):
-            await store.read(Place())
+            await ask(store.read, Place())
 
         etcd.ask(0, "kv/deleterange", key=encoded(f"{etcd.prefix}@records/head"))
         with pytest.raises(DataLossError, match="was deleted or replaced"):
-            await store.append(9, "log", b"", Place())
+            await ask(store.append, 9, "log", b"", Place())
         with pytest.raises(DataLossError, match="was deleted or replaced"):
-            await store.announce(Member("node", "", 0, 0))
+            await ask(store.announce, Member("node", "", 0, 0))
 
 
 @pytest.mark.parametrize(
@@ -99,7 +107,7 @@ async def test_keys_that_another_program_deleted_are_a_loss(etcd):
     [("@other", "but no log there"), ("@records/head", "has the format 'etcd-log/2'")],
 )
 async def test_refuses_keys_that_are_not_its_own(etcd, key, message):
-    etcd.ask(0, "kv/put", key=encoded(etcd.prefix + key), value=encoded("etcd-log/2 a 1"))
+    put(etcd, etcd.prefix + key, "etcd-log/2 a 1")
 
     with pytest.raises(CommitLogError, match=message):
         async with etcd.opened():
@@ -110,7 +118,7 @@ async def test_a_log_within_the_prefix_of_another_is_left_alone(etcd):
     async with etcd.opened(prefix=f"{etcd.prefix}records/") as inner, etcd.opened() as outer:
         written = await fill(inner, range(1, 4))
         await fill(outer, range(4, 70))
-        await outer.trim(66)
+        await ask(outer.trim, 66)
 
         assert written == await read_to(inner, 3)
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import signal
 from contextlib import ExitStack
 
 import pytest
 from dengine_sm_etcd._endpoint import Endpoint
 from dengine_sm_etcd._identity import Survey
 from dengine_sm_etcd._link import Link
-from etcd_machinery import ask, fill, one_member, read_to, until
+from etcd_machinery import ask, fill, one_member, read_to, shorten_searches, until
 
 from dengine_sm import CommitLogError, DataLossError, Machine, command, connect
 from dengine_sm.etcd.messages import pb
@@ -34,7 +33,7 @@ def other(tmp_path):
 
 @pytest.fixture
 def short_searches(monkeypatch):
-    monkeypatch.setattr("dengine_sm_etcd._link._SEARCH_S", 0.6)
+    shorten_searches(monkeypatch)
 
 
 @pytest.fixture
@@ -59,14 +58,12 @@ async def follow(store, place):
 async def test_a_log_is_created_only_where_no_other_can_exist(real, other, short_searches):
     both = endpoints(other, real)
     with pytest.raises(CommitLogError, match="belong to different etcd clusters"):
-        async with real.opened(endpoints=both):
-            pass
+        await real.open_once(endpoints=both)
     async with real.opened() as first:
         await fill(first, [1])
 
     with real.frozen(0), pytest.raises(StoreUnavailableError, match="does not answer"):
-        async with real.opened(endpoints=both):
-            pass
+        await real.open_once(endpoints=both)
 
     async with real.opened(endpoints=both) as second:
         assert await fill(second, [2]) == {2: 2}
@@ -81,8 +78,7 @@ async def test_a_member_does_not_vouch_for_an_address_that_it_only_claims(
     until(other.is_ready)
 
     with real.frozen(0), pytest.raises(StoreUnavailableError, match="does not answer"):
-        async with real.opened(endpoints=endpoints(real, other)):
-            pass
+        await real.open_once(endpoints=endpoints(real, other))
 
     assert "count" not in other.ask(0, "kv/range", key="AA==", range_end="AA==")
 
@@ -91,15 +87,11 @@ async def test_a_node_waits_only_for_the_log_that_it_has_data_of(
     real, other, short_searches, monkeypatch
 ):
     async def found(identity, listed):
-        store = real.store(endpoints=listed)
-        try:
-            return (await store.open(identity)).text
-        finally:
-            await store.close()
+        return await real.open_once(identity, endpoints=listed)
 
     def resume_when_outvoted(survey):
         if home := majority(survey):
-            real.processes[0].send_signal(signal.SIGCONT)
+            real.resume(0)
         return home
 
     own, foreign = await found("", endpoints(real)), await found("", endpoints(other))
@@ -107,7 +99,8 @@ async def test_a_node_waits_only_for_the_log_that_it_has_data_of(
 
     with real.frozen(0):
         assert foreign == await found("unknown", endpoints(real, other))
-        monkeypatch.undo()  # the resumed member gets the usual time
+        monkeypatch.undo()  # a single search has to wait for the resumed member
+        monkeypatch.setattr("dengine_sm_etcd._link._SEARCH_S", 60)
         monkeypatch.setattr(Survey, "majority", resume_when_outvoted)
         assert own == await found(own, [*endpoints(real, other), f"localhost:{other.ports[0]}"])
 
@@ -136,7 +129,7 @@ def test_a_cache_is_not_given_up_for_another_log_while_its_own_is_slow(
         """Let the search for the identity, its confirmation and the first opening time out."""
         surveys.append(await survey(*arguments))
         if len(surveys) == 3:
-            real.processes[0].send_signal(signal.SIGCONT)
+            real.resume(0)
         return surveys[-1]
 
     asyncio.run(create_log(real))
@@ -178,8 +171,7 @@ async def test_a_node_never_fails_over_to_another_cluster(real, other, has_copy,
         assert await fill(store, [2]) == {2: 2}
     if has_copy:
         with pytest.raises(CommitLogError, match="belong to different etcd clusters"):
-            async with real.opened(endpoints=endpoints(other, real)):
-                pass
+            await real.open_once(endpoints=endpoints(other, real))
 
 
 async def test_every_answer_must_come_from_the_cluster(real, other):
@@ -207,7 +199,8 @@ async def test_a_cluster_that_comes_back_empty_is_a_loss(real):
             await ask(store.members)
 
 
-async def test_a_learner_is_not_used(real, other):
+async def test_a_learner_is_not_used(real, other, monkeypatch):
+    monkeypatch.setattr("dengine_sm_etcd._link._SEARCH_S", 60)  # no append below is repeated
     other.kill(0)
     shutil.rmtree(other.directory / other.names[0])
     real.ctl("member", "add", "new", "--learner", f"--peer-urls={other.peer_urls[0]}")
@@ -260,7 +253,7 @@ async def test_a_restore_is_a_loss_only_for_readers_of_lost_records(
 
 
 @pytest.mark.parametrize("has_users", [False, True])
-async def test_grpc_proxy_serves_a_current_log(real, has_users):
+async def test_grpc_proxy_serves_a_current_log(real, has_users, monkeypatch):
     user = real.require_users() if has_users else {}
     with real.grpc_proxy() as proxy:
         async with (
@@ -277,7 +270,10 @@ async def test_grpc_proxy_serves_a_current_log(real, has_users):
             place = Place(5, 5)
             for store, renews in (direct, True), (one, False):
                 store._stop_watching()
-                place = await follow(store, place)
+                with monkeypatch.context() as patch:
+                    if renews:  # a watch that is late is dropped, and only a watch allows renewals
+                        patch.setattr("dengine_sm_etcd._store._WAIT_S", 60)
+                    place = await follow(store, place)
                 await store.announce(Member("node", "", 0, 0))
                 lease = store._lease
                 await store.announce(Member("node", "", place.position, 0))

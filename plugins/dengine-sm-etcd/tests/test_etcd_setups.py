@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._endpoint import NoSpaceError
 from dengine_sm_etcd._store import EtcdStore
-from etcd_machinery import members
+from etcd_machinery import members, shorten_searches
 
 from dengine_sm import CommitLogError, ConfigError
 from dengine_sm.cli import main
@@ -23,8 +23,7 @@ SECRET = "hunter2-secret"
 
 async def refusal(etcd, **changes):
     with pytest.raises(CommitLogError) as caught:
-        async with etcd.opened(**changes):
-            pass
+        await etcd.open_once(**changes)
     assert SECRET not in str(caught.value)
     return str(caught.value)
 
@@ -104,7 +103,7 @@ async def test_tls_verifies_both_sides(tmp_path, monkeypatch):
         async with etcd.node(tmp_path, **tls) as node:
             await node.propose(encode_command(Put(b"key", b"")))
 
-        monkeypatch.setattr("dengine_sm_etcd._link._SEARCH_S", 1)
+        shorten_searches(monkeypatch)
         assert "certificate verify failed" in await refusal(etcd, **{**tls, "tls_ca": None})
         assert "accept your certificate" in await refusal(etcd, tls_ca=certificate)
     with pytest.raises(ConfigError, match="cannot load tls_ca"):
