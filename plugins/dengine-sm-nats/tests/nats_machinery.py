@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import os
 import random
@@ -9,12 +10,15 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Self
 
+import nats
+from dengine_sm_nats._link import Link
 from dengine_sm_nats.cluster import configure_server, local_options, start_server
+from nats.js import JetStreamContext
 
 from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.node import Node, NodeBuilder
@@ -108,3 +112,33 @@ class Servers:
 
     def node(self, directory: Path, name: str = "node", **changes: Any) -> Node:
         return NodeBuilder(self.config(directory, name, **changes)).build()
+
+
+@asynccontextmanager
+async def jetstream(servers: Servers) -> AsyncIterator[JetStreamContext]:
+    """Yield the client of another program. A node's own would give up a request after 0.2 s."""
+
+    async def ignore(error: Exception) -> None:
+        """The servers may not listen yet."""
+
+    addresses = servers.options()["servers"]
+    retries = {"reconnect_time_wait": 0.05, "max_reconnect_attempts": 1000}
+    async with await nats.connect(addresses, error_cb=ignore, **retries) as client:
+        yield client.jetstream(timeout=60)
+
+
+def give_up_at_the_first_refusal(monkeypatch: Any) -> None:
+    """Cancel connecting as its timeout would, but only once there is a reason to report."""
+    connect = Link.connect
+
+    async def connect_until_refused(link: Link, *, error_cb: Any, **options: Any) -> None:
+        connecting = asyncio.current_task()
+
+        async def note(error: Exception) -> None:
+            await error_cb(error)
+            if not isinstance(error, TimeoutError):
+                connecting.cancel()
+
+        await connect(link, error_cb=note, **options)
+
+    monkeypatch.setattr(Link, "connect", connect_until_refused)

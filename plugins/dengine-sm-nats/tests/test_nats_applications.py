@@ -14,6 +14,7 @@ import pytest
 from dengine_sm_nats.log import NatsLog
 from dengine_sm_nats.servers import InDoubtError
 from nats_machinery import Servers
+from support.polling import until_async
 from support.site import site
 
 from dengine_sm import Machine, NodeBuilder, Rejected, UniqueViolation, command, every, query
@@ -184,8 +185,13 @@ async def test_a_command_that_outlasts_the_longest_turn_fails_alone(start, monke
     slow, quick = await start("slow"), await start("quick")
 
     async with writing(quick):
+        hanging = asyncio.create_task(slow.execute(Notes.hang))
+        await until_async(lambda: "hang" in evaluated)
+        await asyncio.sleep(commit_loop._LONGEST_LEASE_S)  # it must run at least so long
+        await quick.execute(Notes.add, "quick")  # and lose against this one
+        released.set()
         with pytest.raises(CommitLogError, match="longer than a write lease may last"):
-            await slow.execute(Notes.add, "slow", 3.0)
+            await hanging
 
     await slow.execute(Notes.add, "next")
     assert {*await quick.query(Notes.all)} == {"quick", "next"}

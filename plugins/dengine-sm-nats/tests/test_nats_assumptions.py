@@ -7,12 +7,15 @@ import json
 import shutil
 from contextlib import closing, suppress
 
+import attrs
 import nats
 import pytest
 from dengine_sm_nats._store import NatsStore
 from dengine_sm_nats.options import NatsLogOptions
+from dengine_sm_nats.servers import Servers as Connection
 from nats.js.api import StreamInfo
 from nats_machinery import Servers
+from support.polling import until_async
 
 from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.kv import Put, encode_command
@@ -105,10 +108,12 @@ async def test_a_limit_on_consumers_is_named(tmp_path, open_store):
         first, second = await open_store(servers), await open_store(servers)
         await patiently(first, first.announce, Member("first", "", 0, 0))
 
-        second.servers.retry.timeout_s = 2
+        async def is_refused_by_name():
+            with pytest.raises(CommitLogError) as caught:  # a slow server gives another reason
+                await second.announce(Member("second", "", 0, 0))
+            return "maximum consumers" in str(caught.value)
 
-        with pytest.raises(CommitLogError, match="maximum consumers"):
-            await patiently(second, second.announce, Member("second", "", 0, 0))
+        await until_async(is_refused_by_name)
         await first.close()
         await second.close()
 
@@ -194,10 +199,21 @@ async def test_a_large_message_passes_a_slow_link_both_ways(server, open_store):
 @pytest.mark.parametrize(
     "address", ["me:s3cret@{}", "s3cret@{}", "me:s3/cr@et@{}", "me:s3cret", "{}/?token=s3cret"]
 )
-async def test_secrets_in_addresses_are_not_shown(server, open_store, caplog, address):
+async def test_secrets_in_addresses_are_not_shown(server, open_store, caplog, monkeypatch, address):
+    refuse_lazy = Connection._refuse_lazy
+
+    async def refuse_soon(connection):
+        """Shorten only this step: the connection before it has to succeed."""
+        connection._options = attrs.evolve(connection._options, timeout_s=0.1)
+        await refuse_lazy(connection)
+
+    monkeypatch.setattr(Connection, "_refuse_lazy", refuse_soon)
     secret = address.format(f"127.0.0.1:{server.port + 38}")  # nothing listens there
-    for changes in ({"servers": [f"nats://{secret}"]}, {"monitoring": [f"http://{secret}"]}):
-        with pytest.raises(CommitLogError) as refused:
-            await open_store(server, timeout_s=0.1, **changes)
+    for changes, reason in (
+        ({"servers": [f"nats://{secret}"], "timeout_s": 0.1}, "none of the servers"),
+        ({"monitoring": [f"http://{secret}"]}, "0 of 1 addresses"),
+    ):
+        with pytest.raises(CommitLogError, match=reason) as refused:
+            await open_store(server, **changes)
 
         assert "s3" not in f"{refused.value} {caplog.text} {NatsLogOptions(**changes)!r}"

@@ -6,13 +6,13 @@ import asyncio
 import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
 import attrs
-import nats
 import pytest
 import trustme
 from cryptography.hazmat.primitives.serialization import (
@@ -21,12 +21,13 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     load_pem_private_key,
 )
+from dengine_sm_nats._link import Link
 from dengine_sm_nats.cluster import spawn
 from dengine_sm_nats.log import NatsLog
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers as Connection
-from nats.js import JetStreamContext
-from nats_machinery import Servers
+from nats.aio.client import Client
+from nats_machinery import Servers, give_up_at_the_first_refusal, jetstream
 
 from dengine_sm._base.clock import LogClock, ManualClock
 from dengine_sm.api.cluster_pb2 import ClusterMembership
@@ -54,14 +55,6 @@ from dengine_sm.server import NodeServer
 
 def put(key: bytes, value: bytes = b"1") -> bytes:
     return encode_command(Put(key, value))
-
-
-@asynccontextmanager
-async def jetstream(server: Servers) -> AsyncIterator[JetStreamContext]:
-    """What others do to the stream."""
-    client = await nats.connect(server.options()["servers"])
-    yield client.jetstream()
-    await client.close()
 
 
 async def start(stack: AsyncExitStack, *nodes: Node) -> tuple[Node, ...]:
@@ -192,7 +185,7 @@ async def test_a_node_may_take_long_to_catch_up(server: Servers, tmp_path: Path)
         # More than the servers send at once.
         subject = f"{server.stream}.log.x"
         await asyncio.gather(*(js.publish(subject, message, timeout=60) for _ in range(3000)))
-    config = server.config(tmp_path, "slow", timeout_s=1.5)
+    config = server.config(tmp_path, "slow", timeout_s=2.5)  # applying takes at least 3 s
 
     async with NodeBuilder(config).state_machine(Slow).build() as slow:
         assert slow.status().last_applied.index == 3000
@@ -407,7 +400,7 @@ async def test_servers_that_lost_something_are_not_trusted(tmp_path: Path) -> No
         with pytest.raises(DataLossError):
             await node.wait_stopped()
         with pytest.raises(CommitLogError, match="lost what was acknowledged"):
-            await server.node(tmp_path, timeout_s=2.0).start()  # as a supervisor would
+            await server.node(tmp_path).start()  # as a supervisor would
 
 
 async def test_a_node_without_a_stored_state_refuses_another_stream(tmp_path: Path) -> None:
@@ -417,7 +410,7 @@ async def test_a_node_without_a_stored_state_refuses_another_stream(tmp_path: Pa
         servers.wipe(0)
 
         with pytest.raises(CommitLogError, match="it does not exist, but this node has data"):
-            await servers.node(tmp_path, timeout_s=2.0).start()
+            await servers.node(tmp_path).start()
         async with servers.node(tmp_path, "new"):  # makes the stream
             with pytest.raises(CommitLogError, match="this node's data is not from the stream"):
                 await servers.node(tmp_path).start()
@@ -462,7 +455,9 @@ async def test_a_cluster_begins_with_the_state_of_a_node(server: Servers, tmp_pa
 
 
 @pytest.mark.slow
-async def test_servers_must_sync_and_let_the_node_in(tmp_path: Path, port: int) -> None:
+async def test_servers_must_sync_and_let_the_node_in(
+    tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One server with TLS and passwords, which syncs by its default: now and then."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -488,7 +483,6 @@ async def test_servers_must_sync_and_let_the_node_in(tmp_path: Path, port: int) 
         "password": "secret",
         "replicas": 1,
         "max_bytes": 1 << 20,
-        "timeout_s": 2.0,
     }
 
     def node(**changes: object) -> Node:
@@ -499,8 +493,9 @@ async def test_servers_must_sync_and_let_the_node_in(tmp_path: Path, port: int) 
     program = str(Path(sys.executable).with_name("nats-server"))
     server = spawn([program, "-c", tmp_path / "server.conf"], tmp_path / "log")
     try:
-        async with node(require_sync=False, timeout_s=20.0) as good:
+        async with node(require_sync=False) as good:
             await good.propose(put(b"k"))
+        give_up_at_the_first_refusal(monkeypatch)
         for changes, reason in [
             ({}, "expected 'sync_interval: always'"),
             ({"monitoring": []}, "0 of 0 addresses"),
@@ -534,7 +529,11 @@ async def test_a_lease_lasts_though_clocks_differ(server: Servers, tmp_path: Pat
         assert await ahead.read(b"b") == b"1"
 
 
-async def test_a_node_that_starts_takes_over_the_time(server: Servers, tmp_path: Path) -> None:
+async def test_a_node_that_starts_takes_over_the_time(
+    server: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A node goes on without an answer that takes longer than a second.
+    monkeypatch.setattr(Link, "request_slowly", partialmethod(Client.request, timeout=60))
     clock = ManualClock()
     async with NodeBuilder(server.config(tmp_path, "old")).clock(clock).build():
         clock.advance(60)  # in which nothing is written

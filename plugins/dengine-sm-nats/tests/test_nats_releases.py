@@ -8,7 +8,7 @@ import json
 import shutil
 import tarfile
 import time
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -18,10 +18,9 @@ from dengine_sm_nats._migration import Migration
 from dengine_sm_nats.cluster import cluster
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.reader import Message
-from dengine_sm_nats.servers import Servers as Connection
 from nats.js import JetStreamContext
 from nats.js.errors import NoStreamResponseError
-from nats_machinery import Servers
+from nats_machinery import Servers, jetstream
 
 from dengine_sm._base.clock import ManualClock
 from dengine_sm._base.codec import decode, encode
@@ -51,16 +50,6 @@ def stored_by(release, directory, stream="dengine"):
 def old(tmp_path):
     with stored_by(FIRST, tmp_path) as servers:
         yield servers
-
-
-@asynccontextmanager
-async def jetstream(servers):
-    connection = Connection(NatsLogOptions(**servers.options()))
-    await connection.open()
-    try:
-        yield connection.js
-    finally:
-        await connection.close()
 
 
 async def streams(js):
@@ -201,7 +190,7 @@ async def test_old_nodes_are_fenced_after_their_last_write(old, tmp_path, monkey
     fence = Migration._fence
 
     async def write_first(migration):
-        await migration.servers.js.publish(OLD_SUBJECT, old_message(OLD_PUT))
+        await js.publish(OLD_SUBJECT, old_message(OLD_PUT))
         return await fence(migration)
 
     monkeypatch.setattr(Migration, "_fence", write_first)
@@ -272,7 +261,7 @@ async def test_an_old_stream_without_its_snapshots_is_refused_untouched(old):
 async def test_an_old_directory_is_refused_on_another_stream(old):
     async with jetstream(old) as js:
         await assert_refused_untouched(old, js, "for another stream", stream="unpurged")
-        await assert_refused_untouched(old, js, "does not exist", stream="typo", timeout_s=1.0)
+        await assert_refused_untouched(old, js, "does not exist", stream="typo")
 
 
 async def test_an_old_stream_with_edited_subjects_does_not_open_empty(old, tmp_path):
