@@ -19,7 +19,7 @@ from pathlib import Path
 
 import attrs
 from linearizability import first_contradiction
-from network import HOST, Network, reserved_ports
+from network import HOST, Network
 
 from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm.client import Client
@@ -37,6 +37,9 @@ from dengine_sm.log._records import unpack_commands
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Place, StoreUnavailableError
 from dengine_sm.plugins import LogBackend, find, structure_options
+
+sys.path.append(str(Path(__file__).parents[1]))
+from support.ports import reserved_ports
 
 PATIENCE_S = 180
 """For what takes seconds on an idle host; only a cluster that is stuck needs it."""

@@ -3,29 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import random
-import socket
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 
 HOST = "127.0.0.1"
-_PORTS = 40
-
-
-@contextmanager
-def reserved_ports():
-    """Yield the first of 40 free ports. Listening on the last keeps other runs away from all."""
-    while True:
-        first = random.randrange(10_000, 32_000, _PORTS)  # below those that clients get
-        with ExitStack() as stack:
-            try:
-                stack.enter_context(socket.create_server((HOST, first + _PORTS - 1)))
-                for port in range(first, first + _PORTS - 1):
-                    socket.create_server((HOST, port)).close()
-            except OSError:
-                continue
-            yield first
-            return
 
 
 class Network:

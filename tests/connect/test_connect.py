@@ -18,8 +18,8 @@ from typing import Any
 
 import psutil
 import pytest
-from cluster.network import reserved_ports
 from support import tickets as program
+from support.ports import reserved_ports
 from support.tickets import SoldOut, Tickets
 
 from dengine_sm import (

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import random
 import shutil
 import signal
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 import pytest
@@ -17,6 +16,7 @@ from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._link import Link
 from dengine_sm_etcd._local import LocalCluster, program
 from dengine_sm_etcd._store import EtcdStore
+from support.ports import reserved_ports
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig
 from dengine_sm.config import LogSection, NodeSection
@@ -24,22 +24,6 @@ from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.store import Place, StoreUnavailableError
 
 _frozen_ports = set()
-
-
-@contextmanager
-def reserved_ports():
-    """Yield the first of 40 free ports. Listening on the last keeps other tests away from all."""
-    while True:
-        first = random.SystemRandom().randrange(10_000, 32_000, 40)
-        with ExitStack() as stack:
-            try:
-                stack.enter_context(socket.create_server(("127.0.0.1", first + 39)))
-                for port in range(first, first + 39):
-                    socket.create_server(("127.0.0.1", port)).close()
-            except OSError:
-                continue
-            yield first
-            return
 
 
 def skip_without_etcd():

@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.ports import reserved_ports
 
 sys.path.insert(0, str(Path(__file__).parent))  # pytest's importlib mode does not
-from nats_machinery import Servers, reserved_ports
+from nats_machinery import Servers
 
 _STREAMS = itertools.count()
 

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import http.client
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,25 +17,10 @@ import nats
 from dengine_sm_nats._link import Link
 from dengine_sm_nats.cluster import configure_server, local_options, start_server
 from nats.js import JetStreamContext
+from support.ports import reserved_ports
 
 from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.node import Node, NodeBuilder
-
-
-@contextmanager
-def reserved_ports() -> Iterator[int]:
-    """Yield the first of 40 free ports. Listening on the last keeps other tests away from all."""
-    while True:
-        first = random.SystemRandom().randrange(10_000, 32_000, 40)
-        with ExitStack() as stack:
-            try:
-                stack.enter_context(socket.create_server(("127.0.0.1", first + 39)))
-                for port in range(first, first + 39):
-                    socket.create_server(("127.0.0.1", port)).close()
-            except OSError:
-                continue
-            yield first
-            return
 
 
 class Servers:

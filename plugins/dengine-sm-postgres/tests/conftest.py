@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 from dengine_sm_postgres._local import LocalServer
+from support.ports import reserved_ports
 
 sys.path.insert(0, str(Path(__file__).parent))  # pytest's importlib mode does not
-from postgres_machinery import Database, databases, reserved_ports, server_directory
+from postgres_machinery import Database, databases, server_directory
 
 _SCHEMAS = itertools.count()
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
-import socket
 import subprocess
 import tempfile
 import time
@@ -13,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from dengine_sm_postgres._local import LocalServer, programs
+from support.ports import reserved_ports
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig
 from dengine_sm.config import LogSection, NodeSection, StateMachineSection
@@ -29,22 +28,6 @@ AWKWARD_SETTINGS = {
     "plan_cache_mode": "force_generic_plan",
     "enable_indexscan": "off",
 }
-
-
-@contextmanager
-def reserved_ports():
-    """Yield the first of 40 free ports. Listening on the last keeps other tests away from all."""
-    while True:
-        first = random.SystemRandom().randrange(10_000, 32_000, 40)
-        with ExitStack() as stack:
-            try:
-                stack.enter_context(socket.create_server(("127.0.0.1", first + 39)))
-                for port in range(first, first + 39):
-                    socket.create_server(("127.0.0.1", port)).close()
-            except OSError:
-                continue
-            yield first
-            return
 
 
 def until(is_reached):

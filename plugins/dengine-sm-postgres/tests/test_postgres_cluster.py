@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from postgres_machinery import reserved_ports
+from support.ports import reserved_ports
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, query, task
 from dengine_sm.application import Table, pending_tasks, table
