@@ -4,7 +4,7 @@ import asyncio
 import os
 import shutil
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 
@@ -165,13 +165,16 @@ def test_a_view_outlives_its_reader_and_then_releases_all(tmp_path, backend):
 
 
 def own_locks(directory):
-    inodes = {str(path.stat().st_ino) for path in directory.iterdir()}
-    locks = [line.split()[3:] for line in Path("/proc/locks").read_text().splitlines()]
-    own = [lock for lock in locks if lock[1] == str(os.getpid())]
-    return sorted(lock for lock in own if lock[2].rpartition(":")[2] in inodes)
+    """/proc/locks would repeat or omit lines while other processes take and release locks."""
+    lines = []
+    for number in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):  # that of the listing is closed again
+            if Path(f"/proc/self/fd/{number}").readlink().parent == directory:
+                lines += Path(f"/proc/self/fdinfo/{number}").read_text().splitlines()
+    return {tuple(line.split()[4:]) for line in lines if line.startswith("lock:")}
 
 
-@pytest.mark.skipif(not Path("/proc/locks").exists(), reason="needs /proc/locks")
+@pytest.mark.skipif(not Path("/proc/locks").exists(), reason="needs a kernel that lists locks")
 async def test_seal_and_sync_release_no_locks_and_readers_break_no_seal(
     tmp_path, backend, monkeypatch
 ):
