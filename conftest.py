@@ -9,7 +9,6 @@ from pathlib import Path
 
 import hypothesis
 import pytest
-from support.effort import EFFORT
 
 # Shells start background jobs with SIGINT ignored, and child processes inherit that. Tests that
 # send Ctrl-C to a program need the default.
@@ -19,12 +18,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # Hypothesis parses all modules of an editable install for constants, which takes seconds, and
 # caches them below the working directory. Many tests run it in a process with a new directory.
 os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(Path(__file__).with_name(".hypothesis")))
-# No test is timed, since the machine may be busy. Only longer runs try new examples each time.
+# No test is timed: the machine may be busy.
 hypothesis.settings.register_profile(
-    "untimed",
-    deadline=None,
-    derandomize=EFFORT == 1,
-    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    "untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("untimed")
 

@@ -153,7 +153,7 @@ def content(container: Any, kind: type) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150, deadline=None, derandomize=True)
 @given(rng=st.randoms(use_true_random=True))
 def test_a_field_behaves_as_pythons_own_through_nested_rollbacks(kind: type, rng: Any) -> None:
     annotation, steps = KINDS[kind]

@@ -9,7 +9,7 @@ from types import FunctionType
 from typing import TypedDict
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel
 from support.applications import node_of, program
@@ -252,6 +252,7 @@ STEPS = st.one_of(
 )
 
 
+@settings(derandomize=True)
 @given(st.lists(STEPS, max_size=8))
 def test_items_that_a_command_holds_follow_their_list(steps):
     def play(queue):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dengine_sm import Machine, command
@@ -23,6 +23,7 @@ EFFECTS = st.lists(
 )
 
 
+@settings(derandomize=True)
 @given(EFFECTS, st.sampled_from([0, 300, 1 << 18]))
 def test_the_last_calls_since_a_purge_are_shown(effects, unread_bytes):
     recent, expected = recent_calls.RecentCalls(Notes), []

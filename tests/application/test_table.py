@@ -8,7 +8,7 @@ from decimal import Decimal
 from enum import StrEnum
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.applications import application_of, node_of, program, rows_of
 from support.nodes import BACKENDS
@@ -67,6 +67,7 @@ KINDS = [
 
 
 @pytest.mark.parametrize("values", KINDS)
+@settings(derandomize=True)
 @given(st.data())
 def test_sort_keys_compare_as_their_values(values, data):
     one, other = data.draw(values), data.draw(values)
@@ -86,6 +87,7 @@ KEYS = st.integers(-30, 30)
 
 
 @pytest.mark.slow
+@settings(derandomize=True)
 @given(st.lists(st.tuples(KEYS, st.none() | ORDERS), min_size=30, max_size=150), KEYS, KEYS)
 def test_a_table_agrees_with_a_sorted_dict(changes, start, stop):
     shop, model = Shop(), {}

@@ -248,6 +248,7 @@ def test_a_shape_alone_gives_the_json_of_a_dump(hint: Any, value: Any) -> None:
 
 SEEDED = settings(
     max_examples=25,
+    derandomize=True,
     database=None,
     deadline=None,
     suppress_health_check=[*HealthCheck],

@@ -275,6 +275,7 @@ async def _wait_ready(store: Store) -> None:
 def test_answers_are_those_of_etcd(pair: Pair) -> None:
     @settings(
         max_examples=EXAMPLES,
+        derandomize=EFFORT == 1,
         deadline=None,
         suppress_health_check=list(HealthCheck),
         database=None,
