@@ -195,6 +195,7 @@ class SharedLog:
         if not self._is_open:
             return
         self._is_open, self._retry.is_closed = False, True
+        self._expected = ""
         self._progress.set()
         if self._beating is not None:
             self._beating.cancel()
