@@ -7,7 +7,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import time
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
@@ -16,6 +15,7 @@ from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._link import Link
 from dengine_sm_etcd._local import LocalCluster, program
 from dengine_sm_etcd._store import EtcdStore
+from support import polling
 from support.ports import reserved_ports
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig
@@ -33,11 +33,7 @@ def skip_without_etcd():
         pytest.skip(str(exc))
 
 
-def until(is_reached):
-    deadline_s = time.monotonic() + 60
-    while not is_reached():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.02)
+until = partial(polling.until, timeout_s=60)
 
 
 class Etcd(LocalCluster):

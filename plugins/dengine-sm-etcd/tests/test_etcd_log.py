@@ -13,8 +13,7 @@ from functools import partial
 
 import pytest
 from click.testing import CliRunner
-from etcd_machinery import ask, fill, read_to, skip_without_etcd
-from support.polling import until
+from etcd_machinery import ask, fill, read_to, skip_without_etcd, until
 from support.ports import reserved_ports
 
 from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig

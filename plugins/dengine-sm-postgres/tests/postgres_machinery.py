@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import tempfile
-import time
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 from dengine_sm_postgres._local import LocalServer, programs
+from support import polling
 from support.ports import reserved_ports
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig
@@ -30,11 +31,7 @@ AWKWARD_SETTINGS = {
 }
 
 
-def until(is_reached):
-    deadline_s = time.monotonic() + 60
-    while not is_reached():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.02)
+until = partial(polling.until, timeout_s=60)
 
 
 class Database:
