@@ -228,7 +228,9 @@ def test_users_and_roles_are_those_of_etcd(stores: tuple[asyncio.Runner, Store, 
             expected, observed = await asyncio.gather(
                 real.ask(user, request), ours.ask(user, request)
             )
-            if isinstance(request, pb.AuthStatusRequest) and isinstance(observed[0], str):
+            is_status = isinstance(expected[-1], pb.AuthStatusResponse)
+            is_refused = re.search("permission denied|auth token|name is empty", str(observed))
+            if is_status and expected[-1].enabled and is_refused:
                 continue  # only root may ask us; etcd 3.7 answers anyone
             if "duplicate key" in str(expected) and re.search("token|name is empty", str(observed)):
                 continue  # we check the login before the request
