@@ -168,7 +168,7 @@ class SharedLog:
 
         A store with several endpoints may meet another cluster's log first, and keeps looking only
         if it knows which log is wanted. So it is asked for the `expected` one, if given.
-        The next `open` accepts only the log that was found, and creates none in its place.
+        If a log is found, the next `open` of a directory without data accepts only that one.
         """
 
         async def look() -> str:
@@ -192,10 +192,10 @@ class SharedLog:
 
     async def close(self) -> None:
         """Disconnect; the follower ends."""
+        self._expected = ""  # also after a start that has ended before `open`
         if not self._is_open:
             return
         self._is_open, self._retry.is_closed = False, True
-        self._expected = ""
         self._progress.set()
         if self._beating is not None:
             self._beating.cancel()
