@@ -1,0 +1,1 @@
+"""The life of a real node on a plugin, beside an undisturbed twin."""

@@ -1,0 +1,78 @@
+"""Seeded histories of named steps, and the search for the shortest one that fails."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from random import Random
+
+import attrs
+
+from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.storage._model import MismatchError
+
+_MOST_LINES = 40
+
+
+@attrs.frozen
+class Step:
+    """One event of a history. It must be valid after any steps, since shrinking removes some."""
+
+    name: str
+    seed: int = 0
+
+    def rng(self) -> Random:
+        """Return the source of this step's choices, which no other step affects."""
+        return Random(self.seed)  # noqa: S311 - no secret
+
+
+Note = Callable[[str], None]
+"""Adds a line to the history of a finding; called before the action that it describes."""
+Live = Callable[[Sequence[Step], Note], None]
+"""Runs a history from an empty state and cleans up. Any exception is a failure of the plugin."""
+
+
+def draw_history(rng: Random, counts: Mapping[str, int]) -> list[Step]:
+    """Return steps in random order. Each occurs as often as given, so no seed leaves one out."""
+    names = [name for name, count in counts.items() for _ in range(count)]
+    rng.shuffle(names)
+    return [Step(name, rng.getrandbits(32)) for name in names]
+
+
+def shortest_failure(live: Live, history: Sequence[Step], budget_s: float) -> list[Finding]:
+    """Run a history; if it fails, return one finding with as few steps as still fail alike.
+
+    The budget limits only the shrinking, so the verdict does not depend on the host's speed.
+    """
+    finding = _attempt(live, history)
+    if finding is None:
+        return []
+    steps, end_s = [*history], time.monotonic() + budget_s
+    size = len(steps)
+    while size > 1:
+        size = (size + 1) // 2
+        # From the end, because the steps after the failure are the easiest to remove.
+        for at in reversed(range(0, len(steps), size)):
+            if time.monotonic() >= end_s:
+                return [finding]
+            fewer = steps[:at] + steps[at + size :]
+            if (found := _attempt(live, fewer)) and found.what == finding.what:
+                steps, finding = fewer, found
+    return [finding]
+
+
+def _attempt(live: Live, history: Sequence[Step]) -> Finding | None:
+    lines: list[str] = []
+    try:
+        live(history, lines.append)
+    except MismatchError as error:
+        what, expected, observed = map(shown, error.args)
+    except Exception as error:
+        what, expected = "the last step of the history fails", "no exception"
+        observed = str(error) if isinstance(error, ProcessFailedError) else describe_error(error)
+    else:
+        return None
+    if len(lines) > _MOST_LINES:
+        lines[:-_MOST_LINES] = [f"({len(lines) - _MOST_LINES} earlier lines)"]
+    return Finding(what, expected, observed, tuple(lines))
