@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 import logging
 import math
+import re
 import secrets
 import time
 from collections import deque
@@ -72,6 +73,8 @@ _ANSWER_S = 2.0
 """For announcing and describing, which are not repeated."""
 _ROLL_CALL_S = 4.0
 """Longer than a node that is gone still counts as a member."""
+_TOLD_WITHOUT_FORMAT = re.compile(r"kv/3|machine .*/2")
+"""Nodes of 0.4.0 tell and compare the bare checksums of these snapshots."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -115,6 +118,7 @@ class SharedLog:
         self._expected = ""
         """The identity of the log that this node has data of, or else that it has just found."""
         self._decoder: RecordDecoder | None = None
+        self._logged_divergence = ""
 
     # Life
 
@@ -321,6 +325,19 @@ class SharedLog:
         return self._outage.reason
 
     @property
+    def divergence(self) -> str:
+        """How the nodes' snapshots differed when they were last compared; else empty."""
+        for index, mark in sorted(self._decoder.marks.items())[::-1] if self._decoder else ():
+            peers = {node: mark.comparable(one) for node, one in sorted(mark.told.items()) if one}
+            if differing := [node for node, checksums in peers.items() if len({*checksums}) > 1]:
+                told = ", ".join(f"{node} {mark.told[node].hex()[:12]}" for node in differing)
+                log_id = LogId(self.term, index)
+                return f"the replicas have diverged: their checksums at {log_id} are {told}"
+            if any(len(checksums) > 1 for checksums in peers.values()):
+                break
+        return ""
+
+    @property
     def max_append_bytes(self) -> int:
         """Most bytes of commands in one record."""
         return self.store.max_record_bytes - _OVERHEAD_BYTES
@@ -415,6 +432,8 @@ class SharedLog:
                 place = Place(*records[-1][:2])
                 self._metadata.advance(place)
                 items = decoder.read(records)
+                if any(record.kind == "state" for record in records):
+                    self._log_divergence()
                 self._progress.set()
                 self._is_applying = True
                 try:
@@ -423,6 +442,16 @@ class SharedLog:
                 finally:
                     self._is_applying = False
                     self._progress.set()
+
+    def _log_divergence(self) -> None:
+        """Raise the alarm on a node that goes on: in a tie, and in a majority that may be wrong."""
+        if (divergence := self.divergence) not in ("", self._logged_divergence):
+            self._logged_divergence = divergence
+            logger.error(
+                "%s. Keep every data directory, since any may be the only right copy. A node in "
+                "the minority stops now; in a tie, the nodes stop at the next snapshot",
+                divergence,
+            )
 
     async def _read(self, after: Place) -> Sequence[Record]:
         """Return the next records, if there are some soon."""
@@ -518,7 +547,7 @@ class SharedLog:
         return CommitLogError(
             f"{what} is not from {self.store.name}, whose entries have the term {self.term}. To "
             "join it, start with an empty data directory; to begin a new log with this state, see "
-            "'dengine-sm cluster seed'"
+            "'dengine-sm cluster seed'. Keep this directory: it may be the only copy of its data"
         )
 
     # Snapshots
@@ -559,10 +588,11 @@ class SharedLog:
 
     def _comparable(self, metadata: SnapshotMetadata) -> bytes:
         """Return what is equal for equal states (SNAP-3); nothing if the checksum is not."""
-        if metadata.format.startswith(("kv/", "machine ")):
+        if _TOLD_WITHOUT_FORMAT.fullmatch(format := metadata.format):
             return metadata.checksum
-        is_declared = metadata.format == self._reproducible_format
-        return metadata.checksum + f"{metadata.format}.".encode() if is_declared else b""
+        if format == self._reproducible_format or format.startswith(("kv/", "machine ")):
+            return metadata.checksum + f"{format}.".encode()
+        return b""
 
     async def publish_snapshot(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Tell all nodes the checksum; the first one to do so uploads its snapshot.
@@ -659,7 +689,8 @@ class SharedLog:
             {"node": one.name, "address": one.address, "unread_messages": last - one.position}
             for one in members
         ]
-        return {**described, "nodes": nodes}
+        alarm = {"divergence": divergence} if (divergence := self.divergence) else {}
+        return {**described, "nodes": nodes, **alarm}
 
 
 def _outcome(error: DEngineError) -> DEngineError:
