@@ -14,6 +14,7 @@ from dengine_sm._connect.connection import (
     connect_async,
 )
 from dengine_sm._connect.sandbox import Sandbox, sandbox
+from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.application import (
     CommandFailed,
     DeployPending,
@@ -125,6 +126,7 @@ __all__ = [
     "ServerError",
     "Session",
     "SessionExpiredError",
+    "SimpleStateMachine",
     "SnapshotError",
     "SnapshotMetadata",
     "StateDivergenceError",
