@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import os
 import ssl
@@ -12,13 +11,24 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from datetime import datetime
 from functools import partial
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Self, TypeVar, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    ParamSpec,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 import attrs
 
-from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.points_in_time import At, moment
-from dengine_sm._base.threads import in_daemon
+from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
+from dengine_sm._connect.custom_connection import AsyncCustomConnection, CustomConnection
+from dengine_sm._connect.custom_machine import find_custom, is_custom
 from dengine_sm._connect.errors import NotLocalError
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory, Where, resolve
@@ -34,12 +44,11 @@ from dengine_sm.application._internal import (
     spans,
 )
 from dengine_sm.application.failures import InvalidCallError
-from dengine_sm.config import HistorySection
-from dengine_sm.contract import ApplyResult
+from dengine_sm.config import HistorySection, NodeConfig
+from dengine_sm.contract import ApplyResult, StateMachine
 from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
-    from prometheus_client.registry import Collector
 
     from dengine_sm._connect.dispatcher import Dispatcher
     from dengine_sm._connect.local_reads import LocalReader
@@ -49,23 +58,32 @@ P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M", bound=Machine)
 
-_OWN_THREAD = (
-    "a blocking connection cannot be used in a command or an async task: the node would wait for "
-    "itself. In an async task, use connect_async"
-)
-_PROBE_S = 2.0
-"""How long a scrape or a health check waits for the node; Prometheus waits 10 s by default."""
-_DOWN = """\
-# HELP dengine_sm_up Whether the node answers.
-# TYPE dengine_sm_up gauge
-dengine_sm_up 0.0
-"""
 
-logger = logging.getLogger("dengine_sm.connect")
+class _Options(TypedDict, total=False):
+    """The keywords of `connect`, for its overloads."""
+
+    timeout_s: float
+    token: str | None
+    user: tuple[str, str] | None
+    ssl_context: ssl.SSLContext | None
+    readonly: bool
+    local_queries: bool | None
+    at: int | str | datetime | None
+    history: HistorySection | None
+    host: bool | None
+    create: bool
+    max_staleness_s: float
+    backup: str | os.PathLike[str] | Literal[False] | None
 
 
+@overload
+def connect(machine: type[M], where: Where, **options: Unpack[_Options]) -> Connection[M]: ...
+@overload
 def connect(
-    machine: type[M],
+    machine: type[StateMachine] | str, where: Where, **options: Unpack[_Options]
+) -> CustomConnection: ...
+def connect(
+    machine: type[Machine | StateMachine] | str,
     where: Where,
     *,
     timeout_s: float = 30.0,
@@ -80,11 +98,12 @@ def connect(
     create: bool = True,
     max_staleness_s: float = 0.0,
     backup: str | os.PathLike[str] | Literal[False] | None = None,
-) -> Connection[M]:
-    """Return a blocking connection to a `Machine`; it opens at its first use.
+) -> Connection[Any] | CustomConnection:
+    """Return a blocking connection to a state machine; it opens at its first use.
 
     Args:
-        machine: the class.
+        machine: a `Machine` class; or a custom state machine, as a class or the name of a backend.
+            A custom one refuses `readonly`, `at`, `local_queries=True` and `max_staleness_s`.
         where: a data directory, which several processes may share; the URL of a shared log, such
             as `postgresql://...`, which several hosts may share; a `NodeConfig` or a `.toml` file,
             which names either; or the addresses of servers. Any other string is an address if it
@@ -111,6 +130,7 @@ def connect(
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
+        PluginError: there is no backend of that name.
     """
     login = {"token": token, "user": user, "ssl_context": ssl_context}
     opener = _opener(
@@ -127,11 +147,21 @@ def connect(
         max_staleness_s=max_staleness_s,
         backup=backup,
     )
-    return Connection(machine, opener, timeout_s)
+    if isinstance(machine, type) and issubclass(machine, Machine):
+        return Connection(machine, opener, timeout_s)
+    return CustomConnection(opener, timeout_s)
 
 
+@overload
 def connect_async(
-    machine: type[M],
+    machine: type[M], where: Where, **options: Unpack[_Options]
+) -> AsyncConnection[M]: ...
+@overload
+def connect_async(
+    machine: type[StateMachine] | str, where: Where, **options: Unpack[_Options]
+) -> AsyncCustomConnection: ...
+def connect_async(
+    machine: type[Machine | StateMachine] | str,
     where: Where,
     *,
     timeout_s: float = 30.0,
@@ -146,7 +176,7 @@ def connect_async(
     create: bool = True,
     max_staleness_s: float = 0.0,
     backup: str | os.PathLike[str] | Literal[False] | None = None,
-) -> AsyncConnection[M]:
+) -> AsyncConnection[Any] | AsyncCustomConnection:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
     login = {"token": token, "user": user, "ssl_context": ssl_context}
     opener = _opener(
@@ -163,11 +193,13 @@ def connect_async(
         max_staleness_s=max_staleness_s,
         backup=backup,
     )
-    return AsyncConnection(machine, opener, timeout_s)
+    if isinstance(machine, type) and issubclass(machine, Machine):
+        return AsyncConnection(machine, opener, timeout_s)
+    return AsyncCustomConnection(opener, timeout_s)
 
 
 def _opener(
-    machine: type[Machine],
+    machine: Any,
     where: Where,
     *,
     timeout_s: float,
@@ -182,8 +214,18 @@ def _opener(
     backup: object,
 ) -> Opener:
     """Check the arguments of `connect`."""
-    if not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
-        raise TypeError(f"expected a subclass of Machine, observed {machine!r:.80}")
+    if is_custom(machine):
+        _refuse_for_custom(
+            readonly=readonly,
+            at=at is not None,
+            local_queries=local_queries,
+            max_staleness_s=max_staleness_s,
+        )
+    elif not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
+        raise TypeError(
+            f"expected a subclass of Machine, observed {machine!r:.80}; give a custom state "
+            "machine as its class, or as the name of its backend"
+        )
     if not 0 < timeout_s < threading.TIMEOUT_MAX:
         raise ConfigError(f"timeout_s: expected a finite, positive number, observed {timeout_s!r}")
     place = _with_past(resolve(where, may_be_file=readonly), readonly, at, history)
@@ -211,6 +253,10 @@ def _opener(
         place = place.with_backup(backup)
     if isinstance(place, Directory):
         place = place.with_roles(host, create)
+    if is_custom(machine):
+        machine = find_custom(
+            machine, place.config if isinstance(place, Directory) else NodeConfig()
+        )
     targets = (f"unix:{place.socket}",) if isinstance(place, Directory) else place
 
     def new_client() -> Client:
@@ -240,6 +286,14 @@ def _opener(
     )
 
 
+def _refuse_for_custom(**options: object) -> None:
+    if given := [name for name, value in options.items() if value]:
+        raise ConfigError(
+            f"{', '.join(given)}: only for a Machine; the queries of a custom state machine run "
+            "in the hosting process, on the present state"
+        )
+
+
 def _with_past(
     place: Directory | tuple[str, ...], readonly: bool, at: At | None, history: object
 ) -> Directory | tuple[str, ...]:
@@ -261,44 +315,14 @@ def _with_past(
         raise ConfigError(f"at: {exc}") from None
 
 
-class _Base(Generic[M]):
+class _Base(BaseConnection, Generic[M]):
     """Encodes calls and decodes results, in the caller's thread."""
 
     def __init__(self, machine: type[M], opener: Opener, timeout_s: float) -> None:
-        self._machine, self._opener, self._timeout_s = machine, opener, timeout_s
+        super().__init__(opener, timeout_s)
+        self._machine = machine
         self._metrics = CallMetrics()
         """Counts local queries; `_local` replaces it with that of the present dispatcher."""
-
-    def collector(self) -> Collector:
-        """Return a collector of `metrics`, for a registry of `prometheus_client`."""
-        from dengine_sm._connect import metrics
-
-        self._require_node("metrics")
-        return cast("Collector", metrics.Collector(self._scrape))
-
-    def _require_node(self, what: str) -> None:
-        if self._opener.is_readonly:
-            text = f"a connection with readonly=True has no node, and so no {what}"
-            raise ClientError(text, code="FAILED_PRECONDITION")
-
-    def _scrape(self) -> str:
-        self._require_node("metrics")
-        dispatcher = self._dispatcher()
-        router, limit_s = dispatcher.router, min(_PROBE_S, self._timeout_s)
-        try:
-            return dispatcher.run(router.probe(router.local_queries.scrape, limit_s), limit_s)
-        except Exception as exc:  # also the reason why this process cannot start the node
-            logger.warning("the node's metrics are not available: %s", exc)
-            return _DOWN
-
-    def _status(self) -> dict[str, Any]:
-        self._require_node("status")
-        dispatcher = self._dispatcher()
-        router, limit_s = dispatcher.router, min(_PROBE_S, self._timeout_s)
-        return dispatcher.run(router.probe(router.client.status, limit_s), limit_s)
-
-    def _dispatcher(self) -> Dispatcher:
-        return self._opener.dispatcher()
 
     def _command(
         self, call: Command[Any, Any, Any], args: Any, kwargs: Any, key: str
@@ -336,31 +360,13 @@ class _Base(Generic[M]):
         return self._result(call, result)
 
 
-class Connection(_Base[M]):
+class Connection(_Base[M], BlockingBase):
     """A `Machine` whose calls block; made by `connect`, for any thread and forked process.
 
     Calls raise `Rejected` or `CommandFailed` for what the method raised, `TypeError` for wrong
     arguments, and `ClientError` if there is no result. If this process cannot start the node, they
     raise the cause, such as `SchemaError`.
     """
-
-    def __enter__(self) -> Self:
-        self._opener.enter()
-        try:
-            self.open()
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        if self._opener.leave():
-            self.close()
-
-    def _dispatcher(self) -> Dispatcher:
-        if is_own_thread():
-            raise RuntimeError(_OWN_THREAD)
-        return self._opener.dispatcher()
 
     def _local(self) -> LocalReader:
         if self._opener.is_readonly:
@@ -372,32 +378,6 @@ class Connection(_Base[M]):
             dispatcher.run(hosting.has_looked.wait(), self._timeout_s)
         self._metrics = dispatcher.router.local_queries.metrics
         return dispatcher.local
-
-    def open(self) -> None:
-        """Wait until there is a node to call. From now on, this process may host it."""
-        if self._opener.is_readonly:
-            self._opener.reader().run(id)
-            return
-        dispatcher = self._dispatcher()
-        dispatcher.run(dispatcher.router.wait_ready(), None)
-        _check_newer_code(dispatcher)
-
-    def close(self) -> None:
-        """Finish the calls under way, and hand the node over. A later call opens it again."""
-        if is_own_thread():
-            raise RuntimeError(_OWN_THREAD)
-        self._opener.close()
-
-    def metrics(self) -> str:
-        """Return the node's metrics in Prometheus's text format, for the service's `/metrics`.
-
-        If the node does not answer within 2 s, the text has only `dengine_sm_up 0`.
-        """
-        return self._scrape()
-
-    def status(self) -> dict[str, Any]:
-        """Return the node's status, as `Client.status` does; raise `ClientError` after 2 s."""
-        return self._status()
 
     def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at most once, also across a restart or takeover."""
@@ -451,34 +431,11 @@ class Connection(_Base[M]):
             dispatcher.forget(results.aclose())
 
 
-class AsyncConnection(_Base[M]):
+class AsyncConnection(_Base[M], AsyncBase):
     """A `Connection` whose calls are awaited; made by `connect_async`, for any event loop.
 
     Cancelling a call does not take its command back.
     """
-
-    async def __aenter__(self) -> Self:
-        self._opener.enter()
-        try:
-            await self.open()
-        except BaseException:
-            await self.__aexit__()
-            raise
-        return self
-
-    async def __aexit__(self, *exc_info: object) -> None:
-        if self._opener.leave():
-            await self.close()
-
-    async def open(self) -> None:
-        """Wait until there is a node to call. From now on, this process may host it."""
-        if self._opener.is_readonly:
-            await self._opener.reader().run_async(id)
-            return
-        dispatcher = self._dispatcher()
-        await dispatcher.run_async(dispatcher.router.wait_ready(), None)
-        if dispatcher.hosting and dispatcher.hosting.own.has_newer_code:
-            await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
 
     async def _local(self) -> LocalReader:
         if self._opener.is_readonly:
@@ -490,18 +447,6 @@ class AsyncConnection(_Base[M]):
             await dispatcher.run_async(hosting.has_looked.wait(), self._timeout_s)
         self._metrics = dispatcher.router.local_queries.metrics
         return dispatcher.local
-
-    async def close(self) -> None:
-        """Finish the calls under way, and hand the node over. A later call opens it again."""
-        await asyncio.shield(in_daemon(self._opener.close, "dengine_sm close"))
-
-    async def metrics(self) -> str:
-        """Return the node's metrics; see `Connection.metrics`."""
-        return await in_daemon(self._scrape, "dengine_sm metrics")
-
-    async def status(self) -> dict[str, Any]:
-        """Return the node's status; see `Connection.status`."""
-        return await in_daemon(self._status, "dengine_sm status")
 
     async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command at most once, also across a restart or takeover."""
@@ -614,20 +559,6 @@ def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyRe
         return state.answer(query, read)
     except TypeError as exc:
         raise InvalidCallError(str(exc), code="INVALID_ARGUMENT") from exc
-
-
-def _check_newer_code(dispatcher: Dispatcher) -> None:
-    """Raise now if this code cannot read the state, rather than at its first command."""
-    if (
-        dispatcher.local is not None
-        and dispatcher.hosting
-        and dispatcher.hosting.own.has_newer_code
-    ):
-        try:
-            dispatcher.local.run(lambda state: state.query(id, math.inf))
-        except NotLocalError as exc:
-            if exc.schema_error is not None:
-                raise exc.schema_error from exc.schema_error.__cause__
 
 
 async def _next(results: AsyncGenerator[ApplyResult]) -> ApplyResult:

@@ -14,6 +14,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.platform import boot_time_ns
+from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine, class_of
 from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import offer_of
@@ -21,6 +22,8 @@ from dengine_sm.application._internal import offer_of
 _MAIN = ("__main__", "__mp_main__")
 CLASS = "<class>"
 """The key of the schema's digest in `CodeFingerprint.modules`."""
+FORMAT = "<format>"
+"""The key of a custom machine's `snapshot_format` there."""
 _METHODS = "<methods>"
 
 
@@ -94,14 +97,22 @@ class CodeFingerprint:
         return self.modules.get(CLASS, "").partition(" ")[0]
 
 
-def has_file(machine: type[Machine]) -> bool:
+def schema_of(machine: AnyMachine) -> str:
+    """Return a digest of the layout of a machine's data."""
+    if isinstance(machine, CustomMachine):
+        return _digest(machine.format.encode())
+    return offer_of(machine)[machine.version].hex()
+
+
+def has_file(machine: AnyMachine) -> bool:
     """Tell whether a class was defined in a file, and not in a notebook's cell or the like."""
     return os.path.isfile(machine.defined_at.rpartition(":")[0])
 
 
-def fingerprint_of(machine: type[Machine], directory: Directory) -> CodeFingerprint:
+def fingerprint_of(machine: AnyMachine, directory: Directory) -> CodeFingerprint:
     """Read the machine's package, and the loaded modules that are not installed libraries."""
-    package = machine.__module__.partition(".")[0]
+    cls = class_of(machine)
+    package = cls.__module__.partition(".")[0]
     standard = sysconfig.get_path("stdlib") + os.sep
     modules = {}
     for name, module in sys.modules.copy().items():  # another thread may import meanwhile
@@ -113,24 +124,27 @@ def fingerprint_of(machine: type[Machine], directory: Directory) -> CodeFingerpr
                 modules[_MAIN[0] if name in _MAIN else name] = _digest(Path(file).read_bytes())
     # The fields may come from an installed library. A notebook's cell has no file to compare, so
     # each run of it counts as an edit.
-    is_known = (
-        has_file(machine) and (_MAIN[0] if package in _MAIN else machine.__module__) in modules
-    )
-    modules[CLASS] = offer_of(machine)[machine.version].hex() + (
-        "" if is_known else f" {id(machine)}"
-    )
+    is_known = has_file(machine) and (_MAIN[0] if package in _MAIN else cls.__module__) in modules
+    modules[CLASS] = schema_of(machine) + ("" if is_known else f" {id(cls)}")
     # A script's subclass may add or override methods, in a module that the host has not loaded.
-    modules[_METHODS] = " ".join(sorted([*machine.operations, *_classes_of(machine)]))
+    methods = [*_classes_of(cls)]
+    if isinstance(machine, CustomMachine):
+        modules[FORMAT] = machine.format
+    else:
+        methods += machine.operations
+    modules[_METHODS] = " ".join(sorted(methods))
     # The token and the backup's target are left out of the configuration's repr.
     backup = directory.config.backup.target
     settings = repr((directory.config, directory.config.server.root_token, backup)).encode()
+    if isinstance(machine, CustomMachine):  # and so are the values of the options
+        settings += repr(machine.section.options).encode()
     digest = _digest(settings) if directory.is_configured or backup else ""
     return CodeFingerprint(
         machine.data_name, machine.version, boot_time_ns(), modules, digest, has_commanded=False
     )
 
 
-def _classes_of(machine: type[Machine]) -> Iterator[str]:
+def _classes_of(machine: type) -> Iterator[str]:
     """Name each base that defines something, by its file's content: it may run as `__main__`."""
     for cls in {*machine.__mro__} - {*Machine.__mro__}:
         members = vars(cls)["__body__"].members if "__body__" in vars(cls) else vars(cls)

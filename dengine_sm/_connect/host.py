@@ -29,6 +29,7 @@ from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.signatures import offered
 from dengine_sm._connect.command_socket import MOST_BYTES, CommandServer
+from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine
 from dengine_sm._connect.election import (
     Action,
     Candidate,
@@ -46,9 +47,16 @@ from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.target import Directory
 from dengine_sm._urls import is_cache
-from dengine_sm.application import Machine
 from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
-from dengine_sm.errors import ConfigError, DataLossError, StorageLockedError
+from dengine_sm.contract import Survives
+from dengine_sm.errors import (
+    ConfigError,
+    DataLossError,
+    DEngineError,
+    PluginError,
+    StorageFormatError,
+    StorageLockedError,
+)
 from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._optional import SupportsStoredRetention
@@ -66,6 +74,9 @@ from dengine_sm.server._server import configured_server
 _RETRY_S = 0.05
 _PAUSES_S = {Action.COMPETE: 0.0, Action.DEFER: 0.5, Action.DEFER_LONGER: 1.0}
 _AFTER_FAILURE_S = _CHECK_SOCKETS_S = 1.0
+_AFTER_LASTING_S = 10.0
+"""After a lasting failure, only a call that comes so much later causes another start."""
+_TOO_OLD = (StorageFormatError,)
 _RETURN_S = 3.0
 """The time that a displaced host of 0.2.0 has to come back as a standby."""
 
@@ -101,8 +112,9 @@ class Hosting:
         own: the state of this process before it has met any other.
     """
 
-    def __init__(self, machine: type[Machine], directory: Directory, own: Candidate) -> None:
+    def __init__(self, machine: AnyMachine, directory: Directory, own: Candidate) -> None:
         self.machine, self.directory = machine, directory
+        self._has_feed = not (directory.has_own_log or isinstance(machine, CustomMachine))
         self.own = own
         """Only the background thread replaces this value, so any thread may read it."""
         self.node: Node | None = None
@@ -127,6 +139,8 @@ class Hosting:
         """Whether the directory has had data. If it is empty later, no new node may begin there."""
         self._known_log = ""
         """The identity of the log at the URL, which this process remembers in place of a disk."""
+        self._gave_up_s: float | None = None
+        """When a start had a lasting failure, until a call asks for another one."""
         self._peers: set[asyncio.StreamWriter] = set()
         self._leave = asyncio.Event()
         self._closing = asyncio.Event()
@@ -154,10 +168,32 @@ class Hosting:
                 if str(exc) != str(self.own.failure):  # log each failure once, not each attempt
                     logger.error("%s: cannot host the node: %s", self.directory.path, exc)
                 self.report(Failed(exc))
-                pause_s = _AFTER_FAILURE_S
+                if self._is_lasting(exc):
+                    self._gave_up_s = time.monotonic()
+                else:
+                    pause_s = _AFTER_FAILURE_S
                 self._notify()
             self.has_looked.set()
             await sleep(pause_s, self._closing)
+
+    def _is_lasting(self, error: Exception) -> bool:
+        """Tell whether a custom machine's code has failed, so that each replay would fail alike."""
+        return isinstance(self.machine, CustomMachine) and (
+            isinstance(error, (PluginError, *_TOO_OLD)) or not isinstance(error, DEngineError)
+        )
+
+    def lasting_failure(self) -> Exception | None:
+        """Return such a failure to a call. Its cause may pass, so calls have the start retried."""
+        error = self.own.failure
+        if error is None or not self._is_lasting(error):
+            return None
+        if self._gave_up_s and time.monotonic() >= self._gave_up_s + _AFTER_LASTING_S:
+            self._gave_up_s = None
+        return error
+
+    def awaits_newer_version(self) -> bool:
+        """Tell whether this code is too old for the data, and another process can take over."""
+        return isinstance(self.own.failure, _TOO_OLD) and self.membership.has_higher_version()
 
     def close(self) -> None:
         """Make `run` stop the node and return."""
@@ -174,11 +210,10 @@ class Hosting:
         elif action is Action.REJOIN:
             self._hang_up()
         elif action is Action.WARN:
-            logger.warning(
-                "%s: the host runs this process's queries, and has other code; to run them here, "
-                "connect with local_queries=True or readonly=True",
-                self.directory.path,
-            )
+            text = "%s: the host runs this process's queries, and has other code"
+            if not isinstance(self.machine, CustomMachine):
+                text += "; to run them here, connect with local_queries=True or readonly=True"
+            logger.warning(text, self.directory.path)
         return action
 
     def note_command(self) -> None:
@@ -298,6 +333,9 @@ class Hosting:
         if self.own.is_client:
             self.obstacle = f"no service runs on {self.directory.path}, and host=False starts none"
             return False
+        if self._gave_up_s and self.own.failure:
+            return False
+        self._gave_up_s = None
         if not self.own.may_host:
             self.obstacle = (
                 "no process hosts the node, and this one cannot: it was forked while its parent "
@@ -334,7 +372,7 @@ class Hosting:
 
     def _socket_paths(self) -> tuple[Path, ...]:
         directory = self.directory
-        feed = [] if directory.has_own_log else [directory.feed_socket]
+        feed = [directory.feed_socket] if self._has_feed else []
         return directory.socket, directory.command_socket, *feed, directory.peers_socket
 
     def _sockets(self) -> list[tuple[int, int]]:
@@ -350,7 +388,7 @@ class Hosting:
         core_of(node).history = self._retention
         core_of(node).known_log = self._known_log
         core_of(node).is_visitor = self.directory.is_visitor
-        feed = None if self.directory.has_own_log else Feed(core_of(node))
+        feed = Feed(core_of(node)) if self._has_feed else None
         # The stack unwinds in reverse: stop accepting standbys, remove the sockets while the lock
         # still makes them ours, stop the node, hang up.
         stack.callback(self._hang_up)  # last: the standbys find the lock free
@@ -358,7 +396,10 @@ class Hosting:
         stack.callback(_close_all, transports)
         stack.push_async_callback(self._stop, node, servers)
         # Set this before the start, because another thread may fork while the storage opens.
-        self.has_plugin_open = ON in node.status().backend
+        source = core_of(node).source
+        self.has_plugin_open = ON in source.name or (
+            isinstance(self.machine, CustomMachine) and source.survives is not Survives.NOTHING
+        )
         self.report(Happened.NODE_STARTING)
         try:
             await node.start()
@@ -406,6 +447,8 @@ class Hosting:
                 "put the data back, or start the process again to begin with none",
                 path=self.directory.path,
             )
+        if isinstance(self.machine, CustomMachine):
+            return self.machine.builder(config).clock(self.directory.clock).build()
         if not self.directory.is_configured:
             storage = stored_by(self.directory.path).partition(ON)[2]
             config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
@@ -430,10 +473,11 @@ class Hosting:
             if self.node is None:  # accepted just before the node stopped, maybe after `_hang_up`
                 return
             host = machine_of(self.node)
-            _send(
-                writer,
-                attrs.evolve(self.own.code, is_deployed=bool(host and host.state.is_deployed)),
+            # A custom machine's version takes effect when its node starts.
+            is_deployed = isinstance(self.machine, CustomMachine) or (
+                host and host.state.is_deployed
             )
+            _send(writer, attrs.evolve(self.own.code, is_deployed=bool(is_deployed)))
             while successor := await _receive(reader):
                 logger.info("%s: a process with newer code takes over", self.directory.path)
                 # Before stepping down: standbys must know of the successor when the lock is free.

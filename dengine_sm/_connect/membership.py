@@ -22,9 +22,9 @@ import attrs
 
 from dengine_sm._base.forks import uninherited
 from dengine_sm._base.platform import lock
-from dengine_sm._connect.fingerprint import CodeFingerprint
-from dengine_sm.application import Machine
-from dengine_sm.application._internal import Declarations, declarations_of, offer_of, periodic
+from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine
+from dengine_sm._connect.fingerprint import CodeFingerprint, schema_of
+from dengine_sm.application._internal import Declarations, declarations_of, periodic
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import StorageError
 from dengine_sm.files import is_full_disk, storage_errors
@@ -64,17 +64,20 @@ class Membership:
 
     def __init__(
         self,
-        machine: type[Machine],
+        machine: AnyMachine,
         folder: Path,
         code: CodeFingerprint | None,
         history: HistorySection | None,
     ) -> None:
         self._path = folder / f"{_PREFIX}{os.getpid()}-{os.urandom(4).hex()}"
-        self._code = [machine.version, offer_of(machine)[machine.version].hex()]
+        self._code = [machine.version, schema_of(machine)]
         self._rank = [machine.version, code.loaded_ns if code else 0]
-        self._schedules = periodic.declared_by(machine)
+        self._schedules = (
+            {} if isinstance(machine, CustomMachine) else periodic.declared_by(machine)
+        )
+        indexes = [] if isinstance(machine, CustomMachine) else sorted(declarations_of(machine))
         settings = json.dumps([self._rank, self._schedules, history and attrs.astuple(history)])
-        declared = [("", settings, False), *sorted(declarations_of(machine))]
+        declared = [("", settings, False), *indexes]
         self._text = json.dumps([self._code, declared] if code else [None, []]).encode()
         self._file: _File | None = None
         self.has_commanded = self._is_put_off = False
@@ -128,6 +131,10 @@ class Membership:
     def has_other_schema(self) -> bool:
         """Tell whether a live process has another schema, or other schedules."""
         return any(one.code and not self._is_alike(one) for one in self._live())
+
+    def has_higher_version(self) -> bool:
+        """Tell whether a live process that may host has a higher version."""
+        return any(one.code and one.code[0] > self._code[0] for one in self._live())
 
     def _is_alike(self, other: Member) -> bool:
         return other.code == self._code and other.schedules in (None, self._schedules)

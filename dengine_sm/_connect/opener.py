@@ -20,10 +20,10 @@ from dengine_sm._base.clock import Clock
 from dengine_sm._base.forks import drop_inherited
 from dengine_sm._base.greenlets import is_patched
 from dengine_sm._base.platform import never_finalize
+from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine, class_of
 from dengine_sm._connect.election import Candidate
 from dengine_sm._connect.fingerprint import fingerprint_of, has_file
 from dengine_sm._connect.target import Directory
-from dengine_sm.application import Machine
 from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class Opener:
 
     def __init__(
         self,
-        machine: type[Machine],
+        machine: AnyMachine,
         directory: Directory | None,
         new_client: Callable[[], Client],
         local_queries: bool | None = None,
@@ -100,6 +100,7 @@ class Opener:
                 from dengine_sm._connect.local_reads import LocalReader
 
                 assert self._directory is not None
+                assert not isinstance(self._machine, CustomMachine)
                 self._reader = LocalReader(
                     self._machine,
                     self._sandbox() or self._directory,
@@ -119,6 +120,7 @@ class Opener:
                     _disown_all()
 
     def _open(self) -> Dispatcher:
+        from dengine_sm._connect.custom_router import CustomRouter
         from dengine_sm._connect.dispatcher import Dispatcher
         from dengine_sm._connect.host import Hosting
         from dengine_sm._connect.local_reads import LocalReader
@@ -136,7 +138,7 @@ class Opener:
                 )
             own = Candidate(self._code, self._may_host, directory.host is False)
             hosting = Hosting(self._machine, directory, own)
-            if self._local_queries is not False:
+            if self._local_queries is not False and not isinstance(self._machine, CustomMachine):
                 local = LocalReader(
                     self._machine,
                     directory,
@@ -150,6 +152,8 @@ class Opener:
             client = self._new_client()
         else:
             client = Client(f"unix:{sandbox.socket}", timeout_s=self._timeout_s)
+        if isinstance(self._machine, CustomMachine):
+            return Dispatcher(CustomRouter(client, hosting, self._machine), None)
         return Dispatcher(Router(client, hosting), local)
 
     def _sandbox(self) -> Directory | None:
@@ -203,13 +207,13 @@ class Opener:
                     other.close()
 
     def _is_before(self, other: Opener) -> bool:
-        if self._code is None or other._code is None or self._machine is other._machine:
+        if self._code is None or other._code is None or self._machine == other._machine:
             return False
         return self._code.loaded_ns < other._code.loaded_ns
 
     def _origin(self) -> object:
         path = self._directory and self._directory.path
-        return self._machine.__module__, self._machine.data_name, path
+        return class_of(self._machine).__module__, self._machine.data_name, path
 
     def enter(self) -> None:
         """Note that a `with` block begins."""

@@ -149,7 +149,7 @@ class Router:
                     call[0] = min(call[0], node.machine_class.version)
                 return await _submit(node, encode(call) + suffix)
             if hosting is not None and not is_task:
-                _report(hosting, Happened.OWN_CODE_NEEDED)
+                report_call(hosting, Happened.OWN_CODE_NEEDED)
             if key:
                 return await send_keyed(self.client, encode(call) + suffix)
             try:
@@ -174,7 +174,7 @@ class Router:
             try:
                 return await run_query(node, query)
             except DEngineError as exc:
-                raise _as_from_server(exc, writes=False) from exc
+                raise as_from_server(exc, writes=False) from exc
 
         return await self._retry(ask)
 
@@ -191,7 +191,7 @@ class Router:
         # The host serves older code. Newer code has to learn that it could not start.
         if schema_error and hosting.own.has_newer_code:
             raise schema_error
-        _report(hosting, Happened.QUERY_FORWARDED)
+        report_call(hosting, Happened.QUERY_FORWARDED)
         hosting.forwards_queries = True
         hosting.report(Happened.HOST_ANSWERS)
         try:
@@ -200,10 +200,10 @@ class Router:
             raise  # the service's rules apply to a script that only reads
         except ClientError as exc:
             if exc.code == "INVALID_ARGUMENT" and hosting.own.has_other_code:
-                _report(hosting, Happened.OWN_CODE_NEEDED)
+                report_call(hosting, Happened.OWN_CODE_NEEDED)
             raise
         if hosting.own.has_newer_code and not _is_readable(result, decode):
-            _report(hosting, Happened.OWN_CODE_NEEDED)
+            report_call(hosting, Happened.OWN_CODE_NEEDED)
         return result
 
     async def watch(
@@ -271,7 +271,7 @@ class Router:
         raise ClientError(str(hosting.own.failure or hosting.obstacle), code="UNAVAILABLE")
 
 
-def _report(hosting: Hosting, event: Happened) -> None:
+def report_call(hosting: Hosting, event: Happened) -> None:
     """Report the event of a call; if this process now claims the node, make the call try again."""
     if hosting.report(event) is Action.REJOIN:
         raise ClientError("the host runs other code", code="UNAVAILABLE")
@@ -290,12 +290,12 @@ async def _submit(node: Node, command: bytes) -> ApplyResult:
     try:
         return await node.submit(command)
     except TypeError as exc:
-        raise _as_from_server(InvalidRequestError(str(exc)), writes=True) from exc
+        raise as_from_server(InvalidRequestError(str(exc)), writes=True) from exc
     except DEngineError as exc:
-        raise _as_from_server(exc, writes=True) from exc
+        raise as_from_server(exc, writes=True) from exc
 
 
-def _as_from_server(error: DEngineError, *, writes: bool) -> ClientError:
+def as_from_server(error: DEngineError, *, writes: bool) -> ClientError:
     """Return the error that another process would get."""
     status = refusal_for(SERVICE, error).status
     is_known = not writes or status in NOTHING_DONE

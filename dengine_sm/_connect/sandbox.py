@@ -8,15 +8,17 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, cast
 
 import attrs
 
 from dengine_sm._base.clock import ManualClock
 from dengine_sm._connect.connection import AsyncConnection, Connection
+from dengine_sm._connect.custom_connection import AsyncCustomConnection, CustomConnection
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.target import Directory, resolve
 from dengine_sm.application._internal import TaskRunner
+from dengine_sm.errors import ConfigError
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, task_runner_of
 
@@ -39,6 +41,8 @@ def sandbox(
     Raises:
         ConfigError: the connection cannot host a directory, or that is in a sandbox already.
     """
+    if isinstance(cast("object", connection), CustomConnection | AsyncCustomConnection):
+        raise ConfigError("sandbox: only for a Machine; give a custom one a temporary directory")
     if not isinstance(connection, Connection | AsyncConnection):
         raise TypeError(f"expected a connection, observed {type(connection).__name__}")
     clock = ManualClock(_to_ms(datetime.now(UTC) if start is None else start))

@@ -535,7 +535,7 @@ def _history(start: node_pb.Moment) -> dict[str, Any]:
 
 
 # For `connect`, which encodes calls in its callers' threads.
-query_encoded = Client._query
+query_encoded, send_envelope = Client._query, Client._propose_envelope
 # For the commands of operators.
 call_service, stream_pieces = Client._call, Client._pieces
 

@@ -1,0 +1,173 @@
+"""What all connections share: opening, closing, the status and the metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from functools import partial
+from typing import TYPE_CHECKING, Any, Self, cast
+
+from dengine_sm._base.loop_thread import is_own_thread
+from dengine_sm._base.threads import in_daemon
+from dengine_sm._connect.errors import NotLocalError
+from dengine_sm._connect.opener import Opener
+from dengine_sm.errors import ClientError
+
+if TYPE_CHECKING:
+    from prometheus_client.registry import Collector
+
+    from dengine_sm._connect.dispatcher import Dispatcher
+
+_OWN_THREAD = (
+    "a blocking connection cannot be used in a command or an async task: the node would wait for "
+    "itself. In an async task, use connect_async"
+)
+_PROBE_S = 2.0
+"""How long a scrape or a health check waits for the node; Prometheus waits 10 s by default."""
+_DOWN = """\
+# HELP dengine_sm_up Whether the node answers.
+# TYPE dengine_sm_up gauge
+dengine_sm_up 0.0
+"""
+
+logger = logging.getLogger("dengine_sm.connect")
+
+
+class BaseConnection:
+    """The part of a connection that is the same for blocking and awaited calls."""
+
+    def __init__(self, opener: Opener, timeout_s: float) -> None:
+        self._opener, self._timeout_s = opener, timeout_s
+
+    def collector(self) -> Collector:
+        """Return a collector of `metrics`, for a registry of `prometheus_client`."""
+        from dengine_sm._connect import metrics
+
+        self._require_node("metrics")
+        return cast("Collector", metrics.Collector(self._scrape))
+
+    def _require_node(self, what: str) -> None:
+        if self._opener.is_readonly:
+            text = f"a connection with readonly=True has no node, and so no {what}"
+            raise ClientError(text, code="FAILED_PRECONDITION")
+
+    def _scrape(self) -> str:
+        self._require_node("metrics")
+        dispatcher = self._dispatcher()
+        router, limit_s = dispatcher.router, min(_PROBE_S, self._timeout_s)
+        try:
+            return dispatcher.run(router.probe(router.local_queries.scrape, limit_s), limit_s)
+        except Exception as exc:  # also the reason why this process cannot start the node
+            logger.warning("the node's metrics are not available: %s", exc)
+            return _DOWN
+
+    def _status(self) -> dict[str, Any]:
+        self._require_node("status")
+        dispatcher = self._dispatcher()
+        router, limit_s = dispatcher.router, min(_PROBE_S, self._timeout_s)
+        return dispatcher.run(router.probe(router.client.status, limit_s), limit_s)
+
+    def _dispatcher(self) -> Dispatcher:
+        return self._opener.dispatcher()
+
+
+class BlockingBase(BaseConnection):
+    """The base of the connections that `connect` makes."""
+
+    def __enter__(self) -> Self:
+        self._opener.enter()
+        try:
+            self.open()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._opener.leave():
+            self.close()
+
+    def _dispatcher(self) -> Dispatcher:
+        if is_own_thread():
+            raise RuntimeError(_OWN_THREAD)
+        return self._opener.dispatcher()
+
+    def open(self) -> None:
+        """Wait until there is a node to call. From now on, this process may host it."""
+        if self._opener.is_readonly:
+            self._opener.reader().run(id)
+            return
+        dispatcher = self._dispatcher()
+        dispatcher.run(dispatcher.router.wait_ready(), None)
+        _check_newer_code(dispatcher)
+
+    def close(self) -> None:
+        """Finish the calls under way, and hand the node over. A later call opens it again."""
+        if is_own_thread():
+            raise RuntimeError(_OWN_THREAD)
+        self._opener.close()
+
+    def metrics(self) -> str:
+        """Return the node's metrics in Prometheus's text format, for the service's `/metrics`.
+
+        If the node does not answer within 2 s, the text has only `dengine_sm_up 0`.
+        """
+        return self._scrape()
+
+    def status(self) -> dict[str, Any]:
+        """Return the node's status, as `Client.status` does; raise `ClientError` after 2 s."""
+        return self._status()
+
+
+class AsyncBase(BaseConnection):
+    """The base of the connections that `connect_async` makes."""
+
+    async def __aenter__(self) -> Self:
+        self._opener.enter()
+        try:
+            await self.open()
+        except BaseException:
+            await self.__aexit__()
+            raise
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        if self._opener.leave():
+            await self.close()
+
+    async def open(self) -> None:
+        """Wait until there is a node to call. From now on, this process may host it."""
+        if self._opener.is_readonly:
+            await self._opener.reader().run_async(id)
+            return
+        dispatcher = self._dispatcher()
+        await dispatcher.run_async(dispatcher.router.wait_ready(), None)
+        if dispatcher.hosting and dispatcher.hosting.own.has_newer_code:
+            await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
+
+    async def close(self) -> None:
+        """Finish the calls under way, and hand the node over. A later call opens it again."""
+        await asyncio.shield(in_daemon(self._opener.close, "dengine_sm close"))
+
+    async def metrics(self) -> str:
+        """Return the node's metrics; see `Connection.metrics`."""
+        return await in_daemon(self._scrape, "dengine_sm metrics")
+
+    async def status(self) -> dict[str, Any]:
+        """Return the node's status; see `Connection.status`."""
+        return await in_daemon(self._status, "dengine_sm status")
+
+
+def _check_newer_code(dispatcher: Dispatcher) -> None:
+    """Raise now if this code cannot read the state, rather than at its first command."""
+    if (
+        dispatcher.local is not None
+        and dispatcher.hosting
+        and dispatcher.hosting.own.has_newer_code
+    ):
+        try:
+            dispatcher.local.run(lambda state: state.query(id, math.inf))
+        except NotLocalError as exc:
+            if exc.schema_error is not None:
+                raise exc.schema_error from exc.schema_error.__cause__

@@ -1,0 +1,102 @@
+"""Routes the commands and queries of a custom state machine, whose sessions the node keeps."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from dengine_sm._connect.custom_machine import CustomMachine
+from dengine_sm._connect.election import Happened
+from dengine_sm._connect.fingerprint import FORMAT
+from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.router import Router, as_from_server, report_call
+from dengine_sm.client import Client
+from dengine_sm.client._client import send_envelope
+from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import (
+    ClientError,
+    CommitLogError,
+    DEngineError,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    QueryError,
+    UnsupportedError,
+)
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._session import NoRetryError, SessionPool
+
+
+class CustomRouter(Router):
+    """A `Router` for commands and queries that are bytes."""
+
+    def __init__(self, client: Client, hosting: Hosting | None, machine: CustomMachine) -> None:
+        super().__init__(client, hosting)
+        self._machine = machine
+        self.sessions = SessionPool(self._propose, self.timeout_s, is_custom=True)
+        self._has_own_log = hosting is not None and hosting.directory.has_own_log
+
+    async def execute_bytes(self, command: bytes) -> ApplyResult:
+        """Commit a command once."""
+        hosting = self.hosting
+        if hosting is not None and not hosting.membership.has_commanded:
+            hosting.note_command()
+        return await self._retry(partial(self._send, command), may_repeat=False)
+
+    async def _send(self, command: bytes, node: Node | None) -> ApplyResult:
+        if node is not None and self._has_own_log:  # no connection can break: it needs no session
+            try:
+                return await node.submit(command)
+            except DEngineError as exc:
+                raise as_from_server(exc, writes=True) from exc
+        try:
+            return await self.sessions.execute(partial(Envelope.of, command=command))
+        except ProposalOutcomeUnknown as exc:  # no session was opened, so nothing was sent
+            raise ClientError(str(exc), code="DEADLINE_EXCEEDED") from exc
+
+    async def _propose(self, envelope: bytes) -> ApplyResult:
+        """Make one attempt for a session; each one may find another host."""
+        if (node := self._route(is_known=False)) is None:
+            self._refuse_older_host()
+            return await send_envelope(self.client, envelope)
+        try:
+            return await core_of(node).propose_envelope(envelope)
+        except (NotRunningError, CommitLogError, UnsupportedError) as exc:
+            raise as_from_server(exc, writes=True) from exc
+
+    def _refuse_older_host(self) -> None:
+        """Only a process with `host=False` follows an older version; any other takes over."""
+        host, own = self.hosting.own.host if self.hosting else None, self._machine
+        if host and host.version < own.version and host.modules[FORMAT] not in own.same_commands_as:
+            raise ClientError(
+                f"the service runs {host.modules[FORMAT]!r} and could misread a command of "
+                f"{own.format!r}; upgrade it first, since host=False does not take over",
+                code="UNIMPLEMENTED",
+            )
+
+    async def query_bytes(self, query: bytes) -> bytes:
+        """Have the node answer a query."""
+
+        async def ask(node: Node | None) -> bytes:
+            if node is None:
+                if self.hosting is not None:
+                    report_call(self.hosting, Happened.QUERY_FORWARDED)
+                    self.hosting.report(Happened.HOST_ANSWERS)
+                return await self.client.query_bytes(query)
+            try:
+                return await node.query_bytes(query)
+            except QueryError:
+                raise
+            except DEngineError as exc:
+                raise as_from_server(exc, writes=False) from exc
+
+        return await self._retry(ask)
+
+    def _route(self, is_known: bool) -> Node | None:
+        hosting = self.hosting
+        if hosting is not None and (error := hosting.lasting_failure()) is not None:
+            if hosting.awaits_newer_version():
+                raise ClientError(str(error), code="UNAVAILABLE")
+            if not is_known:
+                raise NoRetryError(f"{type(error).__name__}: {error}", code="UNAVAILABLE")
+        return super()._route(is_known)
