@@ -13,6 +13,7 @@ from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.trial import Trial, check
 from dengine_sm.conformance._key_value.model import KeyValueModel
+from dengine_sm.conformance._life.twin import live_beside_a_twin
 from dengine_sm.contract import ApplyResult, LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
@@ -23,7 +24,11 @@ class DeterminismChecks:
 
     @check("DET-1")
     def test_det_1_replicas_agree(self, trial: Trial) -> None:
-        """Apply one log in another process, with another hash seed and time zone."""
+        """Compare a twin with a node in other processes, with another hash seed and time zone."""
+        if not trial.logs_effects:
+            live_beside_a_twin(trial)
+            return
+        # The library stores such a state, and a node would run the commands with their timers.
         with trial.case(trial.sample(trial.effort(400, 2000, 20_000))) as case:
             process = trial.spawn(_replay, trial.directory(), case.chunks)
             for chunk, (results, last, state) in zip(case.chunks, process, strict=True):

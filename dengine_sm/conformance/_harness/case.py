@@ -83,7 +83,7 @@ class Case:
                 self.history.append("evaluate(commands)")
                 for command in chunk:
                     self.history.append(
-                        f"  at {command.elapsed_ms} ms: {self._words(command.data)}"
+                        f"  at {command.elapsed_ms} ms: {self.trial.describe(command.data)}"
                     )
                     count, result = len(reference.entries), reference.evaluate(command)
                     self.answers.append((command, result))
@@ -103,13 +103,8 @@ class Case:
         command = self._commands.get(data, data)
         if command is None:
             return "an entry of the evaluator"
-        words = self._words(command)
+        words = self.trial.describe(command)
         return words if command == data else f"the effect of {words}"
-
-    def _words(self, command: bytes) -> str:
-        with suppress(Exception):  # the workload need not know hostile commands
-            return shown(self.trial.workload.describe(command))
-        return shown(command)
 
     def __enter__(self) -> Case:
         return self

@@ -32,6 +32,10 @@ class ProcessFailedError(Exception):
     """A function in another process raised, or the process died; the text says which."""
 
 
+class ProcessDiedError(ProcessFailedError):
+    """The process ended before its function returned."""
+
+
 class Process:
     """A running generator function. Iterating gives what it yields, until it returns."""
 
@@ -55,7 +59,7 @@ class Process:
             kind, value = self._receive()
         except (EOFError, ConnectionError):
             self.connection.close()
-            raise ProcessFailedError("the process died") from None
+            raise ProcessDiedError("the process died") from None
         if kind == "yielded":
             return value
         with suppress(EOFError, ConnectionError):

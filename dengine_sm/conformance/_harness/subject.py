@@ -42,12 +42,16 @@ class Subject:
 
     def open(self, directory: Path, *, start: bool = True) -> Driver:
         """Construct a machine, and start it."""
-        workload = self.workload
-        reads = {**workload.reads, **query_reads(workload.queries)} if workload else READS
-        driver = Driver(self.create(directory), reads)
+        driver = self.drive(self.create(directory))
         if start:
             driver.start()
         return driver
+
+    def drive(self, machine: StateMachine) -> Driver:
+        """Return a driver with the workload's reads."""
+        workload = self.workload
+        reads = {**workload.reads, **query_reads(workload.queries)} if workload else READS
+        return Driver(machine, reads)
 
     def engine(self, directory: Path) -> Any:
         """Construct a machine, and return its storage engine, which is not open."""

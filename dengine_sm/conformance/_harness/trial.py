@@ -24,7 +24,7 @@ from dengine_sm._base.signatures import offered
 from dengine_sm.conformance._fuzz.example_commands import Example, at_once, find_examples
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.case import Case, Chunks
-from dengine_sm.conformance._harness.findings import Finding
+from dengine_sm.conformance._harness.findings import Finding, shown
 from dengine_sm.conformance._harness.fork_server import ForkServer, Process
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
 from dengine_sm.conformance._harness.subject import Subject, engine_of
@@ -105,6 +105,12 @@ class Trial(BaseTrial):
     def logs_effects(self) -> bool:
         """Whether the machine evaluates commands, and logs what they change."""
         return offered(self.unstarted, SupportsEvaluation) is not None
+
+    def describe(self, command: bytes) -> str:
+        """Return a command in readable words."""
+        with suppress(Exception):  # the workload need not know hostile commands
+            return shown(self.workload.describe(command))
+        return shown(command)
 
     def directory(self) -> Path:
         """Return a new, empty directory."""

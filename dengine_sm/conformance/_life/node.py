@@ -1,0 +1,249 @@
+"""A real node in a process of its own, which does what it is told and reports what it sees."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import os
+import shutil
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import aclosing, suppress
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm._admin.backup import restore
+from dengine_sm._base.clock import ManualClock
+from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
+from dengine_sm.conformance._harness.subject import Subject, key_reads
+from dengine_sm.contract import ApplyResult, LogId, destroy_method
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import QueryError, UnsupportedError
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.log.contract import Committed
+from dengine_sm.node._builder import checked_log
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._lifecycle import MachineSource
+from dengine_sm.node._node import Node
+
+_FILE_EVENTS = {"open", "os.rename", "os.remove", "os.truncate", "os.link", "os.mkdir", "os.rmdir"}
+
+
+@attrs.frozen
+class Action:
+    """A call of a method of `Host`."""
+
+    words: str
+    """Describes it in a history; may be empty."""
+    method: Callable[..., Awaitable[None]]
+    args: tuple[Any, ...] = ()
+
+    async def __call__(self, host: Host) -> None:
+        await self.method(host, *self.args)
+
+
+@attrs.define
+class Report:
+    """What happened during an action."""
+
+    chunks: list[EntryBlock] = attrs.field(factory=list)
+    """The new entries of the log, including the node's own."""
+    results: list[ApplyResult] = attrs.field(factory=list)
+    warnings: list[str] = attrs.field(factory=list)
+    last_applied: LogId | None = None
+    """The id of the state that was read or backed up."""
+    state: dict[str, Any] | None = None
+
+
+def source_of(subject: Subject) -> MachineSource:
+    """Return the subject as a node takes it. The loader's trial would repeat other checks."""
+    source = MachineSource("under test", subject.create, subject.survives)
+    return attrs.evolve(source, destroys=destroy_method(source.sample()) is not None)
+
+
+def perform(
+    subject: Subject, root: str, known: int, times: tuple[int, int], actions: Sequence[Action]
+) -> Iterator[Report]:
+    """Yield a report for each action; earlier reports ended at index `known` and at `times`."""
+    host, loop = Host(subject, Path(root), known, times), asyncio.new_event_loop()
+    logging.getLogger("dengine_sm").addHandler(_Warnings(host))
+    for action in actions:
+        yield loop.run_until_complete(host.report_on(action))
+
+
+class _Warnings(logging.Handler):
+    def __init__(self, host: Host) -> None:
+        super().__init__(logging.WARNING)
+        self._host = host
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._host.report.warnings.append(record.getMessage())
+
+
+class Host:
+    """Runs a node on the only data directory in `root`."""
+
+    def __init__(self, subject: Subject, root: Path, known: int, times: tuple[int, int]) -> None:
+        self._subject, self._source, self._known = subject, source_of(subject), known
+        self._times = times
+        self._home = next(root.glob("node *"), root / "node 1")
+        self._archive = root / "backup.tar"
+        self._clock = ManualClock(times[0])
+        self._is_running = False
+        self.report = Report()
+
+    async def report_on(self, action: Action) -> Report:
+        """Perform an action, and add the entries that the twin does not have yet."""
+        report = self.report = Report()
+        try:
+            await action(self)
+        except Exception:
+            if self._is_running and self._core.failure:  # callers only hear that the node stopped
+                await self._node.wait_stopped()
+            raise
+        end = (report.last_applied or self._core.applier.applied).index if self._is_running else 0
+        if self._known < end:
+            # From the log, since a killed node has applied entries that it never reported.
+            async with aclosing(self._core.log.follow(self._known + 1)) as items:
+                while self._known < end:
+                    if isinstance(item := await anext(items), Committed):
+                        chunk = EntryBlock.of(item.entries[: end - self._known])
+                        chunk.payloads = [
+                            b"" if isinstance(one, Envelope) else one for one in chunk.payloads
+                        ]
+                        report.chunks.append(chunk)
+                        self._known += len(chunk)
+        return report
+
+    async def start(self) -> None:
+        """Start a new node, which takes snapshots only when it is asked to."""
+        config = NodeConfig(
+            node=NodeSection(data_dir=self._home), snapshot=SnapshotSection(min_log_bytes=1 << 40)
+        )
+        self._node = Node(self._source, checked_log("embedded", config), config, self._clock)
+        self._core = core_of(self._node)
+        await self._node.start()
+        self._core.clock.observe(*self._times)  # the log of a restored directory has no times
+        self._is_running = True
+
+    async def stop(self) -> None:
+        """Stop the node; raise the failure that has stopped it before, if any."""
+        await self._node.stop()
+        await self._node.wait_stopped()
+        self._is_running = False
+
+    async def restart(self) -> None:
+        """Stop and start within this process."""
+        await self.stop()
+        await self.start()
+
+    async def wait(self, duration_ms: int) -> None:
+        """Move the clock."""
+        self._clock.advance(duration_ms / 1000)
+
+    async def propose(self, *chunks: Sequence[bytes]) -> None:
+        """Commit chunks of commands, one after the other."""
+        for commands in chunks:
+            self._clock.advance(0.001)
+            results = await self._node.propose_many(commands)
+            self.report.results += results
+
+    async def prepare(self, commands: list[bytes]) -> None:
+        """Announce entries that are never committed, as when the log's disk is full."""
+        async with self._core.manager.applying:
+            last, times = self._core.manager.applied, [self._core.clock.stamp()] * len(commands)
+            self._core.manager.prepare(EntryBlock(last.index + 1, last.term or 1, times, commands))
+
+    async def read(self, keys: Sequence[bytes], queries: Sequence[bytes]) -> None:
+        """Read in every way that clients can; only the effect on the machine matters."""
+        node = self._node
+        reads: list[Awaitable[object]] = [node.count(), node.read_many(keys), *map(node.read, keys)]
+        reads += [node.scan(key[:1], limit=1) for key in keys[:3]]
+        reads += map(node.query_bytes, queries)
+        for answer in await asyncio.gather(*reads, return_exceptions=True):
+            with suppress(QueryError, UnsupportedError):
+                if isinstance(answer, Exception):
+                    raise answer
+
+    async def look(self, keys: Sequence[bytes]) -> None:
+        """Report the state between two chunks."""
+        async with self._core.manager.applying:
+            driver = self._subject.drive(self._core.running().machine)
+            self.report.last_applied = driver.last_applied()
+            self.report.state = await asyncio.to_thread(driver.state, key_reads(keys))
+
+    async def flush(self) -> None:
+        """Make the state durable."""
+        await self._core.running().machine.flush_async()
+
+    async def snapshot(self) -> None:
+        """Take a snapshot, which deletes older ones and purges the log."""
+        await self._node.take_snapshot()
+
+    async def defragment(self) -> None:
+        """Replace the state by one from a new snapshot, while both machines run."""
+        await self._node.defragment()
+
+    async def together(self, *actions: Action) -> None:
+        """Perform actions concurrently."""
+        await asyncio.gather(*(action(self) for action in actions))
+
+    async def cancel(self, action: Action, turns: int) -> None:
+        """Cancel an action after some turns of the event loop."""
+        task = asyncio.create_task(action(self))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+            os.sched_yield()  # lets the action's threads advance
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+        await self.propose([b""])  # a cancelled command is committed before this one
+
+    async def die(self, action: Action, file_operations: int) -> None:
+        """End the process without any cleanup: at an operation on a file, or after the action."""
+        count = itertools.count()
+
+        def watch(event: str, _: object) -> None:
+            if event in _FILE_EVENTS and next(count) >= file_operations:
+                os._exit(0)
+
+        sys.addaudithook(watch)
+        await action(self)
+        os._exit(0)
+
+    async def back_up(self) -> None:
+        """Write a backup. Any later entry is lost, so the report ends with the backup."""
+        with self._archive.open("wb") as file:
+            async for piece in self._node.backup():
+                file.write(piece)
+        assert self._core.snapshotter.newest is not None
+        self.report.last_applied = self._core.snapshotter.newest.metadata.last_included
+
+    async def restore(self) -> None:
+        """Replace the data directory by another one that has only the backup."""
+        self._source.discard_tree(self._move_out())
+        with self._archive.open("rb") as file:
+            restore(file, self._home)
+
+    async def rename(self) -> None:
+        """Rename the data directory."""
+        self._move_out().rename(self._home)
+
+    async def copy(self) -> None:
+        """Copy the data directory without the times of its files, and delete the original."""
+        old = self._move_out()
+        shutil.copytree(old, self._home, symlinks=True, copy_function=shutil.copy)
+        self._source.discard_tree(old)
+
+    async def lose_state(self) -> None:
+        """Delete the state, so that the node rebuilds it from a snapshot and the log."""
+        for directory in self._home.glob("state-*"):
+            self._source.discard(directory)
+
+    def _move_out(self) -> Path:
+        old = self._home
+        self._home = old.with_name(f"node {int(old.name.split()[1]) + 1}")
+        return old
