@@ -21,7 +21,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from importlib.metadata import Distribution, EntryPoint
+from importlib.metadata import Distribution, EntryPoint, distributions
 from pathlib import Path
 from subprocess import Popen
 from typing import Any, Protocol, TypeVar
@@ -31,6 +31,7 @@ import attrs
 import pluggy
 
 from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
+from dengine_sm._base.places import raised_at
 from dengine_sm._base.structuring import HIDDEN, structure
 from dengine_sm.backup import BackupTarget
 from dengine_sm.contract import OLDEST_CONTRACT_VERSION, StateMachine, Survives
@@ -272,6 +273,8 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
     text = f"no installed {what} takes {scheme}:// (installed: {', '.join(known) or 'none'})"
     if plugin:
         text += f". Install dengine-sm-{plugin} with: {install_command(plugin=plugin)}"
+    else:
+        text += _misplaced()
     raise BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in plugs])
 
 
@@ -320,7 +323,7 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
         if isinstance(plugin, type):  # a `Machine`, which the entry point names
             plugs = [attrs.evolve(plug, name=point.name) for plug in plugs]
     except (Exception, SystemExit) as exc:
-        text = f"{where} does not load: {type(exc).__name__}: {exc}"
+        text = f"{where} does not load: {type(exc).__name__}: {exc}{raised_at(exc)}"
         raise error(text) from exc
     for plug in plugs:
         if not isinstance(plug, kind):
@@ -356,11 +359,27 @@ def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> Plu
             f". The plugin {name!r} ({_distribution(points[0])}) registers none: expected a "
             f"function {hook} with @hookimpl that returns {kind.__name__}({name!r}, ...)"
         )
+    elif misplaced := _misplaced(name):
+        text += misplaced
     elif name in bundled_plugins():
         text += f". Install it with: {install_command(plugin=name)}"
     elif near := difflib.get_close_matches(name, names, 1):
         text += f". Did you mean {near[0]!r}?"
     return BackendNotFoundError(text, name=name, installed=names)
+
+
+def _misplaced(name: str | None = None) -> str:
+    """Return a sentence about an entry point whose group only resembles ours, if there is one."""
+    for point in (point for one in distributions() for point in one.entry_points):
+        group = point.group.lower()
+        if point.group == GROUP or name not in (None, point.name):
+            continue
+        if re.match("d.?engine", group) or difflib.get_close_matches(group, [GROUP], cutoff=0.8):
+            return (
+                f". {_distribution(point)} has the entry point {point.name!r} in the group "
+                f"{point.group!r}: write [project.entry-points.{GROUP}], and install it again"
+            )
+    return ""
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:

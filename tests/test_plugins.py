@@ -17,7 +17,14 @@ from dengine_sm.errors import ConfigError, PluginError
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.node._builder import backend_source
 from dengine_sm.node._preflight import check_machine, check_structure
-from dengine_sm.plugins import Backend, LogBackend, find, installed, structure_options
+from dengine_sm.plugins import (
+    Backend,
+    LogBackend,
+    find,
+    find_by_scheme,
+    installed,
+    structure_options,
+)
 
 BACKENDS = """
 from dengine_sm.contract import Survives
@@ -176,13 +183,24 @@ def test_an_unknown_name_gets_an_answer(kind: Any, name: str, message: str) -> N
         find(kind, name)
 
 
+@pytest.mark.parametrize("group", ["dengine-sm", "dengine_sm.backends", "dengin_sm"])
+def test_a_misspelt_group_is_named(site: Path, group: str) -> None:
+    install(site, "mine")
+    (site / "toy_mine-1.0.dist-info/entry_points.txt").write_text(f"[{group}]\nmine = toy_mine\n")
+    hint = re.escape(f"in the group {group!r}: write [project.entry-points.dengine_sm]")
+
+    for search in (find, find_by_scheme):
+        with pytest.raises(PluginError, match=hint):
+            search(LogBackend, "mine")
+
+
 def test_a_broken_plugin_is_listed_with_its_error(site: Path) -> None:
     install(site, "bad", imports="import no_such_thing")
 
     found = {one.name: one for one in installed(Backend)}
 
     assert found["file"].plug is not None
-    assert "no_such_thing" in str(found["bad"].error)
+    assert f"'no_such_thing' ({site}/toy_bad.py:5)" in str(found["bad"].error)
 
 
 def test_wrong_options_are_refused_at_once() -> None:

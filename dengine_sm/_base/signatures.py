@@ -10,6 +10,8 @@ from typing import Any, TypeVar, cast
 T = TypeVar("T")
 Method = Callable[..., Any]
 
+ONLY_A_STUB = "missing; the class inherits only the protocol's stub"
+
 
 def methods_of(*protocols: type) -> dict[str, Method]:
     """Return the methods that protocols declare themselves, by name."""
@@ -43,6 +45,15 @@ def attribute(owner: object, name: str) -> Any:
         return getattr(owner, name)
     except Exception:
         return None
+
+
+def stubs_in(owner: object, *protocols: type) -> list[str]:
+    """Return the methods that an object only inherits from protocols; they return None."""
+    return [
+        name
+        for name, stub in methods_of(*protocols).items()
+        if attribute(attribute(owner, name), "__func__") is stub
+    ]
 
 
 def mismatches(expected: Method, method: Any) -> list[str]:

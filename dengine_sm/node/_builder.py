@@ -12,6 +12,7 @@ import attrs
 
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.deprecation import old_parameters
+from dengine_sm._base.places import raised_at
 from dengine_sm._base.signatures import attribute
 from dengine_sm._urls import with_url
 from dengine_sm.application import Machine, Part
@@ -225,7 +226,7 @@ def checked_log(name: str | CommitLog, config: NodeConfig) -> CommitLog:
     except DEngineError:
         raise
     except Exception as exc:
-        finding = f"constructing it: {type(exc).__name__}: {exc}"
+        finding = f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"
         text = f"the commit log {name!r} breaks the contract: {finding}"
         raise ContractViolationError(text, name=name, findings=[finding]) from exc
     check_log(name, log)

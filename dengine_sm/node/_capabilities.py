@@ -7,7 +7,14 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NoReturn, Protocol
 
-from dengine_sm._base.signatures import attribute, methods_of, mismatches, offered
+from dengine_sm._base.signatures import (
+    ONLY_A_STUB,
+    attribute,
+    methods_of,
+    mismatches,
+    offered,
+    stubs_in,
+)
 from dengine_sm.contract import (
     EvaluationContext,
     Evaluator,
@@ -31,7 +38,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import UnsupportedError
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
 
-_PUBLIC_READS = ("scan_prefix", "handle_query", "query")
+_PUBLIC_READS = ("get", "scan_prefix", "handle_query", "query")
 _OPERATIONS = ("open_evaluator", *methods_of(SupportsOperations))
 
 
@@ -117,13 +124,23 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
         for name in methods_of(protocol):
             if callable(method := attribute(machine, name)):
                 (broken if is_strict else ignored).extend(mismatches(_DECLARED[name], method))
+        # Without its evaluator, the bytes of clients would become log entries.
+        for name in stubs_in(machine, protocol):
+            (broken if protocol is SupportsEvaluation else ignored).append(f"{name}: {ONLY_A_STUB}")
     return broken, ignored
+
+
+def has_other_reads(machine: object) -> bool:
+    """Tell whether a machine can be read without its `get`."""
+    reads = {"handle_query", "query", "scan_prefix", "get_many"} - {*stubs_in(machine, *_LENIENT)}
+    return any(callable(attribute(machine, name)) for name in reads)
 
 
 class Capabilities(_SupportsRevisions):
     """A machine's optional methods. A missing read raises; any other missing method is None."""
 
     machine: StateMachine
+    get: Callable[[bytes], bytes | None]
     scan_prefix: Callable[..., ScanResult]
     handle_query: Callable[[bytes], bytes]
     query: Callable[[bytes], Any]
@@ -141,29 +158,36 @@ class Capabilities(_SupportsRevisions):
     renewals_during: Callable[[EntryBlock], Renewals | None] | None
     has_fast_get: bool
     """Whether `get` may run on the event loop."""
+    may_be_bound: bool
+    """Whether its reads may work only on the thread that applies, for all that the node knows."""
     repeats_settings: bool
     """Whether the node asks for `settings_command` every minute, and not only at its start."""
 
     @classmethod
     def of(cls, machine: Any, name: str) -> Capabilities:
         """Look the methods up; `name` is for messages."""
+        stubs = stubs_in(machine, StateMachine, *_STRICT, *_LENIENT)
 
         def optional(method: str) -> Any:
             found = attribute(machine, method)
             fits = method not in _DECLARED or not mismatches(_DECLARED[method], found)
-            return found if fits and callable(found) else None
+            return found if fits and callable(found) and method not in stubs else None
 
         found = {method: optional(method) for method in inspect.get_annotations(cls)}
         for read in (*_PUBLIC_READS, *methods_of(_SupportsRevisions)):
             missing = read if read in _PUBLIC_READS else f"key-value revisions or leases ({read})"
             found[read] = optional(read) or partial(_raise_missing, name, missing)
+        if "get" not in stubs:
+            found["get"] = lambda key: machine.get(key)  # a machine may rebind it while it runs
         events, scan = found["events"], optional("scan_prefix")
         if scan and mismatches(SupportsScan.scan_prefix, scan):
             found["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
+        declares_fast = attribute(machine, "has_fast_get") is True
         # A state that is stored outside its directory is on a server, which can be slow.
-        is_fast = attribute(machine, "has_fast_get") is True and not destroy_method(machine)
+        is_fast = declares_fast and not destroy_method(machine)
         found.update(
             has_fast_get=is_fast,
+            may_be_bound=not (declares_fast or found["open_evaluator"]),
             machine=machine,
             get_many=found["get_many"] or optional("get_multi"),
             entry_at_once=(is_fast and optional("entry_at_once")) or (lambda key: None),

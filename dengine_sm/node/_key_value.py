@@ -53,12 +53,10 @@ class KeyValueMethods:
         try:
             if get is not None:
                 return get(key)
-            return await self._core.reads.once(
-                lambda can: can.machine.get(key), self._core.running()
-            )
+            return await self._core.reads.once(lambda can: can.get(key), self._core.running())
         except (CorruptionError, NotRunningError):
             pass  # `run` reads again, and rebuilds the state only if the damage is still there
-        return await self._core.reads.run(_EVENTUAL, lambda can: can.machine.get(key))
+        return await self._core.reads.run(_EVENTUAL, lambda can: can.get(key))
 
     async def read_many(
         self, keys: Sequence[bytes], *, consistency: ReadConsistency = _LINEARIZABLE

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import logging
 import shutil
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing, suppress
 from hashlib import shake_128
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any
 
 from dengine_sm._base.loop_thread import run_in_new_loop
-from dengine_sm._base.signatures import attribute, methods_of, mismatches
+from dengine_sm._base.places import defined_at, raised_at, running_at
+from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
 from dengine_sm._base.threads import awaited
 from dengine_sm._identity import create_identity
 from dengine_sm.contract import (
@@ -29,7 +32,8 @@ from dengine_sm.contract import (
 from dengine_sm.errors import ContractViolationError, NotRunningError
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.store import LogStore
-from dengine_sm.node._capabilities import check_capabilities
+from dengine_sm.node._capabilities import check_capabilities, has_other_reads
+from dengine_sm.node._lifecycle import format_of
 from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
@@ -63,6 +67,15 @@ _STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
     ),
 }
 
+_NEEDED: Mapping[type, str] = {
+    StateMachine: "apply_chunk last_applied get generate_snapshot_data apply_snapshot_from_file",
+    SupportsSharedReaders: "open_shared_reader",
+    CommitLog: "append follow bytes_since",
+    SharedCommitLog: "read_barrier",
+    LogStore: "open append read tail write_blob read_blob read_manifest swap_manifest members",
+}
+"""The methods for which a protocol's stub will not do. An engine's are abstract."""
+
 _LAST = LogId(1, 2)
 """The id of the last entry that the machine gets."""
 
@@ -85,11 +98,13 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
             machine = create(root / "structure")
             findings = _check_and_warn(name, machine)
         except Exception as exc:
-            findings = [f"constructing it: {type(exc).__name__}: {exc}"]
-        if not (findings or (root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES)):
+            findings = [f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"]
+            _refuse("state machine", name, findings)
+        _refuse("state machine", name, findings, machine)
+        if not (root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES):
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
             return
-        if not findings and _engine_of(machine):
+        if _engine_of(machine):
             findings = _EngineRun(create, survives, Path(root, "engine"), machine).check()
         if not findings:
             findings = _MachineRun(create, survives, Path(root, "machine"), machine).check()
@@ -102,7 +117,7 @@ def check_instance(name: str, machine: object) -> None:
     Raises:
         PluginError: `findings` has everything that was found.
     """
-    _refuse("state machine", name, _check_and_warn(name, machine))
+    _refuse("state machine", name, _check_and_warn(name, machine), machine)
 
 
 def check_shared_reader(name: str, engine: object) -> None:
@@ -111,7 +126,7 @@ def check_shared_reader(name: str, engine: object) -> None:
     Raises:
         PluginError: `findings` has everything that was found.
     """
-    _refuse("state machine", name, _missing_in(engine, SupportsSharedReaders))
+    _refuse("state machine", name, _missing_in(engine, SupportsSharedReaders), engine)
 
 
 def check_log(name: str, log: object, *, is_open: bool = False) -> None:
@@ -133,7 +148,10 @@ def check_log(name: str, log: object, *, is_open: bool = False) -> None:
         value = attribute(log, one)
         if value is None or callable(value):
             findings.append(f"{one}: {'missing' if value is None else 'expected a property'}")
-    _refuse("commit log", name, findings)
+    _refuse("commit log", name, findings, log)
+    if not is_open:
+        _warn_of_stubs(log, *protocols)
+        _warn_of_stubs(attribute(log, "store"), LogStore)
 
 
 def check_store(store: object, *, is_open: bool = False) -> None:
@@ -142,7 +160,7 @@ def check_store(store: object, *, is_open: bool = False) -> None:
     Raises:
         PluginError: `findings` has everything that was found.
     """
-    _refuse("log store", type(store).__name__, _store_findings(store, is_open))
+    _refuse("log store", type(store).__name__, _store_findings(store, is_open), store)
 
 
 def _store_findings(store: object, is_open: bool) -> list[str]:
@@ -159,13 +177,25 @@ def _store_findings(store: object, is_open: bool) -> list[str]:
 
 def check_structure(machine: Any) -> list[str]:
     """Compare a machine's methods with the contract's; return what differs."""
-    return check_capabilities(machine)[0] + _missing_in(machine, StateMachine)
+    findings = check_capabilities(machine)[0] + _missing_in(machine, StateMachine)
+    return [one for one in findings if one != f"get: {ONLY_A_STUB}" or not has_other_reads(machine)]
 
 
 def _check_and_warn(name: str, machine: object) -> list[str]:
     for finding in check_capabilities(machine)[1]:
-        logger.warning("the node ignores a method of the state machine %r: %s", name, finding)
-    return check_structure(machine)
+        located = _located(finding, machine)
+        logger.warning("the node ignores a method of the state machine %r: %s", name, located)
+    if not (findings := check_structure(machine)):
+        _warn_of_stubs(machine, StateMachine)
+    return findings
+
+
+def _warn_of_stubs(owner: object, *protocols: type) -> None:
+    if stubs := stubs_in(owner, *protocols):
+        logger.warning(
+            "%s%s inherits only the protocol's stub, which does nothing, for: %s",
+            *(type(owner).__name__, defined_at(owner, ""), ", ".join(stubs)),
+        )
 
 
 def _missing_in(owner: object, *protocols: type) -> list[str]:
@@ -173,14 +203,26 @@ def _missing_in(owner: object, *protocols: type) -> list[str]:
         finding
         for name, expected in methods_of(*protocols).items()
         for finding in mismatches(expected, attribute(owner, name))
+    ] + [
+        f"{name}: {ONLY_A_STUB}"
+        for protocol in protocols
+        for name in stubs_in(owner, protocol)
+        if name in _NEEDED.get(protocol, "").split()
     ]
 
 
-def _refuse(kind: str, name: str, findings: list[str]) -> None:
+def _located(finding: str, owner: object) -> str:
+    """Add the file and line of the member that a finding begins with, such as `store.read`."""
+    part, _, name = finding.partition(":")[0].rpartition(".")
+    return finding + defined_at(attribute(owner, part) if part else owner, name)
+
+
+def _refuse(kind: str, name: str, findings: list[str], owner: object = None) -> None:
     if findings:
         places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
         text = f"the {kind} {name!r} breaks the contract in {places}:"
-        raise ContractViolationError("\n  - ".join([text, *findings]), name=name, findings=findings)
+        lines = [text, *(_located(finding, owner) for finding in findings)]
+        raise ContractViolationError("\n  - ".join(lines), name=name, findings=findings)
 
 
 def _engine_of(machine: Any) -> Any:
@@ -212,6 +254,7 @@ class _Run:
         self._create = create
         self._survives = survives
         self._root = root
+        self._sample = sample
         self._destroys = destroy_method(sample) is not None
         self._cleanup = ExitStack()
 
@@ -225,7 +268,15 @@ class _Run:
             if not thread.is_alive():
                 return self.findings
             if progress == self._progress():
-                return [*self.findings, f"{self.step}: still busy after {_TIMEOUT_S:g} s"]
+                frame = sys._current_frames().get(thread.ident or 0)
+                place = (frame and running_at([*walk_stack(frame)][::-1])) or self._place()
+                return [*self.findings, f"{self.step}: still busy after {_TIMEOUT_S:g} s{place}"]
+
+    def _place(self) -> str:
+        """Return where the method of the present step is defined."""
+        if self._engines:
+            return defined_at(*self._engines[-1].called)
+        return defined_at(self._sample, self.step)
 
     def _progress(self) -> int:
         return self._steps + sum(engine.rows_compared for engine in self._engines)
@@ -244,7 +295,7 @@ class _Run:
         problem = f"{type(error).__name__}: {error}"
         if isinstance(error, MismatchError):
             problem = "expected {1}, observed {2}".format(*error.args)
-        self.findings.append(f"{self.step}: {problem}")
+        self.findings.append(f"{self.step}: {problem}{raised_at(error) or self._place()}")
 
     def _begin(self, step: str) -> None:
         self.step = step + self._when
@@ -299,7 +350,7 @@ class _EngineRun(_Run):
         if row is not None:
             self.findings.append(
                 f"{self.step}: expected no rows, observed the key {brief(row[0])}; each directory "
-                "needs storage of its own, see dengine_sm.kv.state_id"
+                f"needs storage of its own, see dengine_sm.kv.state_id{self._place()}"
             )
         view.close()
         return engine if row is None else None
@@ -310,11 +361,11 @@ class _EngineRun(_Run):
 
     def _delete_rows(self) -> None:
         """Leave no test rows on a server, even if the engine cannot destroy its state."""
-        step = self.step
+        step, engines = self.step, [*self._engines]  # a failure is reported after this
         with suppress(Exception):
             self._open("first").write(dict.fromkeys(self._written))
         self._close_all()
-        self.step = step
+        self.step, self._engines = step, engines
 
     def _exercise(self, engine: ModelledEngine) -> None:
         rows = {key: b"value of " + key for key in _KEYS}
@@ -351,6 +402,7 @@ class _EngineRun(_Run):
         """Read through a shared reader, before and after a write."""
         engine, self._when = _engine_of(self._new_machine("first")), ""
         self._begin("shared readers")
+        writer.called = engine, "open_shared_reader"
         if findings := _missing_in(engine, SupportsSharedReaders):
             raise TypeError("; ".join(findings))
         reader = writer.method(engine, "open_shared_reader")()
@@ -386,6 +438,14 @@ class _EngineRun(_Run):
                 self._report(exc)
 
 
+def _indices(results: Any) -> list[int]:
+    try:
+        return [int(result.index) for result in results]
+    except (TypeError, AttributeError):
+        expected = "a list with an ApplyResult for each entry (APPLY-1)"
+        raise MismatchError("", expected, brief(results)) from None
+
+
 class _MachineRun(_Run):
     """Applies entries without data, takes a snapshot, and installs it."""
 
@@ -412,13 +472,14 @@ class _MachineRun(_Run):
     def _expect(self, clause: str, what: str, expected: object, observed: object) -> None:
         if expected != observed:
             text = f"{clause}: {what}: expected {expected}, observed {observed}"
-            self.findings.append(text)
+            self.findings.append(text + self._place())
 
     async def _exercise(self) -> None:
         machine = self._new_machine("first")
         try:
             machine.last_applied()
-            self.findings.append("START-3: last_applied() answers before start()")
+            place = defined_at(machine, "last_applied")
+            self.findings.append(f"START-3: last_applied() answers before start(){place}")
         except NotRunningError:
             pass
         applied = (await self._start(machine)).last_applied()
@@ -426,21 +487,22 @@ class _MachineRun(_Run):
         if applied != LogId.ZERO:
             return  # it ignores its directory, and this may be real data
         self._begin("apply_chunk")
-        results = [
-            result
-            for index in (1, _LAST.index)
-            for result in await machine.apply_chunk([Entry(index, _LAST.term, 1000, 1000, b"")])
-        ]
-        self._expect("APPLY-1", "indices of results", [1, 2], [one.index for one in results])
+        format, indices = format_of(machine), []
+        for index in (1, _LAST.index):
+            entry = Entry(index, _LAST.term, 1000, 1000, b"")
+            indices += _indices(await machine.apply_chunk([entry]))
+        self._expect("APPLY-1", "indices of results", [1, 2], indices)
         self._check_last(machine, "apply_chunk", "APPLY-2")
         self._begin("generate_snapshot_data")
         snapshot = self._root / "snapshot"
         snapshot.mkdir()
-        checksum = await machine.generate_snapshot_data(snapshot, machine.last_applied())
+        checksum: Any = await machine.generate_snapshot_data(snapshot, machine.last_applied())
+        if checksum is None or isinstance(checksum, str):
+            raise MismatchError("", "checksum_of(new_snapshot_dir) as its result", brief(checksum))
         self._expect("SNAP-1", "checksum", checksum_of(snapshot).hex(), bytes(checksum).hex())
         self._begin("apply_snapshot_from_file")
         other = await self._start(self._new_machine("second"))
-        await other.apply_snapshot_from_file(SnapshotMetadata(_LAST, checksum), snapshot)
+        await other.apply_snapshot_from_file(SnapshotMetadata(_LAST, checksum, format), snapshot)
         self._check_last(other, "a snapshot", "SNAP-2")
         await self._stop()
         self._begin("starting again")

@@ -71,12 +71,15 @@ class ModelledEngine:
         self.note = note
         self.rows_compared = 0
         """Rises during a read, so that a watchdog can tell a slow engine from one that hangs."""
+        self.called: tuple[object, str] = self.engine, ""
+        """The owner and the name of the method that was called last."""
         self._create, self._is_strict = create, is_strict
         self._unclosed: dict[object, Any] = {}
         """Maps this object and each `ModelledView` to its open engine or view, oldest first."""
 
     def method(self, owner: object, name: str, arguments: str = "") -> Any:
         """Note a call, and return the method of the engine, a view or a shared reader for it."""
+        self.called = owner, name
         self.note(f"{type(owner).__name__}.{name}({arguments})")
         if inspect.iscoroutinefunction(method := getattr(owner, name)):
             raise TypeError("expected def, observed async def")

@@ -1,0 +1,44 @@
+"""Finds the file and line of a plugin's own code, for messages to its author."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from traceback import walk_tb
+from types import FrameType
+
+from dengine_sm._base.signatures import attribute
+
+_NOT_PLUGINS = {"dengine_sm", "pluggy", "attr", *sys.stdlib_module_names}
+
+
+def defined_at(owner: object, name: str) -> str:
+    """Return ` (file:line)` of a plugin's method, or else of its class; empty if unknown."""
+    for one in (attribute(owner, name), *type(owner).__mro__):
+        if _package(attribute(one, "__module__")) not in _NOT_PLUGINS:
+            with suppress(OSError, TypeError, ValueError, SyntaxError):  # it has no source
+                source = inspect.unwrap(one)
+                return f" ({inspect.getfile(source)}:{inspect.getsourcelines(source)[1]})"
+    return ""
+
+
+def raised_at(error: BaseException) -> str:
+    """Return ` (file:line)` where a plugin raised an error or its cause; empty if it did not."""
+    errors = filter(None, (error.__cause__, error))
+    return next(filter(None, (running_at(walk_tb(one.__traceback__)) for one in errors)), "")
+
+
+def running_at(stack: Iterable[tuple[FrameType, int]]) -> str:
+    """Return ` (file:line)` of a plugin's innermost frame, given the outermost frame first."""
+    places = {
+        _package(frame.f_globals.get("__name__")): f" ({frame.f_code.co_filename}:{line})"
+        for frame, line in stack
+    }
+    # The first package that was called is the plugin; later ones are its libraries.
+    return next((place for package, place in places.items() if package not in _NOT_PLUGINS), "")
+
+
+def _package(module: object) -> str:
+    return str(module).partition(".")[0]
