@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
@@ -32,6 +34,10 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 _APPLY_S = 1.0
+_AT_ONCE_S = 0.1
+"""A read that fails later than this has waited for something, and would block the event loop."""
+
+logger = logging.getLogger("dengine_sm.node")
 
 
 def contained(query: Callable[[A], T], argument: A) -> T:
@@ -49,6 +55,18 @@ def _query_error(error: BaseException) -> QueryError:
         return QueryError(f"{type(error).__name__}: {error}")
     except BaseException:  # its `__str__` is the user's code
         return QueryError(type(error).__name__)
+
+
+def _observed(read: Callable[[A], T], argument: A, suspect: Callable[[bool], None]) -> T:
+    """Read; after a failure, tell `suspect` whether the thread may be the cause."""
+    began_s = time.monotonic()
+    try:
+        return read(argument)
+    except (QueryError, UnsupportedError):
+        raise
+    except Exception as exc:
+        suspect(time.monotonic() - began_s < _AT_ONCE_S or "same thread" in str(_query_error(exc)))
+        raise
 
 
 class Reads:
@@ -82,6 +100,8 @@ class Reads:
         """Wait for the next barrier: one that has begun may miss what was acknowledged since."""
         self._barriers: asyncio.Task[None] | None = None
         self._loop = running_loop()
+        self._bound: set[str] = set()
+        """The kinds of read that were seen to work only on the event loop."""
 
     def close(self) -> None:
         """End the threads of queries; one that is still running is left to itself."""
@@ -127,7 +147,7 @@ class Reads:
         def read(can: Capabilities) -> list[bytes | None] | None:
             if can.get_many:
                 return can.get_many(keys)
-            before, values = can.machine.last_applied(), [*map(can.machine.get, keys)]
+            before, values = can.machine.last_applied(), [*map(can.get, keys)]
             return values if len(keys) < 2 or can.machine.last_applied() == before else None
 
         # Applying pauses only if a chunk has come between the keys, since `get` may be slow.
@@ -186,8 +206,40 @@ class Reads:
                 await self._applier.repair(exc, can.machine)
 
     async def once(self, read: Callable[[Capabilities], T], can: Capabilities, /) -> T:
-        """Read in a thread for slow reads, without a barrier or a repair."""
-        return await self._gets.run(partial(copy_context().run, read, can))
+        """Read in a thread for slow reads, without a barrier or a repair.
+
+        A read that is bound to its thread, as by a plain `sqlite3` connection, runs on the event
+        loop. The node knows one by its failing in a thread both before and after it works there.
+        """
+        kind = getattr(read, "__qualname__", "")
+        if kind in self._bound:
+            return read(can)
+        suspicions: list[bool] = []
+        observed = partial(_observed, read, can, suspicions.append)
+        try:
+            return await self._gets.run(partial(copy_context().run, observed))
+        except Exception as exc:
+            # A passing fault must not bring a slow read to the event loop, so it has to recur.
+            if not (can.may_be_bound and any(suspicions) and await self._looks_bound(read, can)):
+                raise
+            cause = _query_error(exc)
+        value = read(can)
+        is_bound = await self._looks_bound(read, can) and self._manager.machine is can.machine
+        if is_bound and kind not in self._bound:
+            self._bound.add(kind)
+            logger.warning(
+                "a read of %s fails in other threads, against READ-1, so it runs on the event "
+                "loop, where a slow one delays the node: %s",
+                *(type(can.machine).__name__, cause),
+            )
+        return value
+
+    async def _looks_bound(self, read: Callable[[Capabilities], T], can: Capabilities) -> bool:
+        suspicions: list[bool] = []
+        with suppress(Exception):
+            observed = partial(_observed, read, can, suspicions.append)
+            await self._gets.run(partial(copy_context().run, observed))
+        return any(suspicions)
 
     async def _reach_synced(self) -> None:
         """Wait for the entries that other processes can already read in the log's files."""
