@@ -1,4 +1,15 @@
-"""The contract of a backup target: a place that stores immutable objects under names."""
+"""The contract of a backup target: a place that stores immutable objects under names.
+
+The conformance kit tests these clauses:
+
+    TARGET-1: an object of any allowed size outlives its writer, and every reader gets it whole.
+    TARGET-2: `create` overwrites nothing.
+    TARGET-3: of several concurrent calls of `create` with one name, one succeeds.
+    TARGET-4: `list` returns all names with a prefix, sorted.
+    TARGET-5: no call shows or changes another backup in the same store, whatever its name.
+    TARGET-6: `delete` removes one object, and frees its name.
+    TARGET-7: a forked child can use the target, and so can its parent afterwards.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""`conformance`: runs the conformance kit over an installed backend, log or class, in pytest."""
+"""`conformance`: runs the conformance kit over an installed plugin or a class, in pytest."""
 
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 
 import click
@@ -26,6 +27,7 @@ _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
     "dengine-sm conformance file -- -k 'crash or snap' -n 2",
     "dengine-sm conformance --machine shop.stock:Inventory",
     "dengine-sm conformance --log mine --option 'table={scratch}'",
+    "dengine-sm conformance --backup 's3://bucket/{scratch}'",
     cls=without(
         {
             "--clause": "clauses were renumbered; use -- -k snap_2 for SNAP-2",
@@ -41,6 +43,11 @@ _REPORT_FLAGS = {".json": "--conformance-json", ".xml": "--junitxml"}
     "--log",
     metavar="NAME",
     help="Instead of a backend: a shared log. One option must have {scratch} for the log's name.",
+)
+@click.option(
+    "--backup",
+    metavar="URL",
+    help="Instead of a backend: a backup target. The URL or path must have {scratch} for a name.",
 )
 @click.option(
     "--option",
@@ -79,6 +86,7 @@ def conformance(
     pytest_args: tuple[str, ...],
     machine: str | None,
     log: str | None,
+    backup: str | None,
     options: tuple[str, ...],
     profile: str,
     reports: tuple[Path, ...],
@@ -87,8 +95,8 @@ def conformance(
 ) -> None:
     """Test that the backend NAME keeps the state machine contract.
 
-    For a Machine class, also test its commands, queries and upgrades. With --log, test the store
-    of a shared log, on new scratch logs that stay on its servers.
+    For a Machine class, also test its commands, queries and upgrades. With --log or --backup, test
+    a shared log or a backup target, on new scratch logs or backups that stay on its servers.
 
     Begins as `check` does, and ends there if that finds anything. Exit code 0 if no check failed.
     What follows `--` goes to pytest, which runs the checks.
@@ -98,7 +106,14 @@ def conformance(
         name = None
     if log is not None and (name, machine) != (None, None):
         raise click.UsageError("expected only one of NAME, --machine and --log")
-    name = _target(name, machine) if log is None else log
+    if backup is not None:
+        if (name, machine, log, options) != (None, None, None, ()):
+            raise click.UsageError("expected --backup without NAME, --machine, --log and --option")
+        select = partial(_backup_arguments, backup)
+    elif log is not None:
+        select = partial(_log_arguments, log, options)
+    else:
+        select = partial(_backend_arguments, _target(name, machine), options)
     with needs_extra("conformance"):
         import hypothesis  # noqa: F401 - the kit needs it
         import jinja2  # noqa: F401 - the page needs it
@@ -108,7 +123,7 @@ def conformance(
     for earlier in outputs.values():
         if earlier.is_file() and not earlier.is_symlink():
             earlier.unlink()  # a run that ends early must not leave an old certificate
-    arguments = _backend_arguments(name, options) if log is None else _log_arguments(log, options)
+    arguments = select()
     arguments += [] if seed is None else [f"--hypothesis-seed={seed}"]
     # The present directory may belong to a project with a configuration of its own.
     arguments += ["-c", os.devnull, "-p", "no:cacheprovider", "-p", "no:asyncio"]
@@ -147,6 +162,15 @@ def _log_arguments(name: str, options: tuple[str, ...]) -> list[str]:
     arguments += ["--show-capture=no", "--disable-warnings"]  # a driver may print its secrets
     arguments += [f"--commit-log-made={one}" for one in names]
     return arguments + [f"--commit-log-option={option}" for option in options]
+
+
+def _backup_arguments(url: str) -> list[str]:
+    """Check that a URL gives scratch backups; return what makes pytest test its target."""
+    from dengine_sm.conformance._backup_target.subject import probe
+
+    arguments = ["--pyargs", "dengine_sm.conformance._backup_target.installed"]
+    arguments += [f"--backup-target={url}", "--show-capture=no", "--disable-warnings"]
+    return arguments + [f"--commit-log-made={one}" for one in probe(url)]
 
 
 def _target(name: str | None, machine: str | None) -> str:

@@ -25,11 +25,13 @@ from dengine_sm.files import storage_errors
     "dengine-sm new my-storage --engine",
     "dengine-sm new my-notes --custom",
     "dengine-sm new my-log --log",
+    "dengine-sm new my-vault --backup",
 )
 @click.argument("name")
 @click.option("--engine", "is_engine", is_flag=True, help="A storage engine for keys and values.")
 @click.option("--custom", is_flag=True, help="A state machine with its own commands and files.")
 @click.option("--log", is_flag=True, help="The store of a shared log.")
+@click.option("--backup", is_flag=True, help="A backup target.")
 @click.option(
     "--directory",
     type=UserPath(file_okay=False),
@@ -46,6 +48,7 @@ def new(
     is_engine: bool,
     custom: bool,
     log: bool,
+    backup: bool,
     directory: Path | None,
     kind: str | None,
     as_json: bool,
@@ -61,9 +64,12 @@ def new(
     if is_engine and kind == "custom":
         raise click.UsageError("expected only one of --engine and --kind custom")
     is_engine = is_engine or kind == "key-value"
-    if custom + log + bool(is_engine or kind) > 1:
-        raise click.UsageError("expected only one of --engine, --custom, --log and --kind")
-    plugin = "engine" if is_engine else "custom" if custom else "log" if log else ""
+    if custom + log + backup + bool(is_engine or kind) > 1:
+        raise click.UsageError(
+            "expected only one of --engine, --custom, --log, --backup and --kind"
+        )
+    flags = {"engine": is_engine, "custom": custom, "log": log, "backup": backup}
+    plugin = next((one for one in flags if flags[one]), "")
     distribution = f"dengine-sm-{name}" if plugin or kind else name
     may_exist = directory is not None and not any(directory.glob("*"))
     directory = directory or Path(distribution)
@@ -88,16 +94,17 @@ def new(
             text = (files("dengine_sm.cli") / f"templates/new/{template}.tmpl").read_text("utf-8")
             (directory / path).write_text(Template(text).substitute(values), "utf-8")
     if as_json:
-        kind = {"engine": "key-value", "custom": "state-machine", "log": "log"}.get(
-            plugin, "custom"
-        )
+        kind = {"engine": "key-value", "custom": "state-machine", "": "custom"}.get(plugin, plugin)
         names = {"name": name, "kind": kind, "distribution": distribution, "package": module}
         print_json({**names, "directory": str(directory), "files": sorted(sources)})
         return
     place = shlex.quote(str(directory) if directory.is_absolute() else f"./{directory}")
-    target = f"--log {name} --option 'path={{scratch}}.db'" if log else name
+    target = {
+        "log": f"--log {name} --option 'path={{scratch}}.db'",
+        "backup": f"--backup '{name}://{{scratch}}.db'",
+    }.get(plugin, name)
     click.echo(
         f"{install_command(extra='conformance')} -e {place}\ndengine-sm conformance {target}"
     )
-    if not (is_engine or log):
+    if not (is_engine or log or backup):
         click.echo(f"dengine-sm run --backend {name}")

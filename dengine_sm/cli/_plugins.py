@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+from typing import Any
+
 import click
 
+from dengine_sm._backup.targets import check_url
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._flags import without
@@ -12,7 +16,14 @@ from dengine_sm.cli._target import json_option
 from dengine_sm.config import parse_options
 from dengine_sm.errors import PluginError
 from dengine_sm.node._builder import backend_source
-from dengine_sm.plugins import Backend, BackupBackend, Installed, LogBackend, installed
+from dengine_sm.plugins import (
+    Backend,
+    BackupBackend,
+    Installed,
+    LogBackend,
+    installed,
+    without_secrets,
+)
 
 
 @command("dengine-sm backends")
@@ -22,10 +33,11 @@ def backends(as_json: bool) -> None:
 
     Exit code 3 if a plugin does not load.
     """
-    logs = [one for one in installed(LogBackend) if one.error is None]
+    kinds: dict[str, Any] = {"log.engine": LogBackend, "backup": BackupBackend}
     found = [("state_machine.backend", one) for one in installed(Backend)]
-    found += [("log.engine", one) for one in logs]
-    found += [("backup", one) for one in installed(BackupBackend) if one.error is None]
+    for setting, kind in kinds.items():
+        broken = {one.name for _, one in found if one.error}  # each is listed once
+        found += [(setting, one) for one in installed(kind) if one.plug or one.name not in broken]
     rows = [
         {
             "name": one.name,
@@ -51,27 +63,36 @@ def _summary(one: Installed) -> str:
     "dengine-sm check file",
     "dengine-sm check mine --option size=4",
     "dengine-sm check --log mine",
+    "dengine-sm check --backup s3://bucket/shop",
     cls=without({"--certificate": "run 'dengine-sm conformance NAME'"}),
 )
 @click.argument("name", required=False)
 @click.option("--log", metavar="NAME", help="Instead of a backend: a commit log.")
+@click.option("--backup", metavar="URL", help="Instead of a backend: the backup target of a URL.")
 @click.option(
     "--option", "options", multiple=True, metavar="K=V", help="An option of the backend or log."
 )
 @json_option
-def check(name: str | None, log: str | None, options: tuple[str, ...], as_json: bool) -> None:
-    """Try a backend in a temporary directory, or check a log without connecting.
+def check(
+    name: str | None, log: str | None, backup: str | None, options: tuple[str, ...], as_json: bool
+) -> None:
+    """Try a backend in a temporary directory, or check a log or backup target without connecting.
 
     Prints everything that is wrong with it; exit code 3 if anything is.
     A node does the same before it starts; `conformance` looks much closer.
     """
     from dengine_sm.conformance._log_store.subject import check_url_options, installed_log
 
-    if (name is None) == (log is None):
-        raise click.UsageError("expected either NAME or --log NAME")
+    if [name, log, backup].count(None) != 2:
+        raise click.UsageError("expected either NAME or --log NAME or --backup URL")
+    if backup is not None and (options or not ("/" in backup or os.path.isdir(backup))):
+        raise click.UsageError("--backup: expected a URL such as s3://bucket/shop, and no --option")
     kind, name = ("backend", name or "") if log is None else ("log", log)
     try:
-        if log is None:
+        if backup is not None:
+            kind, name = "backup", without_secrets(backup, backup)
+            check_url(backup)
+        elif log is None:
             backend_source(name, parse_options(options))
         else:
             installed_log(name, options)

@@ -11,7 +11,8 @@ _engine/        checks of a storage engine, compared with a dict
 _key_value/     the workload and the reference model for key-value machines
 _application/   MachineTests, for a `Machine` class
 _log_store/     LogStoreTests, for the store of a shared log
-_backup_target.py  BackupTargetTests, for the target of a backup
+_backup_target/ BackupTargetTests, for the target of a backup
+_hosts/         the processes and faults with which those two live the life of a node
 _report.py      the result of `dengine-sm conformance`
 """
 
@@ -24,7 +25,7 @@ from dengine_sm._base.deprecation import loaded
 
 if TYPE_CHECKING:
     from dengine_sm.conformance._application.suite import MachineTests
-    from dengine_sm.conformance._backup_target import BackupTargetTests
+    from dengine_sm.conformance._backup_target.suite import BackupTargetTests
     from dengine_sm.conformance._log_store.suite import LogStoreTests
     from dengine_sm.conformance._suite import StateMachineTests
     from dengine_sm.conformance.workload import Workload
@@ -35,7 +36,7 @@ __all__ = ["BackupTargetTests", "LogStoreTests", "MachineTests", "StateMachineTe
 def __getattr__(name: str) -> Any:
     """Load the kit late: every pytest run imports this package for its plugin."""
     modules = {
-        "BackupTargetTests": "_backup_target",
+        "BackupTargetTests": "_backup_target.suite",
         "LogStoreTests": "_log_store.suite",
         "MachineTests": "_application.suite",
         "StateMachineTests": "_suite",

@@ -1,4 +1,4 @@
-"""The result of a run over an installed backend or log: in the terminal, as JSON and as a page."""
+"""The result of a run over an installed plugin: in the terminal, as JSON and as a page."""
 
 from __future__ import annotations
 
@@ -9,17 +9,36 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
+import attrs
 import pytest
 
+from dengine_sm._backup.targets import plugin_name
 from dengine_sm.config import parse_options
 from dengine_sm.conformance._application.discovery import machine_tests_of, names_a_class
 from dengine_sm.conformance._application.suite import PROMISES
-from dengine_sm.conformance._harness.findings import CLAUSES, STORE_CLAUSES
+from dengine_sm.conformance._harness.findings import (
+    CLAUSES,
+    STORE_CLAUSES,
+    TARGET_CLAUSES,
+    Finding,
+    describe_error,
+    failure_text,
+)
 from dengine_sm.conformance._harness.skips import NOT_BOUND, NOT_TESTED, TO_TEST
 from dengine_sm.conformance._log_store.subject import shown_options
 from dengine_sm.contract import CONTRACT_VERSION, Survives
 from dengine_sm.errors import ConfigError
-from dengine_sm.plugins import GROUP, Backend, LogBackend, Plug, find, installed, structure_options
+from dengine_sm.plugins import (
+    GROUP,
+    Backend,
+    BackupBackend,
+    LogBackend,
+    Plug,
+    find,
+    installed,
+    structure_options,
+    without_secrets,
+)
 
 OUTCOMES = {
     "failed": "failed",
@@ -42,6 +61,14 @@ class Reporter:
                 "distribution": _distribution(LogBackend, name),
                 "options": shown_options(config.getoption("--commit-log-option")),
                 "scratch_logs": [*config.getoption("--commit-log-made")],
+            }
+        elif url := config.getoption("--backup-target"):
+            self._promises, name = dict(TARGET_CLAUSES), plugin_name(url)
+            facts = {
+                "backup": name,
+                "distribution": _distribution(BackupBackend, name),
+                "options": {"url": without_secrets(url, url)},
+                "scratch_backups": [*config.getoption("--commit-log-made")],
             }
         else:
             name = config.getoption("--state-machine")
@@ -69,6 +96,8 @@ class Reporter:
         if "log" in self._facts:
             return "log: {log} ({distribution}); profile {profile}".format_map(self._facts)
         origin = " ({distribution})" if self._facts["distribution"] else ""
+        if "backup" in self._facts:
+            return f"backup target: {{backup}}{origin}; profile {{profile}}".format_map(self._facts)
         rest = ", survives {survives}; contract {contract_version}, profile {profile}"
         return ("state machine: {backend}" + origin + rest).format_map(self._facts)
 
@@ -82,8 +111,8 @@ class Reporter:
         self._measured |= {name: properties[name] for name in self._measured if name in properties}
         untested: list[Any] = [one for name, one in report.user_properties if name == "not_tested"]
         reason = ""
-        if "log" in self._facts:
-            self._facts["scratch_logs"] += properties.get("scratch_logs", [])
+        for scratch in self._facts.keys() & {"scratch_logs", "scratch_backups"}:
+            self._facts[scratch] += properties.get(scratch, [])
             reason = "; ".join(f"except {one['what']}" for one in untested if report.passed)
         if report.outcome == "skipped" and isinstance(report.longrepr, tuple):
             reason = report.longrepr[2].removeprefix("Skipped: ")
@@ -125,12 +154,22 @@ class Reporter:
                     by_reason.setdefault(clause["reason"], []).append(clause["clause"])
             for reason, clauses in by_reason.items():
                 write(f"{label:>14}  {' '.join(clauses)}{f': {reason}' if reason else ''}")
-        if names := result.get("scratch_logs"):
+        if names := result.get("scratch_logs") or result.get("scratch_backups"):
             write(f"left on the servers, for you to delete: {' '.join(names)}")
         if path := self._config.getoption("--conformance-json"):
             Path(path).write_text(json.dumps(result, indent=2) + "\n")
         if path := self._config.getoption("--conformance-report"):
             Path(path).write_text(page(result))
+
+
+def add_finding(report: pytest.TestReport, error: BaseException, url: str) -> None:
+    """Replace the traceback of a backup target's check, which may show the secrets of its URL."""
+    properties: dict[str, Any] = dict(report.user_properties)
+    if "findings" not in properties:
+        text = str(error) if isinstance(error, pytest.fail.Exception) else describe_error(error)
+        finding = Finding("the check", "that it passes", without_secrets(text, url))
+        report.user_properties.append(("findings", [attrs.asdict(finding)]))
+        report.longrepr = failure_text(properties["clause"], [finding], properties["reproduce"])
 
 
 def _origin(name: str, options: dict[str, Any]) -> tuple[str, Survives]:

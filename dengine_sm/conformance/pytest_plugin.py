@@ -29,7 +29,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     repeatable("--state-machine-option", "K=V", "an option of that backend; repeatable")
     group.addoption("--commit-log", metavar="NAME", help="set by `dengine-sm conformance --log`")
     repeatable("--commit-log-option", "K=V", "an option of that log; repeatable")
-    made = "a scratch log that was made before the run, for the report"
+    group.addoption("--backup-target", metavar="URL", help="set by `dengine-sm conformance`")
+    made = "a scratch log or backup that was made before the run, for the report"
     repeatable("--commit-log-made", "NAME", made)
     group.addoption(
         "--conformance-profile",
@@ -56,14 +57,14 @@ def _seconds(text: str) -> float:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Report on the backend or log that is named."""
+    """Report on the plugin that is named."""
     if config.getoption("--conformance-timeout"):
         from dengine_sm.conformance._harness.watchdog import TERMINAL
 
         config.stash[TERMINAL] = os.dup(2)
         config.add_cleanup(lambda: os.close(config.stash[TERMINAL]))
-    name = config.getoption("--state-machine") or config.getoption("--commit-log")
-    if name and not hasattr(config, "workerinput"):
+    is_named = any(map(config.getoption, ["--state-machine", "--commit-log", "--backup-target"]))
+    if is_named and not hasattr(config, "workerinput"):
         from dengine_sm.conformance._report import Reporter
         from dengine_sm.errors import DEngineError
 
@@ -71,6 +72,17 @@ def pytest_configure(config: pytest.Config) -> None:
             config.pluginmanager.register(Reporter(config))
         except DEngineError as exc:
             raise pytest.UsageError(str(exc)) from exc
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
+    """Give each failed check of `--backup-target` a finding, without the secrets of the URL."""
+    report = yield
+    if report.failed and call.excinfo and (url := item.config.getoption("--backup-target")):
+        from dengine_sm.conformance._report import add_finding
+
+        add_finding(report, call.excinfo.value, url)
+    return report
 
 
 def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: Any) -> Any:

@@ -18,14 +18,14 @@ from typing import Any
 
 import attrs
 
-from dengine_sm import contract
+from dengine_sm import backup, contract
 from dengine_sm.application._internal import pydantic_support, records
 from dengine_sm.log import store
 from dengine_sm.storage import engine
 from dengine_sm.storage._model import MismatchError
 
 _CLAUSE = re.compile(
-    r"^    ((?:START|APPLY|CRASH|SNAP|READ|DET|SHARE|STORE)-\d+): (.+?)(?=\n    \S|\n\n|\Z)",
+    r"^    ((?:START|APPLY|CRASH|SNAP|READ|DET|SHARE|STORE|TARGET)-\d+): (.+?)(?=\n    \S|\n\n|\Z)",
     re.M | re.S,
 )
 
@@ -39,9 +39,16 @@ CLAUSES: Mapping[str, str] = _clauses_in(contract.__doc__) | _clauses_in(engine.
 
 STORE_CLAUSES: Mapping[str, str] = _clauses_in(store.__doc__) | {
     "SIZE": "the clauses hold for thousands of records and chunks, and a backlog of megabytes.",
-    "NODES": "nodes on the store read each other's writes, and one with an empty disk catches up.",
+    "NODES": "nodes on the store keep the state of an undisturbed twin, and the clauses hold "
+    "through kills, rivals, I/O errors and cancelled calls.",
 }
 """Every promise of a log's store."""
+
+TARGET_CLAUSES: Mapping[str, str] = _clauses_in(backup.__doc__) | {
+    "RESTORE": "a node that is restored from the target has the state of an undisturbed twin, and "
+    "the clauses hold through kills, rivals, I/O errors and thousands of objects.",
+}
+"""Every promise of a backup target."""
 
 _MAX_CHARS = 400
 _STDLIB = os.path.realpath(sysconfig.get_path("stdlib")) + os.sep
@@ -125,7 +132,7 @@ def is_stdlib(file: str) -> bool:
 def failure_text(clause: str, findings: Sequence[Finding], reproduce: str) -> str:
     """Return what a failed check prints."""
     ways = "" if len(findings) == 1 else f" in {len(findings)} ways"
-    promise = CLAUSES.get(clause) or STORE_CLAUSES.get(clause)
+    promise = {**CLAUSES, **STORE_CLAUSES, **TARGET_CLAUSES}.get(clause)
     lines = [f"{clause} is broken{ways}: {promise}" if promise else f"broken{ways}: {clause}"]
     for finding in findings:
         lines += ["", f"  {finding.what}"]

@@ -13,4 +13,6 @@ network.py      STORE-12
 proxy.py        the TCP proxy that it cuts
 size.py         SIZE
 nodes.py        NODES
+calls.py        the calls that it disturbs
+agent.py        what each of its processes does
 """

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._harness.skips import not_tested
-from dengine_sm.conformance._log_store.nodes import new_node
+from dengine_sm.conformance._log_store.agent import new_node
 from dengine_sm.conformance._log_store.proxy import Direction, Proxy
 from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, together
 from dengine_sm.errors import DEngineError, ProposalOutcomeUnknown
@@ -75,7 +75,7 @@ class _Writer:
 
     async def _start(self) -> Node:
         while True:
-            node = new_node(self._trial, self._name, self._create(self.proxy))
+            node = new_node(self._trial, self._trial.root / self._name, self._create(self.proxy))
             try:
                 return await self._trial.cleanup.enter_async_context(node)
             except DEngineError as exc:

@@ -1,65 +1,170 @@
-"""The check NODES: real nodes run on the store."""
+"""The check NODES: a seeded history of real nodes on the store, beside an undisturbed twin."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 
-from dengine_sm.config import NodeConfig, NodeSection
 from dengine_sm.conformance._harness.findings import expect
+from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._hosts.host import Host, HostDiedError
+from dengine_sm.conformance._hosts.life import Life, run_life
+from dengine_sm.conformance._life.history import Note, Step, draw_history
+from dengine_sm.conformance._log_store.agent import StoreAgent
+from dengine_sm.conformance._log_store.calls import FAULTS, Calls
 from dengine_sm.conformance._log_store.trial import StoreTrial, together
-from dengine_sm.kv import CompareAndSwap, Put, encode_command
-from dengine_sm.log.shared import SharedLog
-from dengine_sm.log.store import LogStore
-from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.kv import CompareAndSwap, encode_command
+from dengine_sm.storage._model import MismatchError
 
-
-def new_node(trial: StoreTrial, name: str, store: LogStore) -> Node:
-    """Return a key-value node on a store, not started; its name selects its data directory."""
-    directory = trial.root / name
-    log = SharedLog(directory / "log", store, timeout_s=trial.timeout_s)
-    config = NodeConfig(node=NodeSection(name=name, data_dir=directory))
-    return NodeBuilder(config).commit_log(log).build()
+_STEPS = {"write": 3, "race": 1, "give_up": 1, "snapshot": 2, "restart": 1}
+_OVERHEAD_BYTES = 17 << 10
+"""A record has less than this beside the value of its command."""
 
 
 async def nodes(trial: StoreTrial) -> None:
-    """Three nodes write, read and take snapshots; then one starts with an empty disk."""
-    (watcher,) = await trial.new_log(1)
+    """NODES: the life of a cluster, and each of its calls with a fault at each I/O operation."""
+    (first,) = await trial.new_log(1)
+    room_bytes = first.store.max_record_bytes - _OVERHEAD_BYTES, first.store.max_bytes / 16
+    await first.close()
+    rounds = trial.effort(1, 4, 20)
+    counts = {name: count * rounds for name, count in _STEPS.items()}
+    counts |= {f"large {int(min(*room_bytes, 16 << 20))}": 1, "lag": trial.effort(0, 1, 3)}
+    if can_fork := trial.subject.can_fork and await _is_shared_by_forks(trial):
+        counts["kill"] = rounds
+        counts |= {f"disturb {call} {one}": 1 for call in FAULTS for one in FAULTS[call].split()}
+    else:
+        remedy = "let create_store reach the same logs in a forked process"
+        trial.partly_tested("kills and rival processes", remedy)
+    history = [*draw_history(trial.rng, counts), *map(Step, ["purge", "write", "join", "reboot"])]
+    await run_life(trial, partial(StoreLife, trial, can_fork), history)
 
-    async def start(name: str) -> Node:
-        node = new_node(trial, name, trial.subject.create(watcher.name))
-        progress()
-        return await trial.cleanup.enter_async_context(node)
 
-    def progress() -> None:
-        limit.reschedule(asyncio.get_running_loop().time() + 3 * trial.timeout_s)
+async def _is_shared_by_forks(trial: StoreTrial) -> bool:
+    """Tell whether one fork reads what another wrote; the contract does not ask for that."""
+    name, sign = trial.new_name(), ""
+    with suppress(MismatchError, ProcessFailedError):
+        for _ in range(2):
+            await (host := Host(StoreAgent(trial, name), trial.recovery_s)).fork()
+            try:
+                await host.ask("connect", name)
+                sign = await host.ask("sign_of_use")
+                await host.ask("call", "append", trial.key(), "log", b"", (0, 0))
+                await host.ask("call", "close")
+            finally:
+                await host.kill()
+    return bool(sign)
 
-    async def write(number: int, value: bytes) -> bool:
-        writer, reader, key = cluster[number % 3], cluster[(number + 1) % 3], b"%d" % number
-        await writer.propose(encode_command(Put(key, value)))
-        expect("a linearizable read on another node", value, await reader.read(key))
-        progress()
-        swap = encode_command(CompareAndSwap(value[:8], None, key))
-        return (await writer.propose(swap)).succeeded
 
-    async with asyncio.timeout(None) as limit:
-        cluster = await together(map(start, "abc"))
-        count = 12 * trial.scale
-        for turn in range(3):
-            value = trial.rng.randbytes(4000)
-            won = await together(write(number, value) for number in range(count))
-            expect("winners of a compare-and-swap", 1, sum(won))
-            await cluster[turn].take_snapshot()
+class StoreLife(Life):
+    """The life of a cluster, with a process for each node."""
 
-        async def is_published() -> bool:
-            return bool((await watcher.call("read_manifest"))[0])
+    trial: StoreTrial
 
-        await trial.until("a published snapshot", is_published)
-        await cluster[0].propose(encode_command(Put(b"last", b"after the snapshots")))
-        await together(node.stop() for node in cluster)
-        keys = [b"last", *(b"%d" % number for number in range(count))]
-        for name, what in ("d", "with an empty disk"), ("a", "that was restarted"):
-            node = await start(name)
-            for key in keys:
-                expected = b"after the snapshots" if key == b"last" else value
-                expect(f"{key!r} on a node {what}", expected, await node.read(key))
-                progress()
+    def __init__(self, trial: StoreTrial, can_fork: bool, note: Note) -> None:
+        super().__init__(trial, trial.timeout_s, note)
+        self.can_fork, self._name = can_fork, trial.new_name()
+        self._nodes: dict[str, Host] = {}
+        self._calls: Calls | None = None
+
+    def agent(self) -> StoreAgent:
+        return StoreAgent(self.trial, self._name)
+
+    async def connect(self, host: Host) -> None:
+        assert self._calls is not None
+        await host.ask("connect", self._calls.name)
+
+    async def begin(self) -> None:
+        await together(map(self._start, "ab"))
+
+    async def _start(self, name: str, what: str = "a node that has started") -> None:
+        self._nodes[name] = host = await self.host()
+        await host.ask("start", str(self.root / name))
+        await self.compare(host, what)
+
+    async def _stop(self, name: str) -> None:
+        host = self._nodes.pop(name)
+        await host.ask("stop")
+        await host.kill()
+
+    def _choose(self, action: str) -> tuple[str, Host]:
+        name = self.rng.choice(sorted(self._nodes))
+        self.note(f"node {name} {action}")
+        return name, self._nodes[name]
+
+    async def _compare_all(self) -> None:
+        for host in self._nodes.values():
+            await self.compare(host, "a running node")
+
+    async def _write(self, host: Host) -> None:
+        for _ in range(4):
+            await self.commit(host, self.puts(*self.rng.choices([0, 10, 4000], k=2)))
+
+    async def write(self) -> None:
+        self.note("all nodes write at once, and then read")
+        await together(map(self._write, self._nodes.values()))
+        await self._compare_all()
+
+    async def large(self, size: str) -> None:
+        await self.commit(self._choose(f"writes {size} bytes")[1], self.puts(int(size)))
+        await self._compare_all()
+
+    async def race(self) -> None:
+        self.note("all nodes race for a compare-and-swap")
+        swap = [encode_command(CompareAndSwap(b"lock %d" % next(self.numbers), None, b""))]
+        won = await together(host.ask("write", swap) for host in self._nodes.values())
+        expect("winners of a compare-and-swap", 1, won.count([True]))
+        await self.twin.ask("write", swap)
+
+    async def give_up(self) -> None:
+        _, host = self._choose("has its writes and reads cancelled")
+        await host.ask("give_up", [*self.puts(*[10] * 5).values()])
+        await self.write()
+
+    async def snapshot(self) -> None:
+        _, host = self._choose("takes a snapshot while all nodes write")
+        await together([host.ask("snapshot"), *map(self._write, self._nodes.values())])
+
+    async def purge(self) -> None:
+        await self._choose("purges the log")[1].ask("purge")
+
+    async def restart(self) -> None:
+        name, _ = self._choose("stops, and starts in a new process after the next writes")
+        await self._stop(name)
+        await self.write()
+        await self._start(name)
+
+    async def lag(self) -> None:
+        name, _ = self._choose("stops, and starts after the next purge")
+        await self._stop(name)
+        await self.write()
+        await self.purge()
+        await self._start(name)
+
+    async def kill(self) -> None:
+        name, host = self._choose("is killed while it writes, and starts after the next writes")
+        calls = [asyncio.create_task(self._write(host)) for _ in range(3)]
+        await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+        await self._nodes.pop(name).kill()
+        for error in await asyncio.gather(*calls, return_exceptions=True):
+            if error and not isinstance(error, HostDiedError):
+                raise error
+        await self.write()
+        await self._start(name, "a node that was killed")
+
+    async def join(self) -> None:
+        self.note("node c starts with an empty disk")
+        await self._start("c", "a node with an empty disk")
+
+    async def reboot(self) -> None:
+        self.note("all nodes stop; node d starts with an empty disk, and node a with its own")
+        await together(map(self._stop, [*self._nodes]))
+        await self._start("d", "a node with an empty disk")
+        await self._start("a")
+        await self.write()
+
+    async def disturb(self, scenario: str, fault: str) -> None:
+        if self._calls is None:
+            name = self.trial.new_name()
+            self._calls = Calls(self, self.trial, name, await self.witness.ask("connect", name))
+        await self.sweep(getattr(self._calls, scenario), fault)

@@ -38,6 +38,8 @@ class StoreSubject:
     secrets: tuple[str, ...] = attrs.field(default=(), repr=False)
     create_routed: RoutedFactory | None = None
     """Like `create`, for a store that reaches its servers through a proxy."""
+    can_fork: bool = True
+    """Whether `create` may be called in a forked process."""
 
     def redacted(self, text: str) -> str:
         """Return text without the secrets."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import attrs
 import pytest
@@ -51,6 +51,12 @@ class LogStoreTests:
             return lambda name: MyStore(tmp_path / name)
     """
 
+    can_fork: ClassVar[bool] = True
+    """Set it to False if the stores of `create_store` share a connection that a fork would break.
+
+    NODES then runs all nodes in the test's process, and tests no kills.
+    """
+
     @pytest.fixture
     def create_store(self) -> Callable[[str], LogStore]:
         """Return a function that constructs a store for the log of a name, without opening it.
@@ -88,7 +94,7 @@ class LogStoreTests:
         restart_servers: Callable[[], object] | None,
     ) -> StoreSubject:
         """Return the store under test."""
-        return StoreSubject(create_store, restart_servers)
+        return StoreSubject(create_store, restart_servers, can_fork=self.can_fork)
 
     @pytest.mark.parametrize("clause", CHECKS, ids=lambda one: one.lower().replace("-", "_"))
     def test_clause(

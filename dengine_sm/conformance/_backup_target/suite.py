@@ -2,22 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import signal
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Any, ClassVar
 
 import pytest
 
+from dengine_sm._backup.targets import checked
 from dengine_sm.backup import MAX_OBJECT_BYTES, BackupTarget, ObjectExistsError, ObjectMissingError
-from dengine_sm.conformance._harness.base_trial import refuse_replacing
+from dengine_sm.conformance._backup_target.life import check_life
+from dengine_sm.conformance._backup_target.subject import Open, Retrying
+from dengine_sm.conformance._harness.base_trial import BaseTrial, profile_and_seed, refuse_replacing
+from dengine_sm.plugins import without_secrets
 
-Open = Callable[[str], BackupTarget]
+_CLAUSES = {
+    "test_objects_outlive_their_writer": "TARGET-1",
+    "test_create_overwrites_nothing": "TARGET-2",
+    "test_one_of_several_writers_wins": "TARGET-3",
+    "test_list_returns_the_sorted_names_with_a_prefix": "TARGET-4",
+    "test_a_backup_does_not_reach_its_neighbour": "TARGET-5",
+    "test_delete_removes_one_object": "TARGET-6",
+    "test_a_forked_child_can_use_it": "TARGET-7",
+    "test_a_restored_node_equals_its_twin": "RESTORE",
+}
 _WRITERS = 3
 
 
@@ -27,7 +42,30 @@ def _expect(rule: str, expected: object, observed: object) -> None:
         pytest.fail(f"{rule}\n  expected  {expected!r:.200}\n  observed  {observed!r:.200}")
 
 
-class BackupTargetTests:
+class _LifeTests:
+    """The part of the class that needs a profile and a seed."""
+
+    @pytest.fixture(autouse=True)
+    def _trial(
+        self, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+    ) -> BaseTrial:
+        profile, seed = profile_and_seed(request)
+        # Not in `tmp_path`, where the target's own files may be.
+        trial = BaseTrial(profile, tmp_path_factory.mktemp("nodes"), seed)
+        if clause := _CLAUSES.get(request.node.originalname):
+            url = request.config.getoption("--backup-target")
+            trial.report_to(request, clause, ["--backup", without_secrets(url, url)] if url else [])
+        return trial
+
+    def test_a_restored_node_equals_its_twin(
+        self, open_backup_target: Open, _trial: BaseTrial, request: pytest.FixtureRequest
+    ) -> None:
+        hide = partial(without_secrets, url=request.config.getoption("--backup-target") or "")
+        with _trial.judging("RESTORE"):
+            asyncio.run(check_life(_trial, open_backup_target, hide))
+
+
+class BackupTargetTests(_LifeTests):
     """Checks the promises of `BackupTarget`. A subclass overrides `open_backup_target`."""
 
     fork_timeout_s: ClassVar[int] = 30
@@ -36,7 +74,7 @@ class BackupTargetTests:
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Refuse to replace a check: it would pass unseen."""
         super().__init_subclass__(**kwargs)
-        refuse_replacing(cls, [one for one in vars(BackupTargetTests) if one.startswith("test_")])
+        refuse_replacing(cls, _CLAUSES)
 
     @pytest.fixture
     def open_backup_target(self) -> Open:
@@ -45,10 +83,20 @@ class BackupTargetTests:
         pytest.fail(text, pytrace=False)
 
     @pytest.fixture
-    def opened(self, open_backup_target: Open) -> Iterator[Open]:
-        """Return that function, and close its targets after the test."""
+    def opened(self, open_backup_target: Open, request: pytest.FixtureRequest) -> Iterator[Open]:
+        """Return that function, and close its targets after the test.
+
+        In the kit's own checks, the targets repeat a call that raises `TargetUnavailableError`.
+        """
+
+        def open_one(name: str) -> BackupTarget:
+            target = open_backup_target(name)
+            if request.node.originalname in _CLAUSES:
+                target = Retrying(checked(type(target).__name__, target))
+            return stack.enter_context(closing(target))
+
         with ExitStack() as stack:
-            yield lambda name: stack.enter_context(closing(open_backup_target(name)))
+            yield open_one
 
     def test_objects_outlive_their_writer(self, opened: Open) -> None:
         writer, reader = opened("shop"), opened("shop")

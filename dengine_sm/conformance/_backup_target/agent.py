@@ -1,0 +1,86 @@
+"""What a process does with a backup target in the check RESTORE."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from dengine_sm._admin.point_in_time import restore_range
+from dengine_sm._backup.note import Note
+from dengine_sm._backup.targets import SUPPLIED
+from dengine_sm._history.continuous import InContinuousBackup, despite_expiry
+from dengine_sm._history.source import range_of
+from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
+from dengine_sm.conformance._backup_target.subject import URL, Open, Retrying
+from dengine_sm.conformance._hosts.agent import Agent, config_of, digest
+from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._internal import core_of
+
+
+class TargetAgent(Agent):
+    """Runs a node with the backup of a name, or calls the target of another backup."""
+
+    def __init__(self, open_backup: Open, name: str, hide: Callable[[str], str]) -> None:
+        self._open, self._name, self._hide = open_backup, name, hide
+
+    def hidden(self, text: str) -> str:
+        return self._hide(text)
+
+    def build(self, directory: Path) -> Node:
+        SUPPLIED.set({URL: lambda: Retrying(self._open(self._name))})
+        return NodeBuilder(config_of(directory, URL)).build()
+
+    def outcome_of(self, error: Exception) -> str:
+        if isinstance(error, TargetUnavailableError):
+            return "in doubt"
+        facts = ObjectExistsError, ObjectMissingError
+        return next((one.__name__ for one in facts if isinstance(error, one)), "broke")
+
+    async def ship(self) -> None:
+        await core_of(self.node).shipper.flush()
+
+    async def restore(self, directory: str) -> None:
+        """Fill a data directory that may take the backup over."""
+
+        def restore() -> None:
+            with closing(Retrying(self._open(self._name))) as target, TemporaryDirectory() as files:
+                source = InContinuousBackup(target, Path(files))
+                log_range = range_of(source, None, None)
+                branch = source.branch_at(index := log_range.last.index)
+                note = Note(may_take_over=True, parent=branch.number, fork=index)
+                restore_range(log_range, Path(directory), "", lambda _: None, note=note)
+
+        await asyncio.to_thread(despite_expiry, restore)
+
+    async def connect(self, name: str) -> None:
+        """Open a backup for `call`."""
+        self._target = Retrying(self._open(name))
+
+    async def visit(self, name: str) -> None:
+        """Open and close a backup, as a tool does beside the writer."""
+
+        def visit() -> None:
+            with closing(Retrying(self._open(name))) as target:
+                target.list("branches/")
+                target.close()
+
+        await asyncio.to_thread(visit)
+
+    async def once(self, method: str, *arguments: Any) -> Any:
+        return await asyncio.to_thread(_result, self._target.target, method, *arguments)
+
+    async def call(self, method: str, *arguments: Any) -> Any:
+        """Call the target with retries; an error that states a fact is returned by its name."""
+        try:
+            return await asyncio.to_thread(_result, self._target, method, *arguments)
+        except (ObjectExistsError, ObjectMissingError) as error:
+            return self.outcome_of(error)
+
+
+def _result(target: Any, method: str, *arguments: Any) -> Any:
+    result = getattr(target, method)(*arguments)
+    return digest(result) if method == "read" else [*result] if method == "list" else "done"

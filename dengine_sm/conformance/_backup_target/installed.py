@@ -1,0 +1,20 @@
+"""The checks over a URL, which `dengine-sm conformance --backup` gives to pytest."""
+
+from __future__ import annotations
+
+import pytest
+
+from dengine_sm.conformance._backup_target.subject import Open, open_scratch
+from dengine_sm.conformance._backup_target.suite import BackupTargetTests
+from dengine_sm.conformance._log_store.trial import random_name
+
+
+class TestTarget(BackupTargetTests):
+    """The checks over the target that `--backup-target` names."""
+
+    @pytest.fixture
+    def open_backup_target(self, request: pytest.FixtureRequest) -> Open:
+        """Return a function that opens backups whose names begin with a new scratch name."""
+        url, stem = request.config.getoption("--backup-target"), random_name()
+        request.node.user_properties.append(("scratch_backups", [f"{stem}*"]))
+        return lambda name: open_scratch(url, stem + name)

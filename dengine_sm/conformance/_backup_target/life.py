@@ -1,0 +1,266 @@
+"""The check RESTORE: a seeded history of a real node with a backup, beside an undisturbed twin.
+
+A node ships about one object a second, and seldom meets a rival. So the history also calls the
+target directly, on a neighbouring backup whose twin is a dict.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from dengine_sm._backup import layout
+from dengine_sm.conformance._backup_target.agent import TargetAgent
+from dengine_sm.conformance._backup_target.subject import Open, Retrying
+from dengine_sm.conformance._harness.base_trial import BaseTrial
+from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._hosts.agent import Agent, digest
+from dengine_sm.conformance._hosts.host import Host, HostDiedError
+from dengine_sm.conformance._hosts.life import Disturbed, Life, run_life
+from dengine_sm.conformance._life.history import Note, Step, draw_history
+from dengine_sm.conformance._log_store.trial import random_name, together
+
+_STEPS = {"write": 3, "snapshot": 2, "purge": 1, "restart": 1, "kill": 1, "take_over": 1, "mix": 1}
+_FAULTS = {
+    "create": "kill fail pause overlap",
+    "create_beside": "pause overlap",
+    "create_again": "kill fail",
+    "read": "fail pause overlap",
+    "list": "fail pause",
+    "delete": "kill fail pause",
+}
+"""The faults that can harm each scenario."""
+_EXISTS, _MISSING = "ObjectExistsError", "ObjectMissingError"
+_ALIKE = ("a_b", "a-b", "a.b", "a/b", "a__b", "1", "01", "1.tmp", "1.part", "1.lock", "tmp/1")
+"""Names that a pattern, a flat folder, a number or a temporary file would confuse."""
+_CONTENTS = (b"", b"007", b" a\r\n", b"a\0\0", gzip.compress(b"a", mtime=0), bytes(1 << 16))
+
+
+async def check_life(trial: BaseTrial, open_backup: Open, hide: Callable[[str], str]) -> None:
+    """Run the history, and keep its finding."""
+    counts = {name: count * trial.effort(1, 3, 15) for name, count in _STEPS.items()}
+    counts |= {f"disturb {call} {one}": 1 for call in _FAULTS for one in _FAULTS[call].split()}
+    # The large steps come last, because they would slow all others.
+    history = [*draw_history(trial.rng, counts), *map(Step, ["large", "restore", "age"])]
+    await run_life(trial, partial(TargetLife, trial, open_backup, hide), history)
+
+
+class TargetLife(Life):
+    """The life of a node with a backup, with a new process for each start."""
+
+    def __init__(
+        self, trial: BaseTrial, open_backup: Open, hide: Callable[[str], str], note: Note
+    ) -> None:
+        super().__init__(trial, Retrying.timeout_s, note)
+        self._open, self._hide, self._name = open_backup, hide, f"shop{random_name()[-6:]}"
+        self._neighbour = f"{self._name}2"
+        self._objects: dict[str, str] = {}
+
+    def agent(self) -> TargetAgent:
+        return TargetAgent(self._open, self._name, self._hide)
+
+    async def connect(self, host: Host) -> None:
+        await host.ask("connect", self._neighbour)
+        await self._expect_list(host, "none/")
+
+    async def begin(self) -> None:
+        await self.connect(self.witness)
+        await self._expect_list(self.witness, "")
+        self._directory = str(self.root / "node")
+        await self._start()
+        await self.write()
+
+    async def _start(self) -> None:
+        self._node = await self.host()
+        await self._node.ask("start", self._directory)
+        await self.compare(self._node, "a node that has started")
+
+    async def write(self) -> None:
+        self.note("the node writes, and ships its log")
+        await self.commit(self._node, self.puts(*self.rng.choices([0, 10, 4000, 70_000], k=3)))
+        await self._node.ask("ship")
+
+    async def large(self) -> None:
+        self.note("the node writes more than fits into one part of a snapshot")
+        await self.commit(self._node, self.puts(layout.PART_BYTES + 1))
+        await self.snapshot()
+
+    async def snapshot(self) -> None:
+        self.note("the node takes a snapshot")
+        await self._node.ask("snapshot")
+        await self.write()
+
+    async def purge(self) -> None:
+        self.note("the node purges its log and its backup")
+        await self._node.ask("purge")
+
+    async def restart(self) -> None:
+        self.note("the node stops, and starts in a new process")
+        await self._node.ask("stop")
+        await self._node.kill()
+        await self._start()
+
+    async def kill(self) -> None:
+        self.note("the node is killed while it ships a snapshot, and starts again")
+        await self._node.ask("snapshot")
+        shipping = asyncio.create_task(self._node.ask("ship"))
+        await self.commit(self._node, self.puts(10))
+        await self._node.kill()
+        with suppress(HostDiedError):
+            await shipping
+        await self._start()
+
+    async def _restored(self) -> str:
+        await self.witness.ask("restore", path := str(self.root / f"copy{next(self.numbers)}"))
+        return path
+
+    async def restore(self) -> None:
+        self.note("another process restores the backup while the node runs")
+        await self._node.ask("ship")
+        copy = await self.host(Agent())
+        await copy.ask("start", await self._restored())
+        await self.compare(copy, "a restored node")
+
+    async def take_over(self) -> None:
+        self.note("the node ships its log and loses its disk; a restored one takes over")
+        await self._node.ask("ship")
+        await self._node.kill()
+        self._directory = await self._restored()
+        await self._start()
+        await self.write()
+
+    async def _expect_create(self, host: Host, name: str, data: bytes) -> None:
+        expected = _EXISTS if name in self._objects else "done"
+        observed = await host.ask("call", "create", name, data)
+        if self._objects.get(name) != digest(data):  # a retry cannot tell who wrote equal content
+            expect("the outcome of create", f"{name}: {expected}", f"{name}: {observed}")
+        self._objects.setdefault(name, digest(data))
+
+    async def _expect_delete(self, host: Host, name: str) -> None:
+        expect("the outcome of delete", "done", await host.ask("call", "delete", name))
+        self._objects.pop(name, None)
+
+    async def _expect_read(self, host: Host, name: str) -> None:
+        expected, observed = self._objects.get(name, _MISSING), await host.ask("call", "read", name)
+        expect("what read returns", f"{name}: {expected}", f"{name}: {observed}")
+
+    async def _expect_list(self, host: Host, prefix: str) -> None:
+        self._compare_names(prefix, await host.ask("call", "list", prefix))
+
+    def _compare_names(self, prefix: str, names: list[str], *unsure: str) -> None:
+        observed = [one for one in names if one not in unsure]
+        expected = sorted(one for one in {*self._objects} - {*unsure} if one.startswith(prefix))
+        require(
+            "what list returns",
+            expected == observed,
+            f"{len(expected)} sorted names for {prefix!r}",
+            f"{len(observed)}, without {sorted({*expected} - {*observed})[:3]} "
+            f"and with {sorted({*observed} - {*expected})[:3]}",
+        )
+
+    async def mix(self) -> None:
+        self.note("two processes create, read, list and delete objects that are alike")
+        hosts = [self.witness, await self.victim()]
+        for action in "create", "delete", "create", "create", "delete":
+            for at, name in enumerate(self.rng.sample(_ALIKE, len(_ALIKE))):
+                self.rng.shuffle(hosts)
+                await self._expect_read(hosts[1], name)
+                if action == "create":
+                    await self._expect_create(hosts[0], name, _CONTENTS[at % len(_CONTENTS)])
+                else:
+                    await self._expect_delete(hosts[0], name)
+                await self._expect_read(hosts[1], name)
+                await self._expect_list(hosts[1], name[:2])
+
+    async def age(self) -> None:
+        names = [layout.range_name(1, at) for at in range(self.trial.effort(1100, 2100, 10_100))]
+        self.note(f"a backup grows to {len(names)} ranges, as in as many seconds of writes")
+
+        async def create(some: list[str]) -> None:
+            for name in some:
+                await self._expect_create(self.witness, name, name.encode())
+
+        await together(create(names[at::2]) for at in range(2))
+        await self.connect(reader := await self.host())
+        for name in names[0], *self.rng.sample(names, 10), names[-1]:
+            await self._expect_read(reader, name)
+        await self._expect_create(reader, names[-1], b"another")
+        await self._expect_delete(reader, names[-2])
+        for prefix in "", "log/", names[-1][:-2]:
+            await self._expect_list(reader, prefix)
+
+    async def disturb(self, scenario: str, fault: str) -> None:
+        async def run(disturbed: Disturbed) -> None:
+            folder = layout.new_parts_prefix(1, next(self.numbers))
+            names = [layout.part_name(folder, at) for at in range(2)]
+            await getattr(self, f"_{scenario}")(disturbed, *names)
+            await self._expect_list(self.witness, "")
+            for name in names:
+                await self._expect_read(self.witness, name)
+                await self._expect_delete(self.witness, name)
+
+        await self.sweep(run, fault)
+
+    def _content(self) -> bytes:
+        return self.rng.randbytes(100_000)
+
+    async def _create(self, disturbed: Disturbed, name: str, _: str) -> None:
+        """A rival looks at the name, and then wants it too."""
+        ours, theirs = self.rng.randbytes(layout.PART_BYTES + 41), self._content()
+
+        async def rival(host: Host) -> str:
+            listed = await host.ask("call", "list", "")
+            self._compare_names("", listed, name)
+            if (seen := await host.ask("call", "read", name)) != _MISSING or name in listed:
+                expect("an object that is visible during or after its create", digest(ours), seen)
+            return str(await host.ask("call", "create", name, theirs))
+
+        attempt = await disturbed("create", name, ours, rival=rival, in_a_race=_EXISTS)
+        if attempt.outcome in ("returned", _EXISTS):
+            winners = attempt.has_returned + (attempt.rival == "done")
+            expect("winners of two creates of one name", 1, winners)
+        self._objects[name] = digest(theirs if attempt.rival == "done" else ours)
+
+    async def _create_beside(self, disturbed: Disturbed, name: str, other: str) -> None:
+        """A rival opens the backup, and creates another object in the folder."""
+
+        async def rival(host: Host) -> None:
+            await host.ask("visit", self._neighbour)
+            await self._expect_create(host, other, self._content())
+
+        attempt = await disturbed("create", name, data := self._content(), rival=rival)
+        if not attempt.has_returned:
+            await self.witness.ask("call", "create", name, data)
+        self._objects[name] = digest(data)
+
+    async def _create_again(self, disturbed: Disturbed, name: str, _: str) -> None:
+        await self._expect_create(self.witness, name, self._content())
+        rival = partial(self._expect_read, name=name)
+        attempt = await disturbed("create", name, b"another", rival=rival, may_raise=_EXISTS)
+        require("create of a name that is taken", not attempt.has_returned, _EXISTS, "no error")
+
+    async def _read(self, disturbed: Disturbed, name: str, _: str) -> None:
+        await self._expect_create(self.witness, name, data := self._content())
+        rival = partial(self._expect_delete, name=name)
+        attempt = await disturbed("read", name, rival=rival, in_a_race=_MISSING)
+        if attempt.has_returned:
+            expect("what read returns", digest(data), attempt.value)
+
+    async def _list(self, disturbed: Disturbed, name: str, other: str) -> None:
+        for one in name, other:
+            await self._expect_create(self.witness, one, b"x")
+        attempt = await disturbed("list", name[:-1], rival=partial(self._expect_delete, name=name))
+        if attempt.has_returned:
+            self._compare_names(name[:-1], attempt.value, name)
+
+    async def _delete(self, disturbed: Disturbed, name: str, other: str) -> None:
+        await self._expect_create(self.witness, name, data := self._content())
+        rival = partial(self._expect_create, name=other, data=data)
+        if not (await disturbed("delete", name, rival=rival)).has_returned:
+            if (left := await self.witness.ask("call", "read", name)) != _MISSING:
+                expect("an object that a delete has left", digest(data), left)
+            await self.witness.ask("call", "delete", name)
+        del self._objects[name]

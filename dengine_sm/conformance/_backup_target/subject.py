@@ -1,0 +1,98 @@
+"""The target under test: how the kit gets scratch backups, retries calls and hides secrets."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._backup.directory import DirectoryTarget
+from dengine_sm._backup.targets import check_url, open_target
+from dengine_sm.backup import BackupTarget, ObjectExistsError, TargetUnavailableError
+from dengine_sm.conformance._log_store.subject import PLACEHOLDER
+from dengine_sm.conformance._log_store.trial import random_name
+from dengine_sm.errors import ConfigError, StorageError
+from dengine_sm.files import storage_errors
+from dengine_sm.plugins import without_secrets
+
+Open = Callable[[str], BackupTarget]
+URL = "kit://backup"
+"""The name under which a node knows the target under test."""
+
+
+class Retrying:
+    """Calls a target as a node does: again and again while it is unavailable."""
+
+    name = URL
+    timeout_s = 30.0
+
+    def __init__(self, target: BackupTarget) -> None:
+        self.target = target
+
+    def _repeat(self, call: Callable[..., Any], *arguments: Any) -> Any:
+        deadline_s, pause_s = time.monotonic() + self.timeout_s, 0.002
+        while True:
+            try:
+                return call(*arguments)
+            except TargetUnavailableError:
+                if time.monotonic() > deadline_s:
+                    raise
+            time.sleep(pause_s := min(2 * pause_s, 0.8))
+
+    def create(self, name: str, data: bytes) -> None:
+        try:
+            self.target.create(name, data)
+        except TargetUnavailableError:
+            try:
+                self._repeat(self.target.create, name, data)
+            except ObjectExistsError:  # perhaps by an attempt whose answer was lost
+                if self.read(name) != data:
+                    raise
+
+    def read(self, name: str) -> bytes:
+        data: bytes = self._repeat(self.target.read, name)
+        return data
+
+    def list(self, prefix: str) -> Sequence[str]:
+        return [*self._repeat(lambda: [*self.target.list(prefix)])]
+
+    def delete(self, name: str) -> None:
+        self._repeat(self.target.delete, name)
+
+    def close(self) -> None:
+        self.target.close()
+
+
+def open_scratch(url: str, name: str) -> BackupTarget:
+    """Open the backup that a URL or a path selects for a scratch name."""
+    target = open_target(url.replace(PLACEHOLDER, name))
+    if type(target) is DirectoryTarget:  # it never creates its directory
+        with storage_errors(Path(target.name), "create"):
+            Path(target.name).mkdir(0o700, exist_ok=True)
+    return target
+
+
+def probe(url: str) -> list[str]:
+    """Check that a URL gives a new backup for each scratch name; return the names that it tried.
+
+    Raises:
+        PluginError: no plugin takes the URL, or its target breaks the contract.
+        ConfigError: the URL is wrong or out of reach, or selects a backup that may be in use.
+    """
+    if PLACEHOLDER not in url:
+        raise ConfigError(
+            f"the kit writes to the backups that it tests: expected {PLACEHOLDER} in the URL, as "
+            f"in --backup 's3://bucket/{PLACEHOLDER}'. It stands for a new name"
+        )
+    check_url(url.replace(PLACEHOLDER, name := random_name()))
+    with closing(Retrying(open_scratch(url, name))) as target:
+        target.timeout_s = 3
+        try:
+            if not target.list(""):
+                return [name]
+            problem = "a new scratch name selects a backup with objects; the kit wrote nothing"
+        except (StorageError, OSError) as exc:
+            problem = without_secrets(str(exc), url)
+    raise ConfigError(f"cannot test this backup target: {problem}")

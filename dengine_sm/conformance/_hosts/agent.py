@@ -1,0 +1,109 @@
+"""What the process of a host does: it runs a node, or calls the plugin as a node does."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._admin.purge import purge
+from dengine_sm.config import BackupSection, NodeConfig, NodeSection, StateMachineSection
+from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._hosts.tripwire import Tripwire, fail
+from dengine_sm.kv import Range
+from dengine_sm.node import Node, NodeBuilder
+
+
+def digest(data: bytes) -> str:
+    """Describe bytes briefly."""
+    return f"{len(data)} bytes, sha256 {hashlib.sha256(data).hexdigest()[:16]}"
+
+
+def config_of(directory: Path, backup: str = "") -> NodeConfig:
+    """Configure a node whose state is in memory, so that each start depends on the log."""
+    return NodeConfig(
+        node=NodeSection(name=directory.name, data_dir=directory),
+        state_machine=StateMachineSection("memory"),
+        backup=BackupSection(backup),
+    )
+
+
+class Agent:
+    """Its coroutines are the requests that a `Host` takes. Without a plugin, it is the twin."""
+
+    pause: Callable[[], object]
+    """Tells the kit that a call is paused, and blocks until it is resumed; the host sets it."""
+    node: Node
+
+    def hidden(self, text: str) -> str:
+        """Return text without the plugin's secrets."""
+        return text
+
+    def build(self, directory: Path) -> Node:
+        """Return a node on the plugin."""
+        return NodeBuilder(config_of(directory)).build()
+
+    async def once(self, method: str, *arguments: Any) -> Any:
+        """Call the plugin without a retry."""
+        raise NotImplementedError
+
+    def outcome_of(self, error: Exception) -> str:
+        """Return what a node concludes from an error of the plugin; see `Attempt.outcome`."""
+        raise NotImplementedError
+
+    async def start(self, directory: str) -> None:
+        self.node = self.build(Path(directory))
+        await self.node.start()
+
+    async def stop(self) -> None:
+        if hasattr(self, "node"):
+            await self.node.stop()
+
+    async def write(self, commands: list[bytes]) -> list[bool]:
+        return [one.succeeded for one in await asyncio.gather(*map(self.node.propose, commands))]
+
+    async def give_up(self, commands: list[bytes]) -> None:
+        """Cancel writes and reads, each later than the one before."""
+        for turns, command in enumerate(commands):
+            calls = asyncio.gather(self.write([command]), self.state(), return_exceptions=True)
+            for _ in range(3**turns):
+                await asyncio.sleep(0)
+            calls.cancel()
+            await asyncio.gather(calls, return_exceptions=True)
+
+    async def state(self) -> dict[bytes, str]:
+        """Read all keys, linearizably; the version shows a command that was applied twice."""
+        entries = (await self.node.range(Range(b"a", b"z"))).entries
+        return {one.key: f"{digest(one.value)}, version {one.version}" for one in entries}
+
+    async def snapshot(self) -> None:
+        await self.node.take_snapshot()
+
+    async def purge(self) -> None:
+        await purge(self.node)
+
+    async def observe(self) -> None:
+        """Prepare for `attempt`, before the plugin starts any thread."""
+        self._tripwire = Tripwire()
+
+    async def attempt(self, fault: str, point: int, method: str, *arguments: Any) -> list[Any]:
+        """Call the plugin with a fault at an I/O operation; return the fields of an `Attempt`."""
+        call = asyncio.create_task(self.once(method, *arguments))
+        actions: dict[str, Callable[[str], object]] = {
+            "kill": lambda _: os.kill(os.getpid(), signal.SIGKILL),
+            "cancel": lambda _: call.get_loop().call_soon_threadsafe(call.cancel),
+            "fail": fail,
+        }
+        self._tripwire.arm(point, actions.get(fault, lambda _: self.pause()))
+        await asyncio.wait([call])
+        operations = self._tripwire.disarm()
+        if call.cancelled():
+            return ["in doubt", None, operations]
+        try:
+            return ["returned", call.result(), operations]
+        except Exception as error:
+            return [self.outcome_of(error), self.hidden(describe_error(error)), operations]

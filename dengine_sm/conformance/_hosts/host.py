@@ -1,0 +1,161 @@
+"""A process that runs an agent, and can be killed.
+
+It is a fork of the test's process, because a fork server cannot reach the test's fixtures. The
+test's process keeps no connection of the plugin open meanwhile, so the fork inherits none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import itertools
+import os
+import signal
+import socket
+import threading
+import warnings
+from contextlib import suppress
+from typing import Any
+
+from dengine_sm._base.codec import decode_any, encode
+from dengine_sm._base.forks import uninherited
+from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._harness.watchdog import Watchdog
+from dengine_sm.conformance._hosts.agent import Agent
+from dengine_sm.storage._model import MismatchError
+
+_PAUSE = 0
+"""The number of the messages that tell of a pause, and end it; requests count from 1."""
+
+
+class HostDiedError(ProcessFailedError):
+    """The process ended before it answered."""
+
+
+class Host:
+    """Passes requests to an agent, which runs in this process until `fork`. They may overlap."""
+
+    def __init__(self, agent: Agent, timeout_s: float) -> None:
+        self._agent, self._timeout_s = agent, timeout_s
+        self._numbers = itertools.count(1)
+        self._answers: dict[int, asyncio.Future[Any]] = {}
+        self._pid = 0
+        self.is_alive = True
+
+    async def fork(self) -> None:
+        """Move the agent into a process of its own."""
+        ours, theirs = socket.socketpair()
+        uninherited(lambda: ours)
+        with theirs:
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # threads
+                self._pid = os.fork()
+            if not self._pid:
+                try:
+                    _serve(self._agent, uninherited(lambda: theirs))
+                finally:
+                    os._exit(0)
+        reader, self._writer = await asyncio.open_connection(sock=ours)
+        self._receiving = asyncio.create_task(self._receive(reader))
+
+    async def _receive(self, reader: asyncio.StreamReader) -> None:
+        with suppress(EOFError, ConnectionError):
+            while True:
+                size = int.from_bytes(await reader.readexactly(4))
+                number, answer = decode_any(await reader.readexactly(size))
+                self._answers.pop(number).set_result(answer)
+
+    def _expected(self, number: int) -> asyncio.Future[Any]:
+        self._answers[number] = asyncio.get_running_loop().create_future()
+        return self._answers[number]
+
+    def next_pause(self) -> asyncio.Future[Any]:
+        """Return a future that is done when the agent has paused a call."""
+        return self._expected(_PAUSE)
+
+    def resume(self) -> None:
+        """Let the paused call continue."""
+        self._writer.write(_framed(_PAUSE, None))
+
+    async def ask(self, method: str, *arguments: Any) -> Any:
+        """Run a coroutine of the agent; tuples arrive as lists.
+
+        Raises:
+            MismatchError, ProcessFailedError: it raised or hangs, or the process died.
+        """
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                kind, value = await self._exchange([method, *arguments])
+        except TimeoutError:
+            expected = f"an end within {self._timeout_s:g} s"
+            raise MismatchError("the last step of the history", expected, "it hangs") from None
+        Watchdog.steps += 1
+        if kind == "returned":
+            return value
+        raise MismatchError(*value) if kind == "found" else ProcessFailedError(value)
+
+    async def _exchange(self, request: list[Any]) -> Any:
+        if not self._pid:
+            return await _answer(self._agent, *request)
+        answer = self._expected(number := next(self._numbers))
+        self._writer.write(_framed(number, request))
+        await asyncio.wait([answer, self._receiving], return_when=asyncio.FIRST_COMPLETED)
+        if not answer.done():
+            raise HostDiedError("the process died")
+        return answer.result()
+
+    async def kill(self) -> None:
+        """End the process, and wait until it has released its locks; or else stop the node."""
+        was_alive, self.is_alive = self.is_alive, False
+        if was_alive and self._pid:
+            os.kill(self._pid, signal.SIGKILL)
+            os.waitpid(self._pid, 0)  # noqa: ASYNC222 - brief, and no cancellation may skip it
+            self._writer.transport.abort()
+            await self._receiving
+        elif was_alive:
+            await _answer(self._agent, "stop")
+
+
+def _framed(number: int, message: Any) -> bytes:
+    data = encode([number, message])
+    return len(data).to_bytes(4) + data
+
+
+async def _answer(agent: Agent, method: str, *arguments: Any) -> list[Any]:
+    try:
+        return ["returned", await getattr(agent, method)(*arguments)]
+    except MismatchError as error:
+        return ["found", [agent.hidden(str(one)) for one in error.args]]
+    except Exception as error:
+        return ["raised", agent.hidden(describe_error(error))]
+
+
+def _serve(agent: Agent, peer: socket.socket) -> None:
+    """Take requests until the kit has gone; this thread notices that also if the plugin hangs."""
+    gc.freeze()  # the objects of the test are not this process's to finalize
+    loop, sending, resumed = asyncio.new_event_loop(), threading.Lock(), threading.Semaphore(0)
+
+    def send(number: int, message: Any) -> None:
+        with sending:
+            peer.sendall(_framed(number, message))
+
+    def pause() -> None:
+        send(_PAUSE, None)
+        resumed.acquire()
+
+    async def answer(number: int, request: list[Any]) -> None:
+        try:
+            send(number, await _answer(agent, *request))
+        except BaseException as error:  # a stray cancellation, or a value that is no plain data
+            send(number, ["raised", agent.hidden(describe_error(error))])
+
+    agent.pause = pause
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    stream, running = peer.makefile("rb"), set()
+    while size := int.from_bytes(stream.read(4)):
+        number, request = decode_any(stream.read(size))
+        if number == _PAUSE:
+            resumed.release()
+        else:
+            running.add(task := asyncio.run_coroutine_threadsafe(answer(number, request), loop))
+            task.add_done_callback(running.discard)

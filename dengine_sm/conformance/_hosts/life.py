@@ -1,0 +1,232 @@
+"""The steps that log stores and backup targets have in common, and the comparison with the twin."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import shutil
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol
+
+import attrs
+
+from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm.conformance._harness.base_trial import BaseTrial
+from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._hosts.agent import Agent
+from dengine_sm.conformance._hosts.host import Host, HostDiedError
+from dengine_sm.conformance._hosts.tripwire import FALLIBLE
+from dengine_sm.conformance._life.history import Note, Step, shortest_failure
+from dengine_sm.kv import Put, encode_command
+
+_FAULTS = {
+    "kill": "its process is killed",
+    "fail": "it gets an I/O error",
+    "cancel": "it is cancelled",
+    "pause": "it is paused for a rival process",
+    "overlap": "it is paused for a rival thread",
+}
+
+
+@attrs.frozen
+class Attempt:
+    """How a call with a fault has ended."""
+
+    outcome: str
+    """One of these, or the name of an error that states a fact, such as `PurgedError`:
+
+    returned: `value` is the result; otherwise it describes the error.
+    in doubt: the call may have taken effect.
+    refused: it has certainly changed nothing.
+    broke: it raised an error that no node repeats a call for.
+    """
+    value: Any = None
+    operations: Sequence[str] = ()
+    rival: Any = None
+    """What the rival returned."""
+    has_raced: bool = False
+    """Whether the rival began before the call ended."""
+
+    @property
+    def has_returned(self) -> bool:
+        return self.outcome == "returned"
+
+
+Rival = Callable[[Host], Coroutine[Any, Any, Any]]
+
+
+class Disturbed(Protocol):
+    """Makes a call with a fault. `rival` runs while the call is paused, or else after it.
+
+    `may_raise` names an error that is true; `in_a_race` one that only the rival can make true.
+    """
+
+    async def __call__(
+        self, *call: Any, rival: Rival, may_raise: str = "", in_a_race: str = ""
+    ) -> Attempt: ...
+
+
+class Life:
+    """One run of a history. The step "a b" is the coroutine `a`, with the argument "b"."""
+
+    can_fork = True
+    least_pause_s = 0.02
+    """A paused call may hold a lock that its rival waits for, so the pause has a limit."""
+
+    def __init__(self, trial: BaseTrial, timeout_s: float, note: Note) -> None:
+        self.trial, self.note, self._timeout_s = trial, note, timeout_s
+        self.rng = Step("begin").rng()
+        self.numbers = itertools.count(1)
+        self._hosts: list[Host] = []
+        self._in_doubt: dict[bytes, bytes] = {}
+        """Commands without an answer, by key; the twin gets each once a node shows it."""
+        self._victim: Host | None = None
+        self._rival_s = 0.0
+
+    def agent(self) -> Agent:
+        """Return an agent for the plugin."""
+        raise NotImplementedError
+
+    async def connect(self, host: Host) -> None:
+        """Prepare a host for direct calls of the plugin."""
+        raise NotImplementedError
+
+    async def begin(self) -> None:
+        """Start the nodes."""
+        raise NotImplementedError
+
+    async def live(self, history: Sequence[Step]) -> None:
+        """Run the steps, and end all processes."""
+        self.trial.root.mkdir(parents=True, exist_ok=True)
+        self.root = Path(tempfile.mkdtemp(dir=self.trial.root))
+        try:
+            self.twin = await self.host(Agent())
+            await self.twin.ask("start", str(self.root / "twin"))
+            self.note("the first start")
+            self.witness = await self.host()
+            await self.begin()
+            for step in history:
+                self.rng, (name, *arguments) = step.rng(), step.name.split()
+                await getattr(self, name)(*arguments)
+        finally:
+            await asyncio.gather(*(host.kill() for host in self._hosts))
+            shutil.rmtree(self.root, ignore_errors=True)
+
+    async def host(self, agent: Agent | None = None) -> Host:
+        """Return a new process."""
+        # A request may make several calls, each with its own time limit.
+        self._hosts.append(host := Host(agent or self.agent(), 3 * self._timeout_s))
+        if self.can_fork:
+            await host.fork()
+        return host
+
+    def puts(self, *sizes: int) -> dict[bytes, bytes]:
+        """Return a command for a new key for each size of a value; all are in doubt at first."""
+        values = {b"key %d" % next(self.numbers): self.rng.randbytes(size) for size in sizes}
+        commands = {key: encode_command(Put(key, value)) for key, value in values.items()}
+        self._in_doubt |= commands
+        return commands
+
+    async def commit(self, host: Host, commands: dict[bytes, bytes]) -> None:
+        """Give the commands of `puts` to a node, and to the twin once they are acknowledged."""
+        observed = await host.ask("write", [*commands.values()])
+        expected = await self.twin.ask("write", [self._in_doubt.pop(key) for key in commands])
+        expect("the results of commands, beside the twin's", expected, observed)
+
+    async def compare(self, host: Host, what: str) -> None:
+        """Expect the twin's state on a node."""
+        observed = await host.ask("state")
+        arrived = [self._in_doubt.pop(key) for key in observed if key in self._in_doubt]
+        await self.twin.ask("write", arrived)
+        expected = await self.twin.ask("state")
+        for key in sorted({*expected, *observed}):
+            one, other = (f"{key!r}: {state.get(key, 'missing')}" for state in (expected, observed))
+            expect(f"the state of {what}, beside the twin's", one, other)
+
+    async def sweep(self, scenario: Callable[[Disturbed], Awaitable[None]], fault: str) -> None:
+        """Run a scenario to list the I/O operations of its call; then with a fault at each."""
+        operations: list[str] = []
+        await scenario(partial(self._attempt, fault, -1, operations))
+        points = [at for at, one in enumerate(operations) if fault != "fail" or one in FALLIBLE]
+        if fault == "kill":
+            points = [*points[1:], len(points)]
+        if len(points) > (most := self.trial.effort(12, 40, 200)):
+            offset = self.rng.random()
+            points = [points[int((at + offset) * len(points) / most)] for at in range(most)]
+        for point in points:
+            await scenario(partial(self._attempt, fault, point, operations))
+
+    async def victim(self) -> Host:
+        """Return the process that makes the next call with a fault."""
+        if self._victim is None or not self._victim.is_alive:
+            self._victim = await self.host()
+            await self._victim.ask("observe")
+            await self.connect(self._victim)
+        return self._victim
+
+    async def _attempt(
+        self,
+        fault: str,
+        point: int,
+        operations: list[str],
+        *call: Any,
+        rival: Rival,
+        may_raise: str = "",
+        in_a_race: str = "",
+    ) -> Attempt:
+        victim, what = await self.victim(), f"{call[0]}()"
+        if point < 0:
+            self.note(f"{what} runs undisturbed, and then a rival")
+        else:
+            where = [*operations, "after the last"][point]
+            self.note(f"{what} reaches I/O operation {point + 1} ({where}); {_FAULTS[fault]}")
+        # A node keeps using the connection of a cancelled call.
+        other = victim if fault in ("cancel", "overlap") else self.witness
+        paused = victim.next_pause()
+        tasks = [asyncio.create_task(_faulty_call(victim, fault, point, call))]
+        try:
+            await asyncio.wait([paused, *tasks], return_when=asyncio.FIRST_COMPLETED)
+            began_s = time.monotonic()
+            tasks.append(asyncio.create_task(rival(other)))
+            if paused.done():
+                await asyncio.wait(tasks[1:], timeout=self.least_pause_s + 2 * self._rival_s)
+                victim.resume()
+            attempt, result = await asyncio.gather(*tasks)
+        finally:
+            await cancel_all(tasks)
+        if point < 0:
+            operations[:], self._rival_s = attempt.operations, time.monotonic() - began_s
+        allowed = ["returned", "in doubt", "refused", may_raise]
+        allowed += [in_a_race] * paused.done() + ["broke"] * (fault == "fail")
+        expected = "a true answer, or an error that asks for a retry"
+        require(f"the outcome of {what}", attempt.outcome in allowed, expected, attempt.value)
+        return attrs.evolve(attempt, rival=result, has_raced=paused.done())
+
+
+async def _faulty_call(victim: Host, fault: str, point: int, call: Sequence[Any]) -> Attempt:
+    try:
+        attempt = Attempt(*await victim.ask("attempt", fault, point, *call))
+    except HostDiedError:
+        if fault != "kill":
+            raise
+        attempt = Attempt("in doubt")
+    if fault == "fail" and attempt.outcome == "in doubt":  # a node repeats the call
+        again = Attempt(*await victim.ask("attempt", fault, -1, *call))
+        attempt = again if again.has_returned else attempt
+    if fault in ("kill", "fail") and point >= 0:
+        await victim.kill()
+    return attempt
+
+
+async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Sequence[Step]) -> None:
+    """Run a history in this event loop, and keep the shortest failure."""
+    loop = asyncio.get_running_loop()
+
+    def live(steps: Sequence[Step], note: Note) -> None:
+        asyncio.run_coroutine_threadsafe(new(note).live(steps), loop).result()
+
+    trial.keep(await asyncio.to_thread(shortest_failure, live, history, trial.effort(6, 30, 120)))

@@ -1,0 +1,87 @@
+"""What a process does with a store in the check NODES."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._hosts.agent import Agent, config_of
+from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial
+from dengine_sm.errors import DataLossError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import LogStore, Member, MissingLogError, Place, StoreUnavailableError
+from dengine_sm.node import Node, NodeBuilder
+
+
+def new_node(trial: StoreTrial, directory: Path, store: LogStore) -> Node:
+    """Return a key-value node on a store, not started."""
+    log = SharedLog(directory / "log", store, timeout_s=trial.timeout_s)
+    return NodeBuilder(config_of(directory)).commit_log(log).build()
+
+
+class StoreAgent(Agent):
+    """Runs a node on the log of a name, or calls the store of another log."""
+
+    def __init__(self, trial: StoreTrial, name: str) -> None:
+        self._trial, self._name = trial, name
+
+    def hidden(self, text: str) -> str:
+        return self._trial.subject.redacted(text)
+
+    def build(self, directory: Path) -> Node:
+        return new_node(self._trial, directory, self._trial.subject.create(self._name))
+
+    def outcome_of(self, error: Exception) -> str:
+        if isinstance(error, StoreUnavailableError):
+            return "in doubt" if error.is_in_doubt else "refused"
+        facts = PurgedError, DataLossError, MissingLogError
+        return next((one.__name__ for one in facts if isinstance(error, one)), "broke")
+
+    def _new_client(self, name: str) -> StoreClient:
+        return StoreClient(self._trial, self._trial.subject.create(name), name, "store")
+
+    async def connect(self, name: str) -> str:
+        """Open a log for `call`, and return its identity."""
+        self._client = await self._new_client(name).open()
+        return self._client.identity.text
+
+    async def sign_of_use(self) -> str:
+        return await self._client.sign_of_use()
+
+    async def once(self, method: str, *arguments: Any) -> Any:
+        self._client.attempts = 1
+        try:
+            return await self.call(method, *arguments)
+        finally:
+            self._client.attempts = math.inf
+
+    async def call(self, method: str, *arguments: Any) -> Any:
+        """Call the store with retries; `open` takes a name too, and closes the log again."""
+        client = self._client
+        match method, arguments:
+            case "open", (name, identity):
+                other = self._new_client(name)
+                other.attempts = client.attempts
+                try:
+                    await other.open(identity)
+                    await other.tail()
+                finally:
+                    await other.close()
+                return other.identity.text
+            case "write_blob" | "read_blob" | "publish", _:
+                return await getattr(client, method)(*arguments)
+            case "append" | "read" | "tail", (*first, place):
+                arguments = (*first, Place(*place))
+            case "announce", _:
+                arguments = (Member(*arguments),)
+        result = await client.call(method, *arguments)
+        return result if method in ("append", "read", "tail", "read_manifest") else None
+
+    async def records(self, after: list[int]) -> Any:
+        """Return the records from a place to the end; None if the next one was trimmed."""
+        try:
+            return await self._client.read_to(await self.call("tail", after), Place(*after))
+        except PurgedError:
+            return None
