@@ -13,6 +13,11 @@ from dengine_sm._connect.connection import (
     connect,
     connect_async,
 )
+from dengine_sm._connect.custom_connection import (
+    AsyncCustomConnection,
+    CustomConnection,
+    CustomRejected,
+)
 from dengine_sm._connect.sandbox import Sandbox, sandbox
 from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.application import (
@@ -81,6 +86,7 @@ __all__ = [
     "CONTRACT_VERSION",
     "ApplyResult",
     "AsyncConnection",
+    "AsyncCustomConnection",
     "AsyncKeyed",
     "Backend",
     "BackupBackend",
@@ -92,6 +98,8 @@ __all__ = [
     "ConfigError",
     "Connection",
     "CorruptionError",
+    "CustomConnection",
+    "CustomRejected",
     "DEngineError",
     "DataLossError",
     "DeployPending",
