@@ -489,7 +489,7 @@ class _MachineRun(_Run):
         self._begin("apply_chunk")
         format, indices = format_of(machine), []
         for index in (1, _LAST.index):
-            entry = Entry(index, _LAST.term, 1000, 1000, b"")
+            entry = Entry(index, _LAST.term, 1000, 1000, b"", format=format)
             indices += _indices(await machine.apply_chunk([entry]))
         self._expect("APPLY-1", "indices of results", [1, 2], indices)
         self._check_last(machine, "apply_chunk", "APPLY-2")
