@@ -16,6 +16,7 @@ import attrs
 
 from dengine_sm._admin import bolt, etcd_import
 from dengine_sm._admin.recover import copy_files, scratch_for
+from dengine_sm._admin.verify_install import Installer
 from dengine_sm._backup.note import NOTE_FILE
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.deprecation import adapter
@@ -83,12 +84,16 @@ def open_backup(
             raise SnapshotError(f"{file}: {exc}", path=file) from exc
 
 
-def check_backup(backup: ByteStream) -> SnapshotMetadata:
+def check_backup(backup: ByteStream, installer: Installer | None = None) -> SnapshotMetadata:
     """Read a backup of any release or a snapshot of etcd, and compare it with its checksums.
 
     Raises:
-        SnapshotError: it is damaged, or of an unknown format.
+        SnapshotError: it is damaged, of an unknown format, or the installer fails on it.
     """
+    if installer:
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+            installer.install(snapshot := unpack_backup(backup, Path(scratch)))
+            return snapshot.metadata
     stream = _Backup(backup)
     if stream.is_dsnap:
         return adapter(EarlierBackup).check_backup(stream)
@@ -268,7 +273,7 @@ def _copy_directory(directory: DataDirectory, target: Path) -> None:
                 copy_files(folder, target / folder.name)
 
 
-def verify_directory(data_dir: Path) -> Iterator[Finding]:
+def verify_directory(data_dir: Path, installer: Installer | None = None) -> Iterator[Finding]:
     """Read all snapshots and the log of a stopped node; change nothing.
 
     Raises:
@@ -276,13 +281,15 @@ def verify_directory(data_dir: Path) -> Iterator[Finding]:
     """
     with DirectoryLock(data_dir).held(is_reader=True):
         is_old = _formats.is_first_release(data_dir)
-        findings = adapter(EarlierDirectory).verify(data_dir) if is_old else _verify(data_dir)
+        findings = (
+            adapter(EarlierDirectory).verify(data_dir) if is_old else _verify(data_dir, installer)
+        )
         text = "nothing was verified: it has no snapshot, and its log is stored elsewhere"
         yield next(findings, Finding(data_dir, None, f"{data_dir}: {text}"))
         yield from findings
 
 
-def _verify(data_dir: Path) -> Iterator[Finding]:
+def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
     if unknown := _find_unknown(data_dir):
         yield unknown
         return
@@ -293,6 +300,8 @@ def _verify(data_dir: Path) -> Iterator[Finding]:
         try:
             snapshot = describe(path)
             snapshot.verify()
+            if installer:
+                installer.install(snapshot, is_newest=path == paths[-1])
             newest = snapshot.metadata.last_included
             yield Finding(path, newest)
         except (SnapshotError, StorageError) as exc:

@@ -8,9 +8,10 @@ from tempfile import TemporaryDirectory
 
 import attrs
 
+from dengine_sm._admin.verify_install import Installer
 from dengine_sm._history.continuous import DAMAGE, InContinuousBackup, despite_expiry, in_target
 from dengine_sm._history.source import LogPosition
-from dengine_sm.errors import StorageFormatError
+from dengine_sm.errors import SnapshotError, StorageFormatError
 from dengine_sm.files import remove_directory
 
 
@@ -28,7 +29,10 @@ class Verified:
 
 
 def verify_continuous(
-    where: str | Path, branch: int | None, report: Callable[[int], object]
+    where: str | Path,
+    branch: int | None,
+    report: Callable[[int], object],
+    installer: Installer | None = None,
 ) -> Verified:
     """Read every object of a branch and its ancestors; `report` gets the size of each."""
 
@@ -37,18 +41,25 @@ def verify_continuous(
             TemporaryDirectory(prefix="dengine-sm-") as scratch,
             in_target(where, Path(scratch), branch) as backup,
         ):
-            return _verify(backup, Path(scratch, "verified"), report)
+            return _verify(backup, Path(scratch, "verified"), report, installer)
 
     return despite_expiry(attempt)
 
 
-def _verify(backup: InContinuousBackup, store: Path, report: Callable[[int], object]) -> Verified:
+def _verify(
+    backup: InContinuousBackup,
+    store: Path,
+    report: Callable[[int], object],
+    installer: Installer | None,
+) -> Verified:
     starts, found = backup.starts(), Verified(backup.name, backup.branch.number)
     found.oldest = LogPosition(starts[0].index, backup.time_at(starts[0]))
     for start in starts:
         try:
-            backup.fetch(start, store, report)
-        except (*DAMAGE, StorageFormatError) as exc:
+            snapshot = backup.fetch(start, store, report)
+            if installer and snapshot:
+                installer.install(snapshot, is_newest=start == starts[-1])
+        except (*DAMAGE, StorageFormatError, SnapshotError) as exc:
             found.problems.append(str(exc))
         remove_directory(store)
         if found.last and found.last.index >= start.index:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -18,7 +18,7 @@ from dengine_sm._connect.target import socket_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._history_options import Past, moment_option
-from dengine_sm.cli._loading import load_node_config
+from dengine_sm.cli._loading import import_machine, load_node_config
 from dengine_sm.cli._output import open_with_progress, print_result, progress_bar
 from dengine_sm.cli._run import machine_of_copy
 from dengine_sm.cli._target import (
@@ -35,7 +35,11 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageLockedError
 from dengine_sm.files import storage_errors
+from dengine_sm.node import NodeBuilder
 from dengine_sm.node._formats import Finding
+
+if TYPE_CHECKING:
+    from dengine_sm._admin.verify_install import Installer
 
 
 @command("dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml")
@@ -95,7 +99,7 @@ async def write_backup(pieces: AsyncIterator[bytes], path: Path) -> None:
             advance(file.write(piece))
 
 
-def verify_backup(file: Path) -> SnapshotMetadata:
+def verify_backup(file: Path, installer: Installer | None = None) -> SnapshotMetadata:
     """Check a backup, and return what it is.
 
     Raises:
@@ -104,7 +108,7 @@ def verify_backup(file: Path) -> SnapshotMetadata:
     from dengine_sm._admin.backup import check_backup, open_backup
 
     with open_backup(file, open_with_progress) as stream:
-        return check_backup(stream)
+        return check_backup(stream, installer)
 
 
 _branch_option = click.option(
@@ -117,23 +121,29 @@ _branch_option = click.option(
 
 @command(
     "dengine-sm verify monday.tar",
-    "dengine-sm verify /var/lib/dengine",
+    "dengine-sm verify monday.tar --machine bank:Wallet",
+    "dengine-sm verify /var/lib/dengine --config node.toml",
     "dengine-sm verify s3://bucket/shop",
 )
 @click.argument("path", type=InputFile(exists=True, takes_url=True))
 @_branch_option
+@machine_option("Also install the snapshots with this class.")
+@click.option("--backend", metavar="NAME", help="Also install the snapshots with this backend.")
+@config_option("Also install the snapshots with the [state_machine] of this file.")
 @json_option
-def verify(path: Path | LogUrl, branch: int | None, as_json: bool) -> None:
+def verify(path: Path | LogUrl, branch: int | None, as_json: bool, **code: Any) -> None:
     """Check every byte of a backup (- for standard input), or of a stopped node's data directory.
 
     Of a continuous backup, it reads every object that a restore would, and says up to which
-    position and time they reach. Changes nothing. Exit code 4 if something is missing, damaged, or
-    of an unknown format.
+    position and time they reach. Given the state machine's code, it also installs each snapshot in
+    a temporary directory. Changes nothing. Exit code 4 if something is missing, damaged, of an
+    unknown format, or does not install.
     """
     from dengine_sm._admin.backup import verify_directory
 
+    installer = _installer(**code)
     if where := Past(path).continuous:
-        _verify_continuous(where, branch, as_json)
+        _verify_continuous(where, branch, as_json, installer)
         return
     no_data = why_no_data(path) if isinstance(path, Path) else ""
     if (branch and not no_data) or isinstance(path, LogUrl):
@@ -141,10 +151,10 @@ def verify(path: Path | LogUrl, branch: int | None, as_json: bool) -> None:
         raise ConfigError(f"{'--branch' if branch else 'PATH'}: expected {expected}")
     findings: Iterable[Finding]
     if path.is_dir():
-        findings = [Finding(path, None, no_data)] if no_data else verify_directory(path)
+        findings = [Finding(path, None, no_data)] if no_data else verify_directory(path, installer)
     else:
         try:
-            findings = [Finding(path, verify_backup(path).last_included)]
+            findings = [Finding(path, verify_backup(path, installer).last_included)]
         except (SnapshotError, StorageError) as exc:
             findings = [Finding(path, None, str(exc))]
     problems = 0
@@ -153,16 +163,51 @@ def verify(path: Path | LogUrl, branch: int | None, as_json: bool) -> None:
         name, problem = as_typed(found.path), found.problem and as_typed(found.problem)
         last = found.last and found.last.index
         text = f"{name}: sound, ends with entry {last}" if found.last else problem or ""
-        print_result(as_json, {"path": name, "last_applied": last, "problem": problem}, text)
+        facts = {"path": name, "last_applied": last, "problem": problem}
+        if not problem:
+            is_snapshot = found.path != path / "log"
+            facts["installed"] = bool(is_snapshot and installer and last in installer.installed)
+        print_result(as_json, facts, text)
     if problems:
         raise click.exceptions.Exit(_exit_codes.STORAGE)
+    _print_extent(installer, as_json)
 
 
-def _verify_continuous(where: str | Path, branch: int | None, as_json: bool) -> None:
+def _installer(
+    machine: str | None, backend: str | None, config_file: Path | None
+) -> Installer | None:
+    from dengine_sm._admin.verify_install import Installer
+
+    if (machine, backend, config_file) == (None, None, None):
+        return None
+    builder = NodeBuilder(load_node_config(config_file, None, backend))
+    if machine is not None:
+        builder.state_machine(import_machine(machine))
+    return Installer(builder.source())
+
+
+def _print_extent(installer: Installer | None, as_json: bool) -> None:
+    """Say what "sound" has meant; JSON has the field `installed` for that."""
+    text = "only the bytes were checked"
+    if installer is None:
+        text += "; to try an install as well, add --machine, --backend or --config"
+    elif not (count := len(installer.installed)):
+        text += ": there is no snapshot to install"
+    else:
+        text = f"{installer.source.name!r} has installed {count} snapshot{'s' * (count > 1)}"
+        for index, format in installer.skipped.items():
+            text += f"\nthe older snapshot at entry {index} needs code that reads {format!r}"
+    if not as_json:
+        click.echo(text)
+
+
+def _verify_continuous(
+    where: str | Path, branch: int | None, as_json: bool, installer: Installer | None
+) -> None:
     from dengine_sm._admin.verify_continuous import verify_continuous
 
     with progress_bar("verifying") as advance:
-        found = verify_continuous(where, branch, advance)
+        found = verify_continuous(where, branch, advance, installer)
     for note in found.notes:
         click.echo(f"note: {note}", err=True)
     last, problem = found.last, "\n".join(found.problems)
@@ -175,7 +220,9 @@ def _verify_continuous(where: str | Path, branch: int | None, as_json: bool) -> 
     }
     if not problem and last and found.oldest:
         reach = f"from {found.oldest.shown()} to {last.shown()}"
+        facts["installed"] = bool(installer and installer.installed)
         print_result(as_json, facts, f"{found.name}: sound, can be restored {reach}")
+        _print_extent(installer, as_json)
         return
     print_result(as_json, facts, problem)
     raise click.exceptions.Exit(_exit_codes.STORAGE)
