@@ -23,8 +23,9 @@ from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._optional import SupportsSeeding
-from dengine_sm.node._builder import ON
+from dengine_sm.node._builder import ON, NodeBuilder
 from dengine_sm.node._directory import reached_in, stored_by
+from dengine_sm.node._formats import is_first_release, stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _STOP_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
@@ -167,7 +168,7 @@ def check() -> None:
     type=EXISTING_FILE,
     help="In place of --from: a backup, a snapshot of etcd or a .dsnap file; - for standard input.",
 )
-@machine_option("The Machine class of the --from node.")
+@machine_option("The state machine class of the --from node.")
 @_bump_option
 @json_option
 def seed(
@@ -221,6 +222,14 @@ def unpack_backup(archive: Path, work: Path) -> PublishedSnapshot:
         return unpack_backup(stream, work / "unpacked")
 
 
+def _has_written(config: NodeConfig, backend: str) -> bool:
+    """Tell whether a directory has a backend's data; a restored one may know only its format."""
+    if stored := stored_by(config.node.data_dir):
+        return backend == stored.partition(ON)[0]
+    format = next(iter(stored_formats(config.node.data_dir).values()), None)
+    return format in NodeBuilder(config).state_machine(backend).source().formats()
+
+
 def _of_directory(
     source: Path, config: NodeConfig, machine: str | None, work: Path
 ) -> PublishedSnapshot:
@@ -230,12 +239,13 @@ def _of_directory(
         return unpack_backup(archives[-1], work)
     first = newest.metadata.last_included.index + 1 if newest else 1
     last, advice = reached_in(source).index, "to keep them, seed a new log with a backup"
-    if stored_by(source) and segment_paths(source / "log") and not (source / "log/NODE").exists():
+    is_single = segment_paths(source / "log") and not (source / "log/NODE").exists()
+    if is_single and not is_first_release(source):
         last, advice = check_log(source / "log")[0][-1].last_id.index, "add --machine MODULE:CLASS"
         node = attrs.evolve(config.node, data_dir=source)
         stopped = attrs.evolve(config, node=node, log=LogSection())
         stopped, ran = machine_of_stopped(stopped, machine)
-        if last >= first and (machine or ran == stored_by(source).partition(ON)[0]):
+        if last >= first and (machine or _has_written(stopped, ran)):
             run_async(_write_stopped(stopped, ran, work / "backup"))
             return unpack_backup(work / "backup", work)
         if newest is None and last:
