@@ -68,7 +68,7 @@ class Journal:
         return None
 
     def _damaged(self, at: int) -> CorruptionError:
-        text = f"{self.path}: damaged at byte {at}; if a node runs this machine, delete the file"
+        text = f"{self.path}: damaged at byte {at}; if a node runs this machine, move it aside"
         return CorruptionError(text, path=self.path, offset=at)
 
     def restart(self, checkpoint: bytes) -> None:

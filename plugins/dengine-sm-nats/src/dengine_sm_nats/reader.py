@@ -290,8 +290,8 @@ class Reader:
         server = self._server
         if self._holes > 1:
             logger.warning(
-                "server %s lacks %s; if it says so again, stop it, delete its store and start it: "
-                "it copies the others",
+                "server %s lacks %s; if it says so again while all others are current, stop it, "
+                "move its store aside and start it: it copies the others",
                 server,
                 missing,
             )
