@@ -222,6 +222,7 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         "dengine_sm_up": ("Whether the node answers.", 1),
         "etcd_server_has_leader": ("Whether commands are committed now.", is_ready),
         "dengine_sm_cut_off": ("Whether the shared log is out of reach.", bool(status.outage)),
+        "dengine_sm_diverged": ("Whether the replicas' snapshots differ.", bool(status.divergence)),
         "etcd_server_proposals_committed_total": (
             "Index of the newest committed entry.",
             status.commit_index,
