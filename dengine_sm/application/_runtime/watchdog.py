@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 import os
 import struct
-import sys
 import threading
 import time
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
+
+from dengine_sm._base.frames import current_frames
 
 _POLL_S = 0.25
 _FIRST_REPORT_S = 2.0
@@ -62,15 +64,20 @@ class Watchdog:
             if self.running is not seen:
                 seen, since_s, report_s = self.running, time.monotonic(), _FIRST_REPORT_S
             elif seen and (took_s := time.monotonic() - since_s) >= report_s:
-                frame = sys._current_frames().get(seen[1])
                 logger.error(
                     "the command %s has run for %.0f s, and all others wait for it. If it never "
                     "ends, kill the node and start it again. It is at:\n%s",
                     seen[0],
                     took_s,
-                    "".join(traceback.format_stack(frame, _FRAMES)).rstrip(),
+                    _stack_of(seen[1]),
                 )
                 report_s *= 4
+
+
+def _stack_of(thread: int) -> str:
+    with current_frames() as tops:
+        calls = [*islice(traceback.walk_stack(tops[thread]), _FRAMES)] if thread in tops else []
+    return "".join(traceback.StackSummary.extract(reversed(calls)).format()).rstrip()
 
 
 class TimerNote:

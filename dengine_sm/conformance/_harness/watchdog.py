@@ -16,6 +16,8 @@ from typing import Any
 
 import pytest
 
+from dengine_sm._base.frames import current_frames
+
 TERMINAL = pytest.StashKey[int]()
 """A descriptor of the standard error stream that pytest does not capture."""
 SAMPLES = 4
@@ -37,7 +39,8 @@ class Watchdog:
 
     def sample(self) -> str:
         """Return the name of a call that was in the last `SAMPLES` samples too; else empty."""
-        waits = {(self.steps, key): calls for key, calls in _waits()}
+        with current_frames() as tops:
+            waits = {(self.steps, key): calls for key, calls in _waits(tops)}
         self._ages = {key: self._ages.get(key, -1) + 1 for key in waits}
         for key, calls in waits.items():
             if self._ages[key] >= SAMPLES:
@@ -45,10 +48,10 @@ class Watchdog:
         return ""
 
 
-def _waits() -> Iterator[tuple[object, list[FrameType]]]:
+def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[FrameType]]]:
     """Yield what the kit waits for, each with the calls that are to blame if it stays."""
     calls, main = [], []
-    for thread, top in sys._current_frames().items():
+    for thread, top in tops.items():
         stack = [frame for frame, _ in walk_stack(top)]  # the innermost first
         kit = next((at for at, one in enumerate(stack) if _is_kit(one)), len(stack))
         calls += (call := [*filter(_is_plugin, stack[:kit])][-1:])

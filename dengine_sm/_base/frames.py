@@ -1,0 +1,32 @@
+"""Safe access to the stacks of other threads."""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import FrameType
+
+_locks: dict[int, threading.Lock] = {}
+"""Keeps one watchdog from resuming the collector under another; a forked child needs its own."""
+
+
+@contextmanager
+def current_frames() -> Iterator[dict[int, FrameType]]:
+    """Yield the innermost frame of each thread; follow `f_back` only within the block.
+
+    Python 3.11 creates frame objects on demand, and that allocation may collect garbage. If a
+    finalizer then releases the GIL, the other thread leaves the frame, and the interpreter crashes.
+    So the collector pauses for the block.
+    """
+    with _locks.setdefault(os.getpid(), threading.Lock()):
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            yield sys._current_frames()
+        finally:
+            if was_enabled:
+                gc.enable()
