@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Protocol
 
 import attrs
@@ -12,6 +13,9 @@ from dengine_sm.contract import Entry, Outcome
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
+
+
+_NO_READS: Mapping[str, Any] = MappingProxyType({})
 
 
 class Model(Protocol):
@@ -40,7 +44,7 @@ class Workload:
     name: str
     commands: SearchStrategy[bytes]
     """Commands that affect each other, a few that are rejected, and a few malformed ones."""
-    reads: Mapping[str, Callable[[Any], Any]]
+    reads: Mapping[str, Callable[[Any], Any]] = _NO_READS
     """Reads that show the whole state together. Each is one call, so one point in time."""
     model: Callable[[], Model] | None = None
     """Gives the expected results. Without it, another machine does, which gets single entries."""
@@ -64,6 +68,8 @@ class Workload:
     def _check_queries(self, _: object, queries: object) -> None:
         if not isinstance(queries, list | tuple) or any(type(one) is not bytes for one in queries):
             raise TypeError(f"expected queries as a list of bytes, observed {queries!r}")
+        if self.reads is _NO_READS and not queries:
+            raise TypeError(f"workload {self.name!r}: expected reads or queries to show the state")
 
     @is_bounded.validator
     def _check_bounded(self, _: object, is_bounded: bool) -> None:

@@ -188,8 +188,10 @@ def apply_watched(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
 ) -> Iterator[tuple[str, str]]:
     """Apply a log; yield each thing that the machine looked at, and the line that did."""
-    driver = subject.open(directory)
     detector = NondeterminismDetector(directory)
+    with detector:  # also watches the threads that `start` begins
+        driver = subject.open(directory)
+    detector.found.clear()
     for chunk in chunks:
         with detector:
             driver.apply(chunk)

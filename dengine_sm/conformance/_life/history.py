@@ -45,9 +45,12 @@ def shortest_failure(live: Live, history: Sequence[Step], budget_s: float) -> li
 
     The budget limits only the shrinking, so the verdict does not depend on the host's speed.
     """
+    began_s = time.monotonic()
     finding = _attempt(live, history)
     if finding is None:
         return []
+    if time.monotonic() - began_s > 10 * budget_s:  # each attempt may wait for a call that hangs
+        return [finding]
     steps, end_s = [*history], time.monotonic() + budget_s
     size = len(steps)
     while size > 1:

@@ -18,18 +18,20 @@ import attrs
 from dengine_sm._admin.backup import restore
 from dengine_sm._base.clock import ManualClock
 from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
-from dengine_sm.conformance._harness.subject import Subject, key_reads
-from dengine_sm.contract import ApplyResult, LogId, destroy_method
+from dengine_sm.conformance._harness.driver import Reads
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.contract import ApplyResult, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError, UnsupportedError
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import Committed
 from dengine_sm.node._builder import checked_log
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._lifecycle import MachineSource
+from dengine_sm.node._lifecycle import MachineSource, format_of, snapshot_into
 from dengine_sm.node._node import Node
 
 _FILE_EVENTS = {"open", "os.rename", "os.remove", "os.truncate", "os.link", "os.mkdir", "os.rmdir"}
+_FAULTS = ("does not open", "trying an older snapshot", "the state was not closed")
 
 
 @attrs.frozen
@@ -37,7 +39,7 @@ class Action:
     """A call of a method of `Host`."""
 
     words: str
-    """Describes it in a history; may be empty."""
+    """Describes it in a history; empty if the previous line covers it."""
     method: Callable[..., Awaitable[None]]
     args: tuple[Any, ...] = ()
 
@@ -52,10 +54,13 @@ class Report:
     chunks: list[EntryBlock] = attrs.field(factory=list)
     """The new entries of the log, including the node's own."""
     results: list[ApplyResult] = attrs.field(factory=list)
-    warnings: list[str] = attrs.field(factory=list)
+    faults: list[str] = attrs.field(factory=list)
+    """The warnings of a node that has worked around a fault of its machine."""
     last_applied: LogId | None = None
     """The id of the state that was read or backed up."""
-    state: dict[str, Any] | None = None
+    state: dict[str, Any] = attrs.field(factory=dict)
+    snapshot: tuple[SnapshotMetadata, Path] | None = None
+    """A snapshot of that state."""
 
 
 def source_of(subject: Subject) -> MachineSource:
@@ -80,7 +85,10 @@ class _Warnings(logging.Handler):
         self._host = host
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._host.report.warnings.append(record.getMessage())
+        text = record.getMessage()
+        is_damage = self._host.is_running and text.startswith("rebuilding the state")
+        if is_damage or any(fault in text for fault in _FAULTS):
+            self._host.report.faults.append(text)
 
 
 class Host:
@@ -92,7 +100,7 @@ class Host:
         self._home = next(root.glob("node *"), root / "node 1")
         self._archive = root / "backup.tar"
         self._clock = ManualClock(times[0])
-        self._is_running = False
+        self.is_running = False
         self.report = Report()
 
     async def report_on(self, action: Action) -> Report:
@@ -101,22 +109,27 @@ class Host:
         try:
             await action(self)
         except Exception:
-            if self._is_running and self._core.failure:  # callers only hear that the node stopped
+            if report.faults:  # they name the cause
+                return report
+            if self.is_running and self._core.failure:  # callers only hear that the node stopped
                 await self._node.wait_stopped()
             raise
-        end = (report.last_applied or self._core.applier.applied).index if self._is_running else 0
+        end = (report.last_applied or self._core.applier.applied).index if self.is_running else 0
         if self._known < end:
             # From the log, since a killed node has applied entries that it never reported.
             async with aclosing(self._core.log.follow(self._known + 1)) as items:
                 while self._known < end:
                     if isinstance(item := await anext(items), Committed):
-                        chunk = EntryBlock.of(item.entries[: end - self._known])
-                        chunk.payloads = [
-                            b"" if isinstance(one, Envelope) else one for one in chunk.payloads
-                        ]
-                        report.chunks.append(chunk)
-                        self._known += len(chunk)
+                        entries = EntryBlock.of(item.entries[: end - self._known])
+                        report.chunks.append(self._as_applied(entries))
+                        self._known += len(entries)
         return report
+
+    def _as_applied(self, logged: EntryBlock) -> EntryBlock:
+        commands = [b"" if isinstance(one, Envelope) else one for one in logged.payloads]
+        chunk = EntryBlock(logged.first_index, logged.term, logged.times, commands)
+        chunk.format = format_of(self._core.running().machine)
+        return chunk
 
     async def start(self) -> None:
         """Start a new node, which takes snapshots only when it is asked to."""
@@ -127,13 +140,13 @@ class Host:
         self._core = core_of(self._node)
         await self._node.start()
         self._core.clock.observe(*self._times)  # the log of a restored directory has no times
-        self._is_running = True
+        self.is_running = True
 
     async def stop(self) -> None:
         """Stop the node; raise the failure that has stopped it before, if any."""
         await self._node.stop()
         await self._node.wait_stopped()
-        self._is_running = False
+        self.is_running = False
 
     async def restart(self) -> None:
         """Stop and start within this process."""
@@ -168,12 +181,15 @@ class Host:
                 if isinstance(answer, Exception):
                     raise answer
 
-    async def look(self, keys: Sequence[bytes]) -> None:
+    async def look(self, reads: Reads, takes_snapshot: bool) -> None:
         """Report the state between two chunks."""
         async with self._core.manager.applying:
             driver = self._subject.drive(self._core.running().machine)
             self.report.last_applied = driver.last_applied()
-            self.report.state = await asyncio.to_thread(driver.state, key_reads(keys))
+            self.report.state = await asyncio.to_thread(driver.state, reads)
+            if takes_snapshot:
+                (directory := self._home.with_name("last snapshot")).mkdir()
+                self.report.snapshot = await snapshot_into(directory, driver.machine), directory
 
     async def flush(self) -> None:
         """Make the state durable."""
@@ -192,11 +208,14 @@ class Host:
         await asyncio.gather(*(action(self) for action in actions))
 
     async def cancel(self, action: Action, turns: int) -> None:
-        """Cancel an action after some turns of the event loop."""
+        """Cancel an action some turns of the event loop after it has reached the machine."""
         task = asyncio.create_task(action(self))
+        while action.method is Host.snapshot and not task.done():
+            if self._core.manager.applying.locked():  # the machine is pinning its state
+                break
+            await asyncio.sleep(0)
         for _ in range(turns):
             await asyncio.sleep(0)
-            os.sched_yield()  # lets the action's threads advance
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task

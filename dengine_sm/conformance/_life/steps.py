@@ -10,21 +10,24 @@ from random import Random
 
 import attrs
 
-from dengine_sm.conformance._fuzz.example_commands import Example
+from dengine_sm.conformance._fuzz.example_commands import Example, at_once
 from dengine_sm.conformance._fuzz.mutations import ODD_KEYS, fields_of
+from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._harness.subject import key_reads, query_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._life.history import Step, draw_history
 from dengine_sm.conformance._life.node import Action, Host
-from dengine_sm.conformance._scale.large_states import keys_in
-from dengine_sm.kv import Configure, Delete, Put, encode_command
+from dengine_sm.conformance._scale.large_states import Growth, keys_in
+from dengine_sm.kv import Delete, Put, encode_command
 
-_WORK = {"commands": 24, "odd_commands": 4, "read": 10, "wait": 4, "flush": 3, "cancel": 4}
-_EVENTS = {"snapshot": 4, "restart": 2, "kill": 4, "restore": 2}
+_WORK = {"commands": 20, "odd_commands": 3, "read": 8, "wait": 3, "flush": 3, "cancel": 3}
+_EVENTS = {"snapshot": 3, "restart": 1, "kill": 3, "kill_idle": 1, "restore": 1}
 _EVENTS |= {"defragment": 1, "rename": 1, "copy": 1, "lose_state": 1}
-_LARGE = ("many_items", "snapshot", "change_items", "large_values", "flush", "kill", "restore")
 _WAITS_MS = (10, 1000, 61_000, 3_600_000, 1 << 32)
 _MOST_KEYS = 200
+_MOST_KEY_BYTES = 100_000
 _MOST_SHOWN = 4
+_SIZES = (300, 5000, 70_000, 140_000, 1_100_000)
 
 START = Action("a node starts in a new process", Host.start)
 _STOP = Action("the node stops", Host.stop)
@@ -35,10 +38,23 @@ _DEFRAGMENT = Action("the node replaces its state from a new snapshot", Host.def
 
 
 def histories(trial: Trial) -> Iterator[list[Step]]:
-    """Yield histories with a small state, then one in which a large state meets each event once."""
+    """Yield random histories, and then fixed ones for the large states, which cost more."""
+
+    def steps(names: str) -> list[Step]:
+        return [Step(name, trial.rng.getrandbits(32)) for name in names.split()]
+
     for _ in range(trial.effort(1, 4, 100)):
-        yield [*draw_history(trial.rng, _WORK | _EVENTS), Step("restore"), Step("commands")]
-    yield [Step(name, trial.rng.getrandbits(32)) for name in (*_LARGE, "change_items", "restart")]
+        yield draw_history(trial.rng, _WORK | _EVENTS) + steps("many_commands")
+    yield steps("wait restore generations odd_commands flush kill_idle restore many_commands")
+    if trial.growth:
+        yield steps(
+            "many_items flush read snapshot change_items flush kill restore kill_idle "
+            "change_items read many_commands wait commands"
+        )
+        yield steps("large_values flush kill_idle restore")
+    fields = (at for at, one in enumerate(_examples(trial)) if _longest_text(trial, one))
+    for at in islice(fields, trial.effort(3, 8, 32)):
+        yield [Step("long_text", at), *steps("flush kill_idle")]
 
 
 class Script:
@@ -46,29 +62,39 @@ class Script:
 
     def __init__(self, trial: Trial) -> None:
         self._trial = trial
-        self._examples: Sequence[Example] = () if trial.is_key_value else trial.examples[:32]
+        self._examples = _examples(trial)
         self._keys = dict.fromkeys(ODD_KEYS[:4])
         """The keys under which `get` may find what the commands so far have stored."""
-        self._items = trial.effort(1100, 12_000, 70_000)
+        self._queries: list[bytes] = []
+        """Queries for the items that were added, which those of the workload do not name."""
+        fields = (field for one in trial.workload.queries for field in fields_of(one))
+        self._query_fields = [field for field in fields if field.form != "raw"]
+        self._items = trial.effort(1100, 2600 if trial.is_key_value else 12_000, 70_000)
 
     def actions(self, history: Sequence[Step]) -> Iterator[Action]:
         """Yield the actions of all steps, and looks at the state."""
         yield START
         for step in history:
-            yield from getattr(self, step.name)(rng := step.rng())
+            yield from getattr(self, step.name)(step)
             # Not always: a read may fill a cache that the next command wrongly relies on.
-            if step.name in _EVENTS and rng.random() < 0.6:
+            if step.name in _EVENTS and step.seed % 3:
                 yield self._look()
-        yield self._look()
+        yield self._look(takes_snapshot=not self._trial.is_only_an_engine)
         yield _STOP
 
-    def _look(self) -> Action:
-        return Action("the state is read", Host.look, ([*self._keys],))
+    def _look(self, *, takes_snapshot: bool = False) -> Action:
+        reads = {**key_reads(self._keys), **query_reads(self._queries)}
+        words = "the state is read" + ", and its snapshot is installed elsewhere" * takes_snapshot
+        return Action(words, Host.look, (reads, takes_snapshot))
+
+    def _ask_for(self, growth: Growth, number: int) -> None:
+        for name in _names(growth, number):
+            self._queries += [field.holding(name) for field in self._query_fields[:12]]
 
     def _propose(self, commands: Sequence[bytes], size: int, words: str = "") -> Action:
         if not self._trial.is_key_value:  # its scans show everything
             some = commands[:: -(1 + len(commands) // _MOST_KEYS)]
-            self._keys |= dict.fromkeys(keys_in(some))
+            self._keys |= {key: None for key in keys_in(some) if len(key) < _MOST_KEY_BYTES}
         if not words:
             more = [f"{len(commands) - _MOST_SHOWN} more"] if commands[_MOST_SHOWN:] else []
             words = ", ".join([*map(self._trial.describe, commands[:_MOST_SHOWN]), *more])
@@ -83,8 +109,7 @@ class Script:
         keys = rng.choices([*self._keys], k=8) + keys_in(rng.choices(self._trial.commands, k=3))
         keys.append(b"absent%d" % rng.randrange(1000))
         queries = [*self._trial.workload.queries]
-        fields = [field for one in queries for field in fields_of(one) if field.form != "raw"]
-        for field in rng.sample(fields, min(len(fields), 8)):
+        for field in rng.sample(self._query_fields, min(len(self._query_fields), 8)):
             queries.append(field.holding(rng.choice(keys).decode(errors="ignore")))
         rng.shuffle(queries)
         return Action("clients read, scan and query", Host.read, (keys, queries))
@@ -96,10 +121,23 @@ class Script:
         other = self._commands(rng)
         return Action(f"{action.words}, while {other.words}", Host.together, (action, other))
 
-    def commands(self, rng: Random) -> Iterator[Action]:
-        yield self._commands(rng)
+    def commands(self, step: Step) -> Iterator[Action]:
+        yield self._commands(step.rng())
 
-    def odd_commands(self, rng: Random) -> Iterator[Action]:
+    def many_commands(self, step: Step) -> Iterator[Action]:
+        yield self._propose(step.rng().choices(self._trial.commands, k=80), 20)
+
+    def generations(self, step: Step) -> Iterator[Action]:
+        """Repeat each event until a counter in the name of a file has two digits."""
+        rng = step.rng()
+        for event in (_SNAPSHOT, _RESTART) if self._trial.subject.is_durable else (_SNAPSHOT,):
+            words = f"11 times, after 3 commands each, {event.words}"
+            for _ in range(11):
+                yield Action(words, Host.propose, (rng.choices(self._trial.commands, k=3),))
+                yield attrs.evolve(event, words=(words := ""))
+
+    def odd_commands(self, step: Step) -> Iterator[Action]:
+        rng = step.rng()
         for example in rng.sample(self._examples, min(len(self._examples), 4)):
             odd = [*example.field.with_odd_texts(), *example.field.mutants()]
             # Whether a deeply nested value is accepted depends on the depth of the stack.
@@ -108,60 +146,70 @@ class Script:
             words = f"variants of {self._trial.describe(example.command)} with odd values"
             yield self._propose([*example.earlier, *odd], 50, words)
 
-    def read(self, rng: Random) -> Iterator[Action]:
+    def read(self, step: Step) -> Iterator[Action]:
+        rng = step.rng()
         yield self._busy(rng, self._reads(rng))
         yield self._look()
 
-    def wait(self, rng: Random) -> Iterator[Action]:
-        wait_ms = rng.choice(_WAITS_MS)
+    def wait(self, step: Step) -> Iterator[Action]:
+        wait_ms = step.rng().choice(_WAITS_MS)
         yield Action(f"{wait_ms:,} ms pass", Host.wait, (wait_ms,))
         yield self._propose([b""], 1, "an entry without data")
 
-    def flush(self, _: Random) -> Iterator[Action]:
+    def flush(self, _: Step) -> Iterator[Action]:
         yield _FLUSH
 
-    def cancel(self, rng: Random) -> Iterator[Action]:
+    def cancel(self, step: Step) -> Iterator[Action]:
+        rng = step.rng()
         commands = rng.choices(self._trial.commands, k=4)
         yield Action("entries are prepared, but never committed", Host.prepare, (commands,))
+        yield self._propose(rng.choices(self._trial.commands, k=4), 4)
         for action in (rng.choice([self._commands, self._reads])(rng), _SNAPSHOT):
             words = f"{action.words}, and the call is cancelled"
-            yield Action(words, Host.cancel, (action, rng.randrange(1, 12)))
+            yield Action(words, Host.cancel, (action, rng.randrange(1, 4)))
 
-    def snapshot(self, rng: Random) -> Iterator[Action]:
-        yield self._busy(rng, _SNAPSHOT)
+    def snapshot(self, step: Step) -> Iterator[Action]:
+        yield self._busy(step.rng(), _SNAPSHOT)
 
-    def defragment(self, rng: Random) -> Iterator[Action]:
-        yield self._busy(rng, _DEFRAGMENT)
+    def defragment(self, step: Step) -> Iterator[Action]:
+        yield self._busy(step.rng(), _DEFRAGMENT)
 
-    def restart(self, _: Random) -> Iterator[Action]:
+    def restart(self, _: Step) -> Iterator[Action]:
         yield _RESTART
 
-    def kill(self, rng: Random) -> Iterator[Action]:
+    def kill(self, step: Step) -> Iterator[Action]:
+        rng = step.rng()
         action = rng.choice([self._commands(rng), _FLUSH, _SNAPSHOT, _RESTART, _DEFRAGMENT])
         words = f"the process is killed while {action.words}"
         yield Action(words, Host.die, (action, rng.randrange(rng.choice((5, 50)))))
         yield START
 
-    def restore(self, _: Random) -> Iterator[Action]:
+    def kill_idle(self, _: Step) -> Iterator[Action]:
+        yield from (Action("the process is killed", Host.die, (Action("", Host.propose), 0)), START)
+
+    def restore(self, _: Step) -> Iterator[Action]:
         yield Action("the node writes a snapshot as a backup", Host.back_up)
         words = "the data directory is deleted, and the backup is restored in another one"
         yield from (_STOP, Action(words, Host.restore), START)
 
-    def rename(self, _: Random) -> Iterator[Action]:
+    def rename(self, _: Step) -> Iterator[Action]:
         yield from (_STOP, Action("the data directory is renamed", Host.rename), START)
 
-    def copy(self, _: Random) -> Iterator[Action]:
+    def copy(self, _: Step) -> Iterator[Action]:
         yield from (_STOP, Action("a copy replaces the data directory", Host.copy), START)
 
-    def lose_state(self, _: Random) -> Iterator[Action]:
+    def lose_state(self, _: Step) -> Iterator[Action]:
         yield from (_STOP, Action("the state's directory is deleted", Host.lose_state), START)
 
-    def many_items(self, _: Random) -> Iterator[Action]:
+    def many_items(self, _: Step) -> Iterator[Action]:
         if growth := self._trial.growth:
             commands = [*growth.earlier, *growth.commands(self._items)]
+            for number in (0, self._items // 2, self._items - 1):
+                self._ask_for(growth, number)
             yield self._propose(commands, 500, f"{self._items:,} new items")
 
-    def change_items(self, rng: Random) -> Iterator[Action]:
+    def change_items(self, step: Step) -> Iterator[Action]:
+        rng = step.rng()
         if not (growth := self._trial.growth):
             return
         numbers = rng.sample(range(self._items), 150)
@@ -170,29 +218,56 @@ class Script:
         for number in numbers[50:]:
             if self._trial.is_key_value and growth.key:
                 commands.append(encode_command(Delete(growth.key(number))))
-            elif texts and (keys := keys_in([growth.command(number, "")])):
-                commands += [rng.choice(texts).holding(one.decode(errors="ignore")) for one in keys]
+            elif texts:
+                commands += map(rng.choice(texts).holding, _names(growth, number))
         yield self._propose(commands, 500, "commands that repeat, change or delete items")
 
-    def large_values(self, rng: Random) -> Iterator[Action]:
+    def large_values(self, step: Step) -> Iterator[Action]:
+        rng = step.rng()
         trial, commands = self._trial, []
-        largest = trial.effort(5, 17, 65) << 20
-        sizes = (300, 5000, 70_000, 1_100_000, largest)
+        sizes = (*_SIZES, trial.effort(4, 17, 65) << 20)  # a server takes commands of 4 MiB
         if trial.is_key_value:
-            limits = trial.limits
-            largest = min(largest, limits.max_value_bytes)
-            commands.append(encode_command(Configure(*attrs.astuple(limits))))
             for size in sizes:
-                key = rng.randbytes(min(size, limits.max_key_bytes))
-                commands.append(encode_command(Put(key, rng.randbytes(min(size, largest)))))
+                key = rng.randbytes(min(size, trial.limits.max_key_bytes))
+                value = rng.randbytes(min(size, trial.limits.max_value_bytes))
+                commands.append(encode_command(Put(key, value)))
         elif growth := trial.growth:
             commands += growth.earlier
-            for number, size in enumerate(sizes, self._items):
+            for number, text in enumerate(["a" * _SIZES[-1], *(_text(rng, one) for one in sizes)]):
                 with suppress(Exception):  # the command's format may not hold such a text
-                    commands.append(growth.command(number, _text(rng, size)))
-        for one in islice(filter(_is_text, self._examples), 12):
-            commands += [*one.earlier, one.field.holding(_text(rng, 140_000))]
-        yield self._propose(commands, 500, f"values of up to {largest:,} bytes")
+                    commands.append(growth.command(number, text))
+                    self._ask_for(growth, number)
+        yield self._propose(commands, 500, f"values of up to {sizes[-1]:,} bytes")
+
+    def long_text(self, step: Step) -> Iterator[Action]:
+        """Fill a field of the example that the step's seed numbers."""
+        example = self._examples[step.seed]
+        size = _longest_text(self._trial, example)
+        words = f"{self._trial.describe(example.command)} with {size:,} characters"
+        commands = [*example.earlier, example.field.holding(_text(step.rng(), size))]
+        yield self._propose(commands, 500, f"{words} in place of {example.field.value!r}")
+
+
+def _examples(trial: Trial) -> Sequence[Example]:
+    return () if trial.is_key_value else trial.examples[:32]
+
+
+def _names(growth: Growth, number: int) -> list[str]:
+    """Return the texts that tell an item from the next one."""
+    own, other = (keys_in([growth.command(one, "")]) for one in (number, number + 1))
+    return [key.decode(errors="ignore") for key in own if key not in other]
+
+
+def _longest_text(trial: Trial, example: Example) -> int:
+    """Return the largest of `_SIZES` that a field does not reject; 0 for none."""
+    longest = 0
+    for size in _SIZES if _is_text(example) else ():
+        chunks = at_once([*example.earlier, example.field.holding("a" * size)])
+        with Case(trial, trial.with_settings(chunks)) as case:  # the node will meet any error too
+            if not case.open().apply_all(case.chunks)[-1].succeeded:
+                break
+        longest = size
+    return longest
 
 
 def _is_text(example: Example) -> bool:

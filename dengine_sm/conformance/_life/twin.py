@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
 import attrs
 
+from dengine_sm._base.signatures import offered
 from dengine_sm.conformance._harness.case import FIRST_TIME_MS
-from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.findings import differ, expect, require, shown
 from dengine_sm.conformance._harness.fork_server import ProcessDiedError
-from dengine_sm.conformance._harness.subject import key_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._life.history import Note, Step, shortest_failure
 from dengine_sm.conformance._life.node import Action, Host, Report, perform, source_of
 from dengine_sm.conformance._life.steps import START, Script, histories
-from dengine_sm.contract import LogId
+from dengine_sm.contract import ApplyResult, LogId, SupportsAnswerLimit
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
-
-_FAULTS = ("does not open", "trying an older snapshot", "the state was not closed")
-"""The warnings of a node that has worked around a fault of its machine."""
+from dengine_sm.node._capabilities import is_reproducible
 
 
 def live_beside_a_twin(trial: Trial) -> None:
@@ -35,7 +33,6 @@ def live_beside_a_twin(trial: Trial) -> None:
 
 def _live(trial: Trial, history: Sequence[Step], note: Note) -> None:
     actions = [*Script(trial).actions(history)]
-    last_look = actions[-2]
     with ExitStack() as stack:
         stack.callback(trial.discard)
         stack.callback(source_of(trial.subject).discard_tree, root := trial.directory())
@@ -44,10 +41,11 @@ def _live(trial: Trial, history: Sequence[Step], note: Note) -> None:
             process = trial.spawn(perform, str(root), twins.last.index, twins.times, part)
             try:
                 for action in part:
-                    note(action.words)
+                    if action.words:
+                        note(action.words)
                     twins.follow(report := next(process))
                     if action.method is Host.look:
-                        twins.compare(report, action.args[0], is_last=action is last_look)
+                        twins.compare(report, action.args[0])
             except ProcessDiedError:
                 if action.method is not Host.die:
                     raise
@@ -75,7 +73,7 @@ class _Twins:
     """Machines that get the node's entries and nothing else.
 
     Comparing states takes reads, which may change a faulty machine. So the first twin is read
-    whenever the node is, and the second only at the end.
+    along the history, and the second only at its end, where the report has a snapshot.
     """
 
     trial: Trial
@@ -84,27 +82,42 @@ class _Twins:
     times: tuple[int, int] = (FIRST_TIME_MS, 0)
 
     def follow(self, report: Report) -> None:
-        for warning in report.warnings:
-            is_fault = any(fault in warning for fault in _FAULTS)
-            require("a warning of the node", not is_fault, "none", warning)
+        require("a warning of the node", not report.faults, "none", "\n".join(report.faults))
         observed = {result.index: result for result in report.results}
         for chunk in report.chunks:
             self.last, self.times = chunk.last_id, chunk.times[-1]
             for twin in self.drivers:
                 results = twin.run(twin.machine.apply_chunk(chunk))
                 for command, due in zip(chunk.payloads, results, strict=True):
-                    if (result := observed.get(due.index, due)) != due:
-                        _differ("a result", self.trial.describe(command), due, result)
+                    result = observed.get(due.index, due)
+                    if result != due and not self._omits_value(due, result):
+                        _fail("a result of the node", self.trial.describe(command), due, result)
 
-    def compare(self, report: Report, keys: Sequence[bytes], *, is_last: bool) -> None:
-        assert report.state is not None
+    def _omits_value(self, due: ApplyResult, result: ApplyResult) -> bool:
+        is_limited = offered(self.trial.unstarted, SupportsAnswerLimit) is not None
+        return is_limited and result == attrs.evolve(due, value=None)
+
+    def compare(self, report: Report, reads: Reads) -> None:
         expect("last_applied() of the node", self.last, report.last_applied)
-        for twin in self.drivers if is_last else self.drivers[:1]:
-            for name, due in twin.state(key_reads(keys)).items():
-                if differ(due, report.state[name]):
-                    _differ("the state", name, due, report.state[name])
+        twin = self.drivers[-1 if report.snapshot else 0]
+        _expect_same("the state of the node", due := twin.state(reads), report.state)
+        if report.snapshot is None:
+            return
+        # All of the node's processes have one hash seed, and this process has another.
+        with closing(self.trial.subject.open(self.trial.state_directory())) as other:
+            other.install(*report.snapshot)
+            _expect_same("the node's snapshot in another process", due, other.state(reads))
+        if is_reproducible(twin.machine):  # this shows the parts of a state that no read does
+            both = twin.snapshot(self.trial.directory() / "snapshot"), report.snapshot[0]
+            _expect_same("the node's snapshot", *({"checksum": one.checksum.hex()} for one in both))
 
 
-def _differ(what: str, name: str, due: object, observed: object) -> None:
+def _expect_same(what: str, due: Mapping[str, object], state: Mapping[str, object]) -> None:
+    for name in due:
+        if differ(due[name], state[name]):
+            _fail(what, name, due[name], state[name])
+
+
+def _fail(what: str, name: str, due: object, observed: object) -> None:
     expected, found = (f"{name[:100]}: {shown(repr(one))}" for one in (due, observed))
-    require(f"{what} of the node, compared with its undisturbed twin", False, expected, found)
+    require(f"{what}, compared with an undisturbed twin", False, expected, found)

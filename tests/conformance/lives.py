@@ -1,0 +1,170 @@
+"""Machines whose mistakes show only in the life of a node."""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import json
+import re
+import time
+import zlib
+from functools import partial
+
+import attrs
+from conformance.custom import Bank, DurableBank
+from hypothesis import strategies as st
+
+from dengine_sm import Rejected, SimpleStateMachine
+from dengine_sm.conformance import Workload
+from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.snapshots import checksum_of
+
+
+class Notes(SimpleStateMachine):
+    """A sound machine: texts by name. `trim` drops the oldest of many."""
+
+    workload = Workload(
+        "notes",
+        st.sampled_from([b"put a tea", b"put b milk", b"put a jam", b"drop b", b"trim", b"what"]),
+        queries=[b"show a", b"show b"],
+        grow=lambda number, text: f"put n{number} {text}".encode(),
+    )
+
+    def __init__(self):
+        self.notes = {}
+
+    def apply(self, command):
+        match command.decode("latin-1").split(" ", 2):
+            case ["put", name, text] if re.fullmatch("[a-z0-9]{1,20}", name):
+                self.notes[self.key(name)] = text
+            case ["drop", name]:
+                self.notes.pop(self.key(name), None)
+            case ["trim"] if len(self.notes) > 500:
+                del self.notes[next(iter(self.notes))]
+            case _:
+                raise Rejected("unknown")
+        return repr(attrs.astuple(attrs.evolve(self.entry, data=b""))).encode()
+
+    def key(self, name):
+        return name
+
+    def query(self, query):
+        return self.notes[self.key(query[5:].decode())].encode()
+
+    def save(self, path):
+        path.write_text(json.dumps(self.notes))
+
+    def load(self, path):
+        self.notes = json.loads(path.read_text())
+
+
+class ReadsTheClock(Notes):
+    def key(self, name):
+        return name if time.time() else ""
+
+
+class KeepsWhatWasRead(Notes):
+    finding = "the state of the node"
+
+    def query(self, query):
+        name = query[5:].decode()
+        self.notes[name] = self.notes.pop(name)
+        return super().query(query)
+
+
+class SavesHashes(Notes):
+    finding = "snapshot in another process"
+
+    def key(self, name):
+        return str(hash(name))
+
+
+class LoadsThreeMegabytes(Notes):
+    finding = "values of up to"
+
+    def save(self, path):
+        path.write_bytes(zlib.compress(json.dumps(self.notes).encode(), 0))
+
+    def load(self, path):
+        self.notes = json.loads(zlib.decompressobj().decompress(path.read_bytes(), 3 << 20))
+
+
+class SavesCsvWithoutGrow(Notes):
+    finding = "field larger than field limit"
+    workload = attrs.evolve(Notes.workload, grow=None)
+
+    def save(self, path):
+        with path.open("w", newline="", encoding="utf-8") as file:
+            csv.writer(file).writerows(self.notes.items())
+
+    def load(self, path):
+        with path.open(newline="", encoding="utf-8") as file:
+            self.notes = dict(csv.reader(file))
+
+
+class NamesItsFileAfterTheDirectory(Bank):
+    finding = "FileNotFoundError"
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        (new_snapshot_dir / new_snapshot_dir.stem).write_text(self.dump())
+        return checksum_of(new_snapshot_dir)
+
+    async def apply_snapshot_from_file(self, metadata, snapshot_path):
+        self.restore((snapshot_path / snapshot_path.stem).read_text())
+
+
+class PointsIntoItsOwnDirectory(DurableBank):
+    finding = "FileNotFoundError"
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        (kept := self.directory / str(last_included.index)).write_text(self.dump())
+        (new_snapshot_dir / "path").write_text(str(kept))
+        return checksum_of(new_snapshot_dir)
+
+    async def apply_snapshot_from_file(self, metadata, snapshot_path):
+        self.restore((snapshot_path / (snapshot_path / "path").read_text()).read_text())
+
+
+class KeepsItsPinAfterACancellation(Bank):
+    finding = "cancelled"
+    pinned = None
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        self.pinned = self.pinned or self.dump()
+        for _ in range(5):
+            await asyncio.sleep(0)
+        (new_snapshot_dir / "bank").write_text(self.pinned)
+        self.pinned = None
+        return checksum_of(new_snapshot_dir)
+
+
+class TrustsWhatWasPrepared(Bank):
+    finding = "undisturbed twin"
+    prepared = None
+
+    def prepare(self, chunk):
+        self.prepared = self.prepared or chunk
+
+    async def apply_chunk(self, chunk):
+        ready, self.prepared = self.prepared, None
+        is_ready = ready and [one.index for one in ready] == [one.index for one in chunk]
+        return await super().apply_chunk(ready if is_ready else chunk)
+
+
+class OpensNoTenthGeneration(DurableBank):
+    """The node rebuilds the state, so only its warning shows the fault."""
+
+    finding = "it does not open"
+
+    def start(self):
+        newest = max((one.stem for one in self.directory.glob("*.run")), default="0")
+        (self.directory / f"{int(newest) + 1}.run").touch(exist_ok=False)
+        super().start()
+
+
+HARMFUL = {name: one for name, one in globals().items() if getattr(one, "finding", "")}
+
+
+def subject_of(name):
+    machine = globals()[name]
+    return Subject(machine, machine.survives, machine.workload, partial(subject_of, name))
