@@ -20,8 +20,11 @@ a machine may lose its state, but it must never present a wrong one.
 - NODE-6: it refuses to start when something would be lost, and names the way out.
 - NODE-7: it refuses an empty data directory where data is expected.
 - NODE-8: it stops when a machine raises an undocumented error. No entry is skipped.
-- NODE-9: it keeps the log back to the second-newest snapshot, at least.
+- NODE-9: it keeps the log back to the second-newest snapshot, at least. It uses a custom machine's
+  snapshot only after installing it in a scratch directory, or says that it could not.
 - NODE-10: settings that change results or state are in the log, equal for all replicas.
+- NODE-11: a change of a custom machine's `snapshot_format` is an entry in the log, with a snapshot.
+  Nodes with an older version stop there, and `Entry.format` names the version of each entry.
 
 **What a machine promises**
 
@@ -134,6 +137,8 @@ class Entry:
     """Milliseconds that nodes of this log have been running, for everything that expires."""
     data: bytes
     """The command; empty for an entry that only advances index and time."""
+    format: str = attrs.field(default="", kw_only=True, eq=False, repr=False)
+    """The `snapshot_format` of the custom machine that it was written for; empty if unknown."""
 
     @property
     def timestamp_ms(self) -> int:
@@ -621,9 +626,11 @@ class BaseStateMachine:
     survives: ClassVar[Survives] = Survives.NOTHING
     """For a class that is given to a node directly; a backend declares it where it registers."""
     snapshot_format: str = ""
-    """Names the layout of its snapshots, with a version; others are not installed."""
+    """Its name and version, as `wallet/1`. Raise it when a command or a file changes (NODE-11)."""
     readable_formats: Sequence[str] = ()
     """Older snapshot formats that `apply_snapshot_from_file` also reads."""
+    same_commands_as: Sequence[str] = ()
+    """Older versions that differ from this one only in their files; their nodes keep running."""
     has_reproducible_snapshots: bool = False
     """Whether equal states give identical snapshots (SNAP-3), which a cluster compares."""
     has_fast_get: bool = False

@@ -60,7 +60,7 @@ class EntryBlock(_Columns[Entry]):
         payloads: the command of each entry.
     """
 
-    __slots__ = ("first_index", "last_id", "payloads", "term", "times")
+    __slots__ = ("first_index", "format", "last_id", "payloads", "term", "times")
 
     def __init__(
         self, first_index: int, term: int, times: list[tuple[int, int]], payloads: list[bytes]
@@ -72,6 +72,8 @@ class EntryBlock(_Columns[Entry]):
         self.term = term
         self.times = times
         self.payloads = payloads
+        self.format = ""
+        """`Entry.format` of all entries; the node sets it for a custom machine."""
         self.last_id = LogId(term, first_index + len(payloads) - 1)
 
     def extend(self, following: EntryBlock) -> None:
@@ -84,13 +86,15 @@ class EntryBlock(_Columns[Entry]):
         return len(self.payloads)
 
     def _item(self, position: int) -> Entry:
-        times = self.times[position]
-        return Entry(self.first_index + position, self.term, *times, self.payloads[position])
+        times, data = self.times[position], self.payloads[position]
+        return Entry(self.first_index + position, self.term, *times, data, format=self.format)
 
     def _part(self, start: int, stop: int) -> EntryBlock:
-        return EntryBlock(
+        part = EntryBlock(
             self.first_index + start, self.term, self.times[start:stop], self.payloads[start:stop]
         )
+        part.format = self.format
+        return part
 
     @classmethod
     def of(cls, entries: Sequence[Entry]) -> EntryBlock:

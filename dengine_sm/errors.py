@@ -6,6 +6,7 @@ DEngineError
 │   ├── CorruptionError          stored bytes are damaged or missing
 │   ├── StorageLockedError       another process uses the directory
 │   ├── StorageFormatError       the data has an unknown, newer or foreign format
+│   │   └── UpgradeRequiredError the log has a later version of the state machine
 │   └── DataLossError            starting would lose committed data; `dengine-sm recover`
 ├── SnapshotError                a snapshot is damaged or of an unknown format
 │   └── SnapshotCorruptionError, SnapshotFormatError
@@ -92,6 +93,13 @@ class StorageFormatError(StorageError):
         super().__init__(message, path=path)
         self.expected = expected
         self.observed = observed
+
+
+class UpgradeRequiredError(StorageFormatError):
+    """The data has a later version of the state machine (`observed`) than the code (`expected`).
+
+    The node has applied nothing of that version, and its data stays usable.
+    """
 
 
 class DataLossError(StorageError):

@@ -53,7 +53,7 @@ _MAX_FILES = 1 << 16
 _MAX_SEARCHED_FILES = 12
 _FINISHED = re.compile(r"[0-9]{20}-[0-9]{20}")
 _UNFINISHED = re.compile(
-    rf"({_FINISHED.pattern}|taken|fetched|restored|recovered|old|converted|state)\.new"
+    rf"({_FINISHED.pattern}|taken|fetched|restored|recovered|old|converted|state|trial)\.new"
 )
 
 logger = logging.getLogger("dengine_sm.snapshots")
@@ -373,7 +373,8 @@ def unknown_version(path: Path, content: bytes) -> str:
             case other:
                 found += f", {other!r:.60}"
     advice = "use the release that wrote it; nothing was changed"
-    return f"{path}: has {found}, expected {path.name} version 1 or 2; {advice}"
+    known = "1 or 2" if path.name == _METADATA else "1, 2 or 3"
+    return f"{path}: has {found}, expected {path.name} version {known}; {advice}"
 
 
 class ByteStream(Protocol):

@@ -27,12 +27,14 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageError
 from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_path
 from dengine_sm.log._embedded import check_log, create_log, read_sound, segment_paths
+from dengine_sm.log._version_entries import first_change
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._capabilities import Capabilities
 from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory, is_first_release, refuse_foreign
 from dengine_sm.node._lifecycle import MachineSource, begin_state, check_formats, snapshot_into
 from dengine_sm.node._session_table import SessionTable
+from dengine_sm.node._versions import parts
 from dengine_sm.snapshots import SnapshotStore
 
 
@@ -233,15 +235,23 @@ async def _from_log(
     directory: DataDirectory, source: MachineSource, work: DataDirectory
 ) -> tuple[StateMachine, SessionTable]:
     """Replay snapshot and log into a new state in `work`."""
-    machine, _, table = await begin_state(source, work, SnapshotStore(directory.snapshots))
+    versions, store = source.versions(directory), SnapshotStore(directory.snapshots)
+    machine, _, table = await begin_state(source, work, store, versions)
     try:
+        if versions is not None and machine.last_applied() == LogId.ZERO:
+            stored = (one for block in read_sound(directory.log, 1) for one in block.payloads)
+            versions.begin(change.old if (change := first_change(stored)) else None)
         for block in read_sound(directory.log, machine.last_applied().index + 1):
             skipped = machine.last_applied().index + 1 - block.first_index
             if skipped < 0:
                 break
             if skipped < len(block):
-                entries, verdicts = table.admit(EntryBlock.of(block[skipped:]))
-                table.answer(await machine.apply_chunk(entries), verdicts)
+                rest = EntryBlock.of(block[skipped:])
+                for part in map(versions.admit, parts(rest)) if versions else [rest]:
+                    entries, verdicts = table.admit(part)
+                    table.answer(await machine.apply_chunk(entries), verdicts)
+        if versions is not None:
+            versions.report_replay()
         if machine.last_applied() == LogId.ZERO:
             text = "neither a snapshot nor the log from entry 1 on is readable"
             raise DataLossError(f"{directory.path}: {text}")

@@ -22,6 +22,7 @@ def entry_constructor(entry: Any) -> Callable[..., None]:
     """
     fields = ("index", "term", "time_ms", "elapsed_ms", "data")
     set_index, set_term, set_time, set_elapsed, set_data = (vars(entry)[f].__set__ for f in fields)
+    set_format = vars(entry)["format"].__set__
     current = entry.__init__
 
     @functools.wraps(current)
@@ -33,6 +34,7 @@ def entry_constructor(entry: Any) -> Callable[..., None]:
         elapsed_ms: Any = _NONE,
         data: Any = _NONE,
         *,
+        format: str = "",
         timestamp_ms: Any = _NONE,
     ) -> None:
         if data is _NONE or elapsed_ms is _NONE or time_ms is _NONE or timestamp_ms is not _NONE:
@@ -46,6 +48,7 @@ def entry_constructor(entry: Any) -> Callable[..., None]:
         set_time(self, time_ms)
         set_elapsed(self, elapsed_ms)
         set_data(self, data)
+        set_format(self, format)
 
     return construct
 

@@ -23,8 +23,9 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
+from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._formats import stored_formats
+from dengine_sm.node._formats import is_built_in, stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 OLDEST = Moment(-1)
@@ -147,12 +148,22 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
         first = last if since is None else _position(source, starts, since) or oldest
         first = min(first, last, key=lambda point: point.index)
         start, snapshot = sound_start(source, [one for one in starts if one.index <= first.index])
-        format = snapshot.metadata.format if snapshot else source.format
+        format = snapshot.metadata.format if snapshot else _first_format(source)
         misdated = _misdated(source, starts, last) if until and until.time_ms is not None else 0
         blocks = partial(_blocks, source, start, last.index)
         return LogRange(
             snapshot, blocks, format, first, last, oldest, misdated, source.time_at(start), source
         )
+
+
+def _first_format(source: Source) -> str:
+    """Return the format at the first entry; a custom machine may have changed its version since."""
+    if not is_built_in(source.format):
+        with suppress(DEngineError):  # damage after a position must not keep it from being restored
+            for block in source.blocks(LogId.ZERO):
+                if change := first_change(block.payloads):
+                    return change.old
+    return source.format
 
 
 def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:

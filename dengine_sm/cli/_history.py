@@ -23,6 +23,7 @@ from dengine_sm.cli._target import json_option
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
 from dengine_sm.log._envelopes import Envelope
+from dengine_sm.log._version_entries import change_in, unescape
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.snapshots import sessions_in
 
@@ -200,7 +201,12 @@ def _of_custom_machine(
             if type(data) is Envelope:
                 session_id, sequence, data = data.unwrap()
                 facts["session"] = {"id": str(session_id), "sequence": sequence, "entry": kinds[at]}
-            if entry.index > log_range.first.index and (data or filters.has_upkeep):
+            else:
+                if change := change_in(data):
+                    facts["version"] = change._asdict()
+                data = unescape(data)
+            is_shown = data or filters.has_upkeep or "version" in facts
+            if entry.index > log_range.first.index and is_shown:
                 facts |= {"bytes": len(data), "calls": [], **_shown_command(data)}
                 yield entry.index, entry.time_ms, facts
 
@@ -292,6 +298,8 @@ def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
 
 
 def _lines(facts: Json) -> Iterator[str]:
+    if version := facts.get("version"):
+        yield f"(the version changes from {version['old']!r} to {version['new']!r})"
     if text := facts.get("command"):
         cut = text[:_SHOWN_CHARACTERS] + "…" * (len(text) > _SHOWN_CHARACTERS)
         yield cut + _NOT_RUN.get(facts.get("session", {}).get("entry"), "")

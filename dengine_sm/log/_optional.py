@@ -89,6 +89,33 @@ class SupportsFormatName(Protocol):
         """Tell tools which state machine the log is for."""
 
 
+class SupportsVersions(Protocol):
+    """A shared log whose nodes hand a custom machine's state to its next version."""
+
+    def named_version(self) -> str | None:
+        """Return the version of the log's first entries, if a record that names it was read."""
+
+    async def name_version(self, format: str) -> None:
+        """Name the version of the first entries, unless a snapshot or another node has done so."""
+
+    async def newest_published(self) -> SnapshotMetadata | None:
+        """Ask which snapshot a node without data would install now."""
+
+    def skip_mark(self, index: int) -> None:
+        """Tell the other nodes soon that this one takes no snapshot at a mark."""
+
+    async def wait_for_snapshot(self, index: int) -> None:
+        """Return when a published snapshot reaches a mark, or no live node takes one there."""
+
+
+class SupportsDivergence(Protocol):
+    """A shared log that compares the snapshots of its nodes."""
+
+    @property
+    def divergence(self) -> str:
+        """How they differed when they were last compared; else empty."""
+
+
 class SupportsSnapshotCount(Protocol):
     """A shared log that knows which snapshots the other nodes have taken lately."""
 

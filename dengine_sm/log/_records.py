@@ -2,12 +2,13 @@
 
     log       "DSM2", CRC-32, CBOR [key, time, elapsed, [command, ...]]
               "DSM3", the same with a fifth item: the positions of the commands that are envelopes
+              "DSM5", as "DSM3", if it begins with a version entry; it is also a mark, before that
     mark      all nodes take a snapshot here; nothing, or the position that its node had read
     state     CBOR [node, index, checksum]: a node has taken it
               CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
               CBOR [node, "retention", [when it was set, age, bytes]]: for all nodes of a URL
               CBOR [node, "format", format]: of the snapshots, in a log that has published none
-
+              CBOR [node, "version", format]: of a custom machine, until the first version entry
               CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
@@ -33,14 +34,16 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, StateDivergenceError
 from dengine_sm.log._envelopes import with_envelopes
 from dengine_sm.log._local_metadata import unknown_format
+from dengine_sm.log._version_entries import VersionEntry
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, SnapshotMark
 from dengine_sm.log.store import Record
 
-_MAGIC, _ENVELOPES_MAGIC = _MAGICS = b"DSM2", b"DSM3"
+_MAGIC, _ENVELOPES_MAGIC, _VERSION_MAGIC = _MAGICS = b"DSM2", b"DSM3", b"DSM5"
 SEAL = b"DSM0"
 """Ends a log: nodes, also those of 0.3.0, stop at a record of a version that they do not know."""
 _RETENTION = "retention"
 _SKIPPED = "skipped"
+_FORMAT, _VERSION = "format", "version"
 _CHECKSUM_BYTES = 32
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
@@ -87,7 +90,10 @@ def pack_commands(
     """
     fields = [number, *times, commands]
     body = encode([*fields, envelopes] if envelopes else fields)
-    return (_ENVELOPES_MAGIC if envelopes else _MAGIC) + zlib.crc32(body).to_bytes(4, "big") + body
+    magic = _ENVELOPES_MAGIC if envelopes else _MAGIC
+    if commands and type(commands[0]) is VersionEntry:  # nodes of 0.4.0 have to stop there too
+        magic = _VERSION_MAGIC
+    return magic + zlib.crc32(body).to_bytes(4, "big") + body
 
 
 def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
@@ -131,8 +137,13 @@ def pack_retention(node: str, retention: Retention) -> bytes:
 
 
 def pack_format(node: str, format: str) -> bytes:
-    """Return a `state` record that names the state machine, for tools; nodes ignore it."""
-    return encode([node, "format", format])
+    """Return a `state` record that names the state machine, for tools."""
+    return encode([node, _FORMAT, format])
+
+
+def pack_version(node: str, format: str) -> bytes:
+    """Return a `state` record that names the log's first version; 0.4.0 ignores it."""
+    return encode([node, _VERSION, format])
 
 
 def format_in(record: Record) -> str:
@@ -167,6 +178,8 @@ class Mark:
     """Whether this node takes no snapshot here."""
     skipped_by: set[str] = attrs.field(factory=set)
     """The nodes that have said so; the uploader does not wait for their checksums."""
+    precedes_version: bool = False
+    """Whether a version entry follows, so that new nodes wait for the snapshot of old ones."""
 
     def comparable(self, checksum: bytes) -> list[bytes]:
         """Return the checksums of the same kind; others differ during an upgrade."""
@@ -204,6 +217,10 @@ class RecordDecoder:
         """The nodes that have said that they read envelopes, since the latest question."""
         self.retention = Retention()
         """The newest one that was read."""
+        self.first_version: str | None = None
+        """What the first `version` record says."""
+        self.format: str | None = None
+        """What the latest `format` record says; a log of 0.4.0 has only these."""
         self._first_index = first_index
         self._term = term
         self._node = node
@@ -221,6 +238,8 @@ class RecordDecoder:
         items: list[Committed | SnapshotMark] = []
         for record in records:
             _refuse_newer(record)
+            if record.data[:4] == _VERSION_MAGIC and record.kind == "log":
+                self._read_mark(items).precedes_version = True
             self.read_bytes += len(record.data) + _STORED_BYTES
             self.position = attrs.evolve(self.position, sequence=record.position)
             match record.kind:
@@ -228,11 +247,7 @@ class RecordDecoder:
                     if committed := self._read_commands(record):
                         _add(items, committed)
                 case "mark" if self._counts(record):
-                    self._read_mark()
-                    if self.position.index >= self._first_index - 1:
-                        items.append(SnapshotMark(self.position.index))
-                    else:  # the node's state is already past it
-                        self.marks[self.position.index].is_skipped = True
+                    self._read_mark(items)
                 case "state":
                     self._read_state(record)
                 case kind if kind not in ("log", "mark", "barrier", "fence"):
@@ -281,7 +296,7 @@ class RecordDecoder:
         mark = self.marks.get(index)
         return self.read_bytes - (mark.bytes_before if mark else 0)
 
-    def _read_mark(self) -> None:
+    def _read_mark(self, items: list[Committed | SnapshotMark]) -> Mark:
         for mark in self.marks.values():
             self._compare(mark, is_last=True)
         mark = self.marks.setdefault(self.position.index, Mark(self.position))
@@ -289,6 +304,11 @@ class RecordDecoder:
         mark.is_skipped, mark.skipped_by = False, set()
         while len(self.marks) > _MARKS_KEPT:
             del self.marks[min(self.marks)]
+        if self.position.index >= self._first_index - 1:
+            items.append(SnapshotMark(self.position.index))
+        else:  # the node's state is already past it
+            mark.is_skipped = True
+        return mark
 
     def _read_state(self, record: Record) -> None:
         try:
@@ -300,6 +320,10 @@ class RecordDecoder:
             self.roll_call = {node} if checksum else {node, *self.roll_call}
         elif index == _RETENTION:
             self.retention = max(self.retention, Retention(*checksum))
+        elif index == _FORMAT:
+            self.format = checksum
+        elif index == _VERSION:
+            self.first_version = checksum if self.first_version is None else self.first_version
         elif index == _SKIPPED:
             for skipped in self.marks.keys() & checksum:
                 self.marks[skipped].skipped_by.add(node)
@@ -321,10 +345,17 @@ class RecordDecoder:
             return
         told = ", ".join(f"{node} {one.hex()[:12]}" for node, one in sorted(mark.told.items()))
         log_id = LogId(self._term, mark.position.index)
+        advice = "No state has a majority, so"
+        if others > own:
+            advice = (
+                "If the others are right, move it aside, but do not delete it, and start again: "
+                "the node installs their snapshot. Otherwise"
+            )
         raise StateDivergenceError(
             f"the state of this node ({self._node}) at {log_id} has diverged from the others: its "
-            f"snapshot has checksum {mark.checksum.hex()[:12]}, observed {told}. Keep a copy of "
-            "its data directory, delete it, and start again: the node installs their snapshot",
+            f"snapshot has checksum {mark.checksum.hex()[:12]}, observed {told}. Its data "
+            f"directory may be the only right copy. {advice} fix the cause, and begin a new log "
+            "from the right node's directory with 'dengine-sm cluster seed'",
             log_id=log_id,
         )
 

@@ -47,6 +47,7 @@ from dengine_sm.log._records import (
     pack_roll_call,
     pack_skipped,
     pack_state,
+    pack_version,
 )
 from dengine_sm.log._retry import PAUSE_S, InDoubtError, RetryPolicy
 from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
@@ -271,7 +272,7 @@ class SharedLog:
         return [
             index
             for index, mark in (self._decoder.marks.items() if self._decoder else ())
-            if mark.is_skipped and len(mark.told) == 1
+            if mark.is_skipped and (len(mark.told) == 1 or mark.precedes_version)
             if self.node_name not in (*mark.told, *mark.skipped_by)
         ]
 
@@ -570,6 +571,33 @@ class SharedLog:
         if not self._published:
             await self._store_own("state", pack_format(self.node_name, format))
 
+    def named_version(self) -> str | None:
+        """Return the version of the log's first entries, if a record that names it was read."""
+        if (decoder := self._decoder) is None:
+            return None
+        return decoder.format if decoder.first_version is None else decoder.first_version
+
+    async def name_version(self, format: str) -> None:
+        """Name the version of the first entries, unless a snapshot or another node has done so."""
+        if self._decoder and self._decoder.first_version is None and not self._published:
+            named_at = await self._store_own("state", pack_version(self.node_name, format))
+            await self._until(lambda: self._position.sequence >= named_at, outlasts_apply=True)
+
+    async def newest_published(self) -> SnapshotMetadata | None:
+        """Ask which snapshot a node without data would install now."""
+        published = await self._manifest.published()
+        return published[0].metadata if published else None
+
+    async def wait_for_snapshot(self, index: int) -> None:
+        """Return when a published snapshot reaches a mark, or no live node takes one there."""
+        while self._decoder and (mark := self._decoder.marks.get(index)):
+            members = await self._call("find the other nodes", self.store.members)
+            if {one.name for one in members} <= {self.node_name, *mark.skipped_by}:
+                return
+            if (newest := await self.newest_published()) and newest.last_included.index >= index:
+                return
+            await asyncio.sleep(PAUSE_S)
+
     async def nodes_without_snapshots(self, count: int, after_index: int) -> list[str]:
         """Return the live nodes that have told of fewer snapshots after an index."""
         members = await self._call("find the other nodes", self.store.members)
@@ -581,6 +609,8 @@ class SharedLog:
         """Tell the other nodes soon that this one takes no snapshot at a mark."""
         if self._decoder and (mark := self._decoder.marks.get(index)):
             mark.is_skipped = True
+            if mark.precedes_version:  # no command is served until its snapshot is published
+                self._announce_now.set()
 
     def compare_snapshots(self, format: str) -> None:
         """Note that equal states give identical snapshots in a custom format."""

@@ -7,7 +7,7 @@ import heapq
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from itertools import count
 from pathlib import Path
@@ -18,10 +18,12 @@ from dengine_sm.contract import ApplyResult, LogId, Outcome
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
 from dengine_sm.files import has_room, is_full_disk
+from dengine_sm.log._version_entries import Change, change_in
 from dengine_sm.log.contract import Coming, CommitLog, Committed, PurgedError, SnapshotMark
 from dengine_sm.node._capabilities import Renewals
 from dengine_sm.node._lifecycle import MachineManager, StateDamagedError
 from dengine_sm.node._proposer import Proposer
+from dengine_sm.node._versions import parts
 
 T = TypeVar("T")
 _Item: TypeAlias = Coming | Committed | SnapshotMark
@@ -30,6 +32,10 @@ _RETRY_S = 1.0
 _AHEAD_BYTES = 64 << 20
 
 logger = logging.getLogger("dengine_sm.node")
+
+
+class SupersededError(DEngineError):
+    """A starting node has to continue from a published snapshot, in place of its own state."""
 
 
 class _ReadAhead:
@@ -66,6 +72,16 @@ class _ReadAhead:
             return await task
         finally:
             task.cancel()
+
+    async def beside(self, work: Awaitable[None]) -> None:
+        """Do work that waits for later records of a shared log; the items are kept for `next`."""
+        task = asyncio.ensure_future(work)
+        try:
+            while await self._read_until(task):
+                pass
+            await task
+        finally:
+            await cancel_all([task])
 
     async def _read_until(self, task: asyncio.Future[Any]) -> _Item | None:
         reading = self._reading = self._reading or asyncio.ensure_future(anext(self._items, None))
@@ -123,6 +139,8 @@ class Applier:
         self.is_stopping = False
         self.at_mark: Callable[[], Coroutine[Any, Any, None]] | None = None
         """Takes a snapshot at a mark of a shared log; marks are passed over without it."""
+        self.before_version: Callable[[Change], Awaitable[None]] | None = None
+        """Runs before a version entry of a shared log is applied."""
         self.on_applied: Callable[[EntryBlock], None] | None = None
         """Is called with the entries of each chunk, before their callers are answered."""
         self.heartbeats = range(0)
@@ -141,6 +159,9 @@ class Applier:
         while True:
             try:
                 return await self._follow()
+            except SupersededError as exc:
+                self._proposer.pause("the state was replaced")
+                await self._manager.supersede(str(exc))
             except (StateDamagedError, PurgedError) as exc:
                 await self._rebuild(exc)
             except StorageError as exc:
@@ -169,7 +190,9 @@ class Applier:
                     if self.at_mark is not None:
                         await self.at_mark()
                     continue
-                if renewals := manager.renewals_during(item.entries):
+                if manager.versions is not None:
+                    results = await self._apply_by_version(item.entries, ahead)
+                elif renewals := manager.renewals_during(item.entries):
                     self.long_index = item.entries.last_id.index
                     results = await ahead.during(manager.apply(item.entries), item, renewals)
                 else:
@@ -184,6 +207,17 @@ class Applier:
                     is_live = await self._note_progress()
                 if is_live and self.next_deadline() < self.timer_ms:
                     self.has_earlier_deadline.set()
+
+    async def _apply_by_version(
+        self, entries: EntryBlock, ahead: _ReadAhead
+    ) -> Sequence[ApplyResult]:
+        results: list[ApplyResult] = []
+        for part in parts(entries):
+            if self.before_version is not None and (change := change_in(part.payloads[0])):
+                await ahead.beside(self.before_version(change))
+            results += await self._manager.apply(part)
+            self.applied = part.last_id
+        return results
 
     async def _note_progress(self) -> bool:
         """Note progress; return whether the machine that answers reads is the one applied to."""

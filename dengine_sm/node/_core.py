@@ -38,7 +38,9 @@ from dengine_sm.errors import (
     DEngineError,
     NotRunningError,
     ProposalOutcomeUnknown,
+    StorageError,
     UnsupportedError,
+    UpgradeRequiredError,
 )
 from dengine_sm.files import storage_errors
 from dengine_sm.log._envelopes import Envelope
@@ -49,6 +51,7 @@ from dengine_sm.log._optional import (
     SupportsLogStore,
     SupportsRollCall,
 )
+from dengine_sm.log._version_entries import escape
 from dengine_sm.log.contract import (
     CommitLog,
     SharedCommitLog,
@@ -70,10 +73,13 @@ from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
 from dengine_sm.node._shipper import Shipper, checked_target, is_embedded
 from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.node._upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore
 
 _FINISH_S = 15.0
 """Servers that are gone keep a node no longer from stopping; an election takes up to 10."""
+_LAST_SNAPSHOT_S = 120.0
+"""How long a stopping node of a cluster waits for its last snapshot."""
 _SETTINGS_S = 60.0
 _ANSWER_S = 3.0
 """How long a node waits for the log where an answer is only a convenience."""
@@ -141,7 +147,9 @@ class NodeCore:
         )
         self.applier.on_applied = self.on_applied
         self.reads = Reads(self.manager, self.applier, self.log, self.running, self.clock)
+        self._upgrade: Upgrade | None = None
         self.snapshotter = Snapshotter(
+            self.source,
             self.manager,
             self.log,
             self._store,
@@ -198,6 +206,11 @@ class NodeCore:
         # Entries before an evaluator's start may be of an older format, whose snapshots differ.
         snapshotter = self.snapshotter
         applier.at_mark = snapshotter.skip_mark if self.manager.evaluates else snapshotter.at_mark
+        if (versions := self.manager.versions) is not None:
+            self._upgrade = Upgrade(
+                versions, self.manager, self.shared, self.proposer, applier, snapshotter
+            )
+            applier.before_version = self._upgrade.before_entry if self.shared else None
         self._applying = self._spawn(applier.run())
         await self._unless_failed(self._catch_up(applied))
         what = "new and empty" if applier.applied == LogId.ZERO else f"opened, at {applier.applied}"
@@ -207,10 +220,12 @@ class NodeCore:
         if times := self.running().times:
             self.clock.observe(*times())  # a snapshot may come from another log
             applier.times = max(applier.times, times())  # a stored state replays no entry
+        as_stored = self.running().upgrade_commands if versions is None else escape
         for queue in self.proposer.queues:
-            self._spawn(self.proposer.run(queue, self.running().upgrade_commands))
+            self._spawn(self.proposer.run(queue, as_stored))
         self.proposer.resume()
         self.proposer.accept()
+        has_upgraded = await self._unless_failed(self._change_version())
         if not self.is_visitor:
             await self._unless_failed(self._commit_settings())
         await self._unless_failed(self._start_evaluator())
@@ -220,9 +235,21 @@ class NodeCore:
         if not self.is_visitor:
             self._start_background_work()
             await self.shipper.start(format_of(self.running().machine))
+        if has_upgraded:
+            with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
+                await asyncio.wait_for(self.shipper.flush(), _ANSWER_S)
         if self._shutdown_event is not None:
             self._spawn(self._stop_at(self._shutdown_event))
         logger.info("node %s has started: its state is %s", config.node.name, what)
+
+    async def _change_version(self) -> bool:
+        """Bring the log to the version of a custom machine; a tool leaves a shared log as it is."""
+        if self._upgrade is None:
+            return False
+        if self.is_visitor or (self.is_copy and self.shared is not None):
+            self._upgrade.refrain()
+            return False
+        return await self._upgrade.run(self.directory.reached.index)
 
     def _start_background_work(self) -> None:
         if self.running().settings_command and self.running().repeats_settings:
@@ -372,7 +399,20 @@ class NodeCore:
             with suppress(DEngineError, TimeoutError):
                 await self._unless_failed(self._finish())
                 await self._unless_failed(self.snapshotter.pay_off())
+                await self._unless_failed(self._leave_snapshot())
         await self._close()
+
+    async def _leave_snapshot(self) -> None:
+        if self._upgrade is None or self.is_copy:
+            return
+        try:
+            async with (
+                self.outages.guard() if self.shared else nullcontext(),
+                asyncio.timeout(_LAST_SNAPSHOT_S if self.shared else None),
+            ):
+                await self._upgrade.leave_snapshot()
+        except Exception as exc:  # also a bug of the machine, which must not prevent the stop
+            logger.warning("the node stops without a snapshot, so a start replays the log: %r", exc)
 
     async def _finish(self) -> None:
         """Note the time that has passed, and wait for the results of what was accepted."""
@@ -401,7 +441,8 @@ class NodeCore:
             await self.log.close()
             if applying is not None:
                 await asyncio.wait([applying])
-            await self.manager.close(self.applier.applied, is_sound=self.failure is None)
+            is_sound = isinstance(self.failure, UpgradeRequiredError | None)
+            await self.manager.close(self.applier.applied, is_sound=is_sound)
         except Exception as exc:  # what was acknowledged is in the log
             logger.warning("the state was not closed, the next start checks it: %s", exc)
         finally:
@@ -458,13 +499,14 @@ class NodeCore:
         """Return the part that takes the commands of clients."""
         if self.committer is None and self.manager.evaluates:
             raise self.refusal()  # it is starting: no client's bytes may reach the log
+        if self._upgrade is not None and self._upgrade.is_pending:
+            raise self.refusal()  # a command would precede the entry of its version
         return self.front
 
     def keeps_sessions(self) -> bool:
         """Tell whether the node keeps the sessions, which it does for a custom machine."""
-        can = self.running()
-        is_key_value = can.upgrade_commands or format_of(can.machine).startswith("kv/")
-        return not (is_key_value or can.open_evaluator)
+        self.running()
+        return self.manager.versions is not None
 
     async def propose_envelope(self, envelope: bytes) -> ApplyResult:
         """Commit a command of a session that the node keeps; `ApplyInSession` has the rules.
@@ -491,7 +533,7 @@ class NodeCore:
         if not sequence:
             # Not the entry's index, which a restored log would give to a second session.
             envelope = Envelope.of(secrets.randbits(63) or 1, 0)
-        return await self.proposer.propose(envelope)
+        return await self.entrance().propose(envelope)
 
     @property
     def outage(self) -> str:

@@ -45,7 +45,7 @@ MOVED = "MOVED"
 
 @attrs.frozen
 class _Record:
-    """The content of STATE: version 2 with `sessions`, and version 1 without."""
+    """The content of STATE: version 3 with `opened_by`, else 2 with `sessions`, else 1."""
 
     name: str
     backend: str
@@ -54,12 +54,14 @@ class _Record:
     device: int
     inode: int
     format: str = ""
-    """Of the machine's snapshots."""
+    """Of the machine's snapshots; for a custom machine, the version of the log at the state."""
     term: int = 0
     index: int = 0
     """Of an entry that was applied here."""
     sessions: bytes = attrs.field(default=b"", kw_only=True)
     """The session table at an entry that the state has durably applied."""
+    opened_by: str = attrs.field(default="", kw_only=True)
+    """The version that has opened the state's files, while the log still has another."""
 
 
 class DataDirectory:
@@ -195,6 +197,11 @@ class DataDirectory:
         return self._record.format if self._record else ""
 
     @property
+    def state_format(self) -> str:
+        """The version of the code that has last opened the state; empty if unknown."""
+        return (self._record.opened_by or self._record.format) if self._record else ""
+
+    @property
     def sessions(self) -> bytes:
         """The saved session table; nothing if the state in use has never had a session's entry."""
         return self._record.sessions if self._record else b""
@@ -270,12 +277,15 @@ class DataDirectory:
         with suppress(StorageError):  # the next start repeats it
             self._list(self.states())
 
-    def use_state(self, path: Path, backend: str, format: str = "", sessions: bytes = b"") -> None:
+    def use_state(
+        self, path: Path, backend: str, format: str = "", sessions: bytes = b"", opened_by: str = ""
+    ) -> None:
         """Make a state the one in use, durably."""
         status = path.stat()
         place = _boot_id(), status.st_dev, status.st_ino
         term, index = attrs.astuple(self.reached)
-        self._write(_Record(path.name, backend, 0, *place, format, term, index, sessions=sessions))
+        record = _Record(path.name, backend, 0, *place, format, term, index, sessions=sessions)
+        self._write(record if opened_by == format else attrs.evolve(record, opened_by=opened_by))
 
     def expect(self, backend: str, format: str) -> None:
         """Record what a new directory is for; the first node builds the state."""
@@ -307,8 +317,12 @@ class DataDirectory:
 
     def _write(self, record: _Record) -> None:
         self._require_in_place()
-        fields = attrs.astuple(record)
-        write_file(self.path / "STATE", encode([2, *fields] if record.sessions else fields[:-1]))
+        *fields, sessions, opened_by = attrs.astuple(record)
+        if opened_by:
+            fields = [3, *fields, sessions, opened_by]
+        elif sessions:
+            fields = [2, *fields, sessions]
+        write_file(self.path / "STATE", encode(fields))
         self._record = record
 
 
@@ -351,6 +365,8 @@ def _read_record(data_dir: Path) -> _Record | None:
                 return _Record(name, *rest)
             case [2, str(name), *rest, bytes(sessions)]:
                 return _Record(name, *rest, sessions=sessions)
+            case [3, str(name), *rest, bytes(sessions), str(opened_by)]:
+                return _Record(name, *rest, sessions=sessions, opened_by=opened_by)
     if content:
         raise StorageFormatError(unknown_version(path, content), path=path)
     return None

@@ -20,6 +20,7 @@ from dengine_sm.errors import (
     SnapshotFormatError,
     StorageError,
     StorageFormatError,
+    UpgradeRequiredError,
 )
 from dengine_sm.files import read_file, storage_errors
 from dengine_sm.log._embedded import check_version
@@ -140,12 +141,27 @@ def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
 
     A user's own machine may also drop an older version: the node then replays the log.
     """
-    (kind, _, version), (own_kind, _, own) = name.rpartition("/"), readable[0].rpartition("/")
-    if name in readable or not kind or kind != own_kind:
+    kind, own = name.rpartition("/")[0], readable[0]
+    if name in readable or not kind or kind != own.rpartition("/")[0]:
         return
-    is_older = version.isdecimal() and own.isdecimal() and int(version) < int(own)
-    if not is_older or kind.partition(" ")[0] in NEWEST:
-        raise StorageFormatError(f"{path}: {_unknown(name, readable)}", path=path)
+    text = f"{path}: {_unknown(name, readable)}"
+    if is_older(own, name) and not is_built_in(name):
+        text += ". This node needs the upgrade"
+        raise UpgradeRequiredError(text, path=path, expected=own, observed=name)
+    if is_built_in(name) or not is_older(name, own):
+        raise StorageFormatError(text, path=path)
+
+
+def is_built_in(name: str) -> bool:
+    """Tell whether a format is that of the key-value store or of a `Machine`."""
+    return name.rpartition("/")[0].partition(" ")[0] in NEWEST
+
+
+def is_older(name: str, other: str) -> bool:
+    """Tell whether two formats are numbered versions of one machine, and the first is lower."""
+    (kind, _, number), (other_kind, _, other_number) = name.rpartition("/"), other.rpartition("/")
+    are_numbered = kind == other_kind and number.isdecimal() and other_number.isdecimal()
+    return are_numbered and int(number) < int(other_number)
 
 
 def check_known(name: str) -> None:

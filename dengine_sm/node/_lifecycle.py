@@ -14,6 +14,7 @@ from typing import cast
 import attrs
 
 from dengine_sm._base.deprecation import adapter
+from dengine_sm._base.places import defined_at
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
@@ -40,14 +41,17 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import is_full_disk, remove_directory
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._optional import SupportsConversion
+from dengine_sm.log._optional import SupportsConversion, SupportsVersions
+from dengine_sm.log._version_entries import first_change, reserved_in
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog, SupportsSegments
 from dengine_sm.node import _formats as formats
 from dengine_sm.node._capabilities import Capabilities, Renewals, engine_of
 from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._failed_command import report_failed_command
 from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.node._session_table import SessionTable
+from dengine_sm.node._versions import Versions
 from dengine_sm.snapshots import SnapshotStore, sessions_in
 from dengine_sm.storage._checks import unseal
 from dengine_sm.storage._optional import SupportsSize
@@ -86,6 +90,18 @@ class MachineSource:
     def formats(self) -> list[str]:
         """Return the snapshot formats that the machine reads; it writes the first."""
         return _formats_of(self.sample())
+
+    def versions(self, data_dir: DataDirectory, log: object = None) -> Versions | None:
+        """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
+        can = Capabilities.of(machine := self.sample(), self.name)
+        if can.upgrade_commands or can.open_evaluator or format_of(machine).startswith("kv/"):
+            return None
+        # No format is a version too, if this backend has recorded it.
+        is_recorded = data_dir.format or stored_by(data_dir.path) == self.name
+        recorded = data_dir.format if is_recorded else None
+        if (naming := offered(log, SupportsVersions)) is None:
+            return Versions(machine, recorded)
+        return Versions(machine, recorded, naming.named_version)
 
     def for_node(self, directory: Path) -> StateMachine:
         """Construct a machine that a node applies entries to."""
@@ -181,6 +197,8 @@ class MachineManager:
         """What `machine` offers."""
         self.sessions = SessionTable()
         """Belongs to the machine that entries go to."""
+        self.versions: Versions | None = None
+        """Also belongs to that machine; only a custom one has versions."""
         self.applying = asyncio.Lock()
         """Held while the machine is applied to, or pins its state for a snapshot."""
         self.snapshotting = asyncio.Lock()
@@ -207,6 +225,11 @@ class MachineManager:
         """Whether the machine logs effects; see `SupportsEvaluation`."""
         can = self._rebuild.can if self._rebuild else self.can
         return can is not None and can.open_evaluator is not None
+
+    @property
+    def keeps_state(self) -> bool:
+        """Whether the next start can use the state."""
+        return self._source.survives is not Survives.NOTHING
 
     @property
     def applied(self) -> LogId:
@@ -258,15 +281,17 @@ class MachineManager:
             if newest is not None:
                 self._refuse_ahead("the newest snapshot", newest.metadata.last_included)
             self._refuse_ahead("the stored state", directory.reached)
-        path = directory.state
+        path, stored_format, opened_by = directory.state, directory.format, directory.state_format
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
+        self.versions = source.versions(directory, self._log)
+        reason = reason or await self._why_not_readable()
         until = self._log.last_log_id.index
         if reason is None and path is not None:
             self._use(machine := source.for_node(path))
             self.sessions = SessionTable(saved := directory.sessions)
             # Recorded as open before the machine can write: after a crash, the record must not
             # say that these files were closed and synced.
-            await in_thread(directory.use_state, path, source.name, format_of(machine), saved)
+            await self._use_state(machine, path, saved)
             try:
                 await in_thread(machine.start)
                 applied = machine.last_applied()
@@ -279,6 +304,12 @@ class MachineManager:
                 reason = f"it does not open: {exc}"
             else:
                 await self._check_applied(applied)
+                if self.versions is not None:
+                    self.versions.begin(stored_format if applied.index else None)
+                    if opened_by != stored_format and applied > directory.reached:
+                        # An upgrade has ended between its replay and its version entry.
+                        replayed = directory.reached.index + 1, applied.index
+                        self.versions.replayed[stored_format] = replayed
                 needed = min(applied.index, self.sessions.index) if saved else applied.index
                 if needed + 1 >= self._log.first_index:
                     # Such as that of a refused start.
@@ -294,6 +325,28 @@ class MachineManager:
         elif source.survives is Survives.NOTHING or directory.is_new:  # no fault has caused it
             level = logging.INFO if until or self._log.is_shared else logging.DEBUG
         await self.rebuild(reason or "it is not there", until, level)
+
+    async def _why_not_readable(self) -> str | None:
+        """Return why a state of an unlisted version is rebuilt; warn if it has to be used."""
+        versions, stored = self.versions, self._directory.state_format
+        if versions is None or not stored or stored in versions.readable:
+            return None
+        reason = f"it has format {stored!r}, which {versions.own!r} does not list as readable"
+        # `begin_state` refuses the data of a machine with another name.
+        if stored.partition("/")[0] == versions.own.partition("/")[0]:
+            if self._log.is_shared:
+                await self._fetch_snapshot()
+            listed = [one.metadata for one in await in_thread(self._snapshots.list)]
+            ends = [one.last_included.index for one in listed if one.format in versions.readable]
+            if max(ends, default=0) + 1 >= self._log.first_index:
+                return reason
+        formats.check_readable(self._directory.path, stored, self._source.formats())
+        logger.warning(
+            "the node starts on the stored state, because no snapshot and log can rebuild it, "
+            "although %s. If the code reads that format, list it in readable_formats",
+            reason,
+        )
+        return None
 
     async def _check_applied(self, applied: LogId) -> None:
         if self._log.is_shared:
@@ -328,6 +381,17 @@ class MachineManager:
         async with self._building:
             await self._begin_rebuild(reason, until)
 
+    async def supersede(self, reason: str) -> None:
+        """Begin again from the newest published snapshot, also during a rebuild."""
+        until, rebuild = self.applied.index, self._rebuild
+        if rebuild is not None:
+            until = max(until, rebuild.until)
+            await in_thread(rebuild.machine.stop)
+        elif self._source.is_one_instance:  # it is refilled; the node does not serve yet
+            await in_thread(self._target().stop)
+            self._use(None)
+        await self.rebuild(reason, until, logging.INFO)
+
     async def _begin_rebuild(self, reason: str, until: int) -> None:
         source = self._source
         if source.is_one_instance and self.machine is not None:
@@ -336,18 +400,41 @@ class MachineManager:
             await self._fetch_snapshot()
         # STATE names the old state until `finish_rebuild`. A crash before that leaves a directory
         # that the next start discards, and the old state for `dengine-sm recover`.
-        machine, directory, sessions = await begin_state(source, self._directory, self._snapshots)
+        machine, directory, sessions = await begin_state(
+            source, self._directory, self._snapshots, self.versions
+        )
         applied = machine.last_applied()
         if applied.index + 1 < self._log.first_index:
             await in_thread(machine.stop)
+            found = {one.metadata.format for one in await in_thread(self._snapshots.list)}
+            advice = "'dengine-sm recover' shows what is left and how to recover it"
+            if unlisted := found - {*_formats_of(machine)}:
+                advice = (
+                    f"A snapshot has format {max(unlisted)!r}: list it in readable_formats and "
+                    f"load it, or start that version. Otherwise {advice}"
+                )
             raise DataLossError(
                 f"{self._directory.path}: the log begins at index {self._log.first_index}, and no "
                 f"sound snapshot reaches that (the newest ends at {applied}); nothing was changed. "
-                "'dengine-sm recover' shows what is left and how to recover it",
+                + advice,
                 path=self._snapshots.directory,
             )
         self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)
         self.sessions = sessions
+        if self.versions is not None and not applied.index and not self._log.is_shared:
+            self.versions.begin(await self._first_version())
+
+    async def _first_version(self) -> str | None:
+        """Look ahead for the version of the first entry; None if the log has only one version."""
+        if last := self._log.last_log_id.index:
+            async with aclosing(self._log.follow(1)) as items:
+                async for item in items:
+                    if isinstance(item, Committed):
+                        if change := first_change(item.entries.payloads):
+                            return change.old
+                        if item.entries.last_id.index >= last:
+                            break
+        return None
 
     async def _fetch_snapshot(self) -> None:
         """Take over the newest snapshot that other nodes published, if it is newer."""
@@ -402,8 +489,18 @@ class MachineManager:
         """Record a state as the one in use, with the session table; `applying` is held."""
         if sessions := self.sessions.pack():
             await machine.flush_async()  # a replay can only move the table forward
-        name, format = self._source.name, format_of(machine)
-        await in_thread(self._directory.use_state, path, name, format, sessions)
+        await self._use_state(machine, path, sessions)
+
+    async def _use_state(self, machine: StateMachine, path: Path, sessions: bytes) -> None:
+        own = format_of(machine)
+        format = own if self.versions is None else self.versions.entry_format
+        await in_thread(self._directory.use_state, path, self._source.name, format, sessions, own)
+
+    async def _record_version(self, machine: StateMachine) -> None:
+        """Record the version of the next entry; after a crash, none before it is applied again."""
+        if self._rebuild is None and (path := self._directory.state) is not None:
+            await machine.flush_async()
+            await self._record(machine, path)
 
     # Sessions
 
@@ -526,6 +623,10 @@ class MachineManager:
         """Let the machine get ready for entries that may be committed soon, if it can."""
         can = self._rebuild.can if self._rebuild else self.can
         if can and can.prepare and not self._has_envelopes(entries):
+            if self.versions is not None:
+                if reserved_in(entries.payloads):
+                    return
+                entries.format = self.versions.entry_format
             can.prepare(entries)
 
     def renewals_during(self, entries: EntryBlock) -> Renewals | None:
@@ -544,6 +645,10 @@ class MachineManager:
         await self.applying.acquire()  # in half the time of `async with`
         try:
             machine, sessions, verdicts = self._target(), self.sessions, None
+            if self.versions is not None:
+                entries = self.versions.admit(entries)
+                if entries.format != self._directory.format:
+                    await self._record_version(machine)
             if self._has_envelopes(entries):
                 if not self._directory.sessions:
                     # Before the state changes: a start replays only a table that it finds.
@@ -551,7 +656,15 @@ class MachineManager:
                     await self._save_sessions()
                 entries, verdicts = sessions.admit(entries)
             sessions.index = entries.last_id.index
-            results = await machine.apply_chunk(entries)
+            try:
+                results = await machine.apply_chunk(entries)
+            except Exception as exc:
+                if self.versions is not None and not isinstance(exc, StorageError):
+                    report_failed_command(self._source.name, entries, exc)
+                raise
+            if not hasattr(results, "__len__"):
+                expected = "apply_chunk to return a list with an ApplyResult for each entry"
+                raise self._violation("APPLY-1", expected, f"{results!r:.80}")
             applied = machine.last_applied()
             if self._backlog is not None:
                 self._backlog.add(entries)
@@ -578,6 +691,7 @@ class MachineManager:
     def _violation(self, clause: str, expected: str, observed: str) -> PluginError:
         finding = f"{clause}: expected {expected}, observed {observed}"
         text = f"the state machine {self._source.name!r} breaks the contract: {finding}"
+        text += defined_at(self._target(), "apply_chunk")
         return ContractViolationError(text, name=self._source.name, findings=[finding])
 
     async def settings_command(self, node: str) -> bytes | None:
@@ -625,9 +739,15 @@ def check_formats(source: MachineSource, data_dir: Path) -> None:
 
 
 async def begin_state(
-    source: MachineSource, directory: DataDirectory, snapshots: SnapshotStore
+    source: MachineSource,
+    directory: DataDirectory,
+    snapshots: SnapshotStore,
+    versions: Versions | None = None,
 ) -> tuple[StateMachine, Path, SessionTable]:
-    """Fill a new machine from the newest readable snapshot; also return directory and sessions."""
+    """Fill a new machine from the newest readable snapshot; also return directory and sessions.
+
+    `versions` is set to continue after that snapshot.
+    """
     sessions = b""
     for snapshot in (*await in_thread(snapshots.list), None):
         path = await in_thread(directory.new_state, source.discard)
@@ -657,6 +777,8 @@ async def begin_state(
             if not isinstance(exc, SnapshotError):
                 raise
             logger.warning("trying an older snapshot: %s", exc)
+    if versions is not None:
+        versions.begin(snapshot.metadata.format if snapshot else None)
     return machine, path, SessionTable(sessions)
 
 

@@ -14,6 +14,7 @@ from dengine_sm._base.loop_guard import require_loop, running_loop
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.log._envelopes import Envelope, envelopes_in
+from dengine_sm.log._version_entries import VersionEntry
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, CommitLog
 
 T = TypeVar("T")
@@ -79,9 +80,10 @@ class Proposer:
     def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
         """Commit a command; the future gets its result."""
         if type(command) is not bytes:
-            if type(command) is not Envelope:
+            if type(command) is Envelope:
+                self._has_envelopes = True
+            elif type(command) is not VersionEntry:
                 raise not_bytes(command)
-            self._has_envelopes = True
         if running_loop() is not self._loop and self._refusal is None:
             require_loop(self._loop)
         size = len(command)
@@ -145,7 +147,7 @@ class Proposer:
 
         Args:
             queue: one of `queues`.
-            upgrade: the machine's `upgrade_commands`; it keeps their number, and enlarges none.
+            upgrade: returns the commands as they are stored; it keeps their number.
         """
         self._max_bytes = min(_MAX_BATCH_BYTES, self._log.max_append_bytes)
         loop = asyncio.get_running_loop()

@@ -83,7 +83,9 @@ class SessionTable:
                 commands[at] = command if verdict.kind == "first" else b""
         self.index = block.last_id.index
         self.is_used |= bool(verdicts)
-        return EntryBlock(block.first_index, block.term, block.times, commands), verdicts
+        admitted = EntryBlock(block.first_index, block.term, block.times, commands)
+        admitted.format = block.format
+        return admitted, verdicts
 
     def _expire(self, elapsed_ms: int) -> None:
         # The elapsed time of a restored or seeded log starts again, so only its steps count.

@@ -15,7 +15,6 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import closing, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -38,7 +37,6 @@ from dengine_sm.files import make_directory, storage_errors
 from dengine_sm.log.contract import CommitLog, SupportsSegments
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._retention import kept_count
 from dengine_sm.node._snapshotter import Snapshotter
 
 T = TypeVar("T")
@@ -359,7 +357,7 @@ class Shipper:
                     raise StorageError("the newest snapshot is not shipped yet")
                 writer.delete_before(writer.branch.number, writer.snapshot, self._request)
             elif is_due:
-                writer.expire(partial(kept_count, self._snapshotter.retention()), self._request)
+                writer.expire(self._snapshotter.kept_count, self._request)
         except Exception as exc:
             if not erases and snapshot and not snapshot.directory.exists():
                 return None  # newer snapshots have replaced it meanwhile

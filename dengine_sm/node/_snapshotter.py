@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, cast
 
 from dengine_sm._base.loop_guard import cancel_all, settle
@@ -27,16 +28,20 @@ from dengine_sm.log._optional import (
     SupportsRetention,
     SupportsSkippedMarks,
     SupportsStoredRetention,
+    SupportsVersions,
 )
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
-from dengine_sm.node._lifecycle import MachineManager, format_of
+from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
 from dengine_sm.node._retention import LEAST, covering, kept_count
+from dengine_sm.node._trial_install import NotCheckedError, try_install
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _POLL_S = 0.5
 _RETRY_S = 30.0
 _PER_AGE = 4
 """Snapshots within the retained time, if little is written; older history goes only with one."""
+_KEPT_AT_STOP = 16
+"""The snapshot of a stop deletes history only beyond this count, or beyond `min_log_bytes`."""
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
@@ -45,6 +50,7 @@ class Snapshotter:
     """Takes the snapshots of a node, and purges the log behind them (NODE-9).
 
     Args:
+        source: makes the machine that tries a snapshot.
         manager: owns the state machine.
         log: of the node.
         store: where snapshots are published.
@@ -57,6 +63,7 @@ class Snapshotter:
 
     def __init__(
         self,
+        source: MachineSource,
         manager: MachineManager,
         log: CommitLog,
         store: SnapshotStore,
@@ -76,7 +83,12 @@ class Snapshotter:
         if (retaining := offered(log, SupportsRetention)) is not None:
             retaining.count_retained = self._count_published
         self._stored = offered(log, SupportsStoredRetention)
-        self._manager = manager
+        self._source, self._manager = source, manager
+        self._required = 0
+        """A snapshot is due until one reaches this index."""
+        self._is_stopping = False
+        self._not_checked = ""
+        """Why a snapshot was last used without a trial; it is logged once."""
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._store = store
@@ -142,6 +154,25 @@ class Snapshotter:
             if self._was_due and (machine := self._manager.machine):
                 await self.cover(machine.last_applied().index)
 
+    async def newest_for_all(self) -> SnapshotMetadata | None:
+        """Return the newest snapshot that any node of the log can install."""
+        if (log := offered(self._shared, SupportsVersions)) is not None:
+            return await log.newest_published()
+        return self.newest.metadata if self.newest else None
+
+    async def require(self, index: int) -> None:
+        """Take a snapshot that reaches an index; after a failure, `run` retries."""
+        self._required = index
+        await self.cover(index)
+
+    async def take_last(self) -> None:
+        """Take a snapshot of the state that a stopping node leaves, unless there is one."""
+        async with self._writing:
+            newest = await self.newest_for_all()
+        if self._manager.applied.index > (newest.last_included.index if newest else 0):
+            self._is_stopping = True
+            await self.take()
+
     async def _forget_damaged(self) -> None:
         """Read the newest snapshot; without it, another one is due if the log was purged."""
         if (newest := self.newest) is None:
@@ -154,6 +185,8 @@ class Snapshotter:
                 self.newest = None
 
     def _is_due(self) -> bool:
+        if self.index < self._required:
+            return True
         if self.index + 1 < self._log.first_index and not self._log.is_shared:
             return True  # snapshots were lost: only the state has what came before the log
         due_bytes = min(max(self._min_log_bytes, self.size_bytes), self._log.max_bytes / 3)
@@ -166,6 +199,14 @@ class Snapshotter:
         if self._stored is None:
             return self._history()
         return covering(self._history(), HistorySection(*self._stored.retention[1:]))
+
+    def kept_count(self, starts: Iterable[tuple[float, int]]) -> int:
+        """Return how many starts are retained now; see `_retention.kept_count`."""
+        limits = self.retention()
+        if self._is_stopping and limits == HistorySection():  # a restart is no reason to purge
+            limits = HistorySection(max_bytes=self._min_log_bytes)
+            return min(kept_count(limits, starts), _KEPT_AT_STOP)
+        return kept_count(limits, starts)
 
     def _is_due_by_age(self) -> bool:
         if self._log.last_log_id.index > self.index and (max_age_s := self.retention().max_age_s):
@@ -181,24 +222,36 @@ class Snapshotter:
             StorageError, SnapshotError, CommitLogError, NotRunningError: nothing was published.
         """
         if self._shared is None:
-            taking: asyncio.Task[PublishedSnapshot] = self._spawn(self._take(asyncio.Event()))
-            try:
-                return await taking
-            except asyncio.CancelledError:
-                if (caller := asyncio.current_task()) and caller.cancelling():
-                    raise
-                raise NotRunningError("the node was stopped; no snapshot was taken") from None
+            return await self.take_here()
         while True:
             async with self._writing:
                 pass  # marks that come meanwhile are passed over
-            if self._manager.is_rebuilding:
-                raise SnapshotError("the state is being rebuilt; no snapshot was taken")
+            if obstacle := self._obstacle():
+                raise SnapshotError(f"{obstacle}; no snapshot was taken")
             taken: asyncio.Future[PublishedSnapshot | None]
             taken = asyncio.get_running_loop().create_future()
             self._waiting_for_mark.append(taken)
             await self._shared.request_snapshot()
             if snapshot := await taken:
                 return snapshot
+
+    async def take_here(self) -> PublishedSnapshot:
+        """Take a snapshot of the present state; in a shared log, it has to be at a mark."""
+        taking: asyncio.Task[PublishedSnapshot] = self._spawn(self._take(asyncio.Event()))
+        try:
+            return await taking
+        except asyncio.CancelledError:
+            if (caller := asyncio.current_task()) and caller.cancelling():
+                raise
+            raise NotRunningError("the node was stopped; no snapshot was taken") from None
+
+    def _obstacle(self) -> str:
+        """Return why the state cannot become a snapshot now; nothing if it can."""
+        if self._manager.machine is None or self._manager.is_rebuilding:
+            return "the state is being rebuilt"
+        if (versions := self._manager.versions) is not None and not versions.is_own:
+            return f"the log has version {versions.current!r}, and this code {versions.own!r}"
+        return ""
 
     async def cover(self, index: int) -> None:
         """Take a snapshot unless one reaches an index; a failure is only logged."""
@@ -211,7 +264,7 @@ class Snapshotter:
     async def at_mark(self) -> None:
         """Begin a snapshot of exactly this state; return when the state is pinned."""
         waiting, self._waiting_for_mark = self._waiting_for_mark, []
-        if self._writing.locked() or self._manager.is_rebuilding:
+        if self._writing.locked() or self._obstacle():
             await self.skip_mark()
             settle(waiting, None)
             return
@@ -254,11 +307,12 @@ class Snapshotter:
                 with suppress(StorageError):  # then the entries before it are purged later
                     await self._files.begin_file()
             directory = await in_thread(self._store.new_directory, "taken")
+            writing: asyncio.Future[bytes] | None = None
             try:
                 async with self._manager.applying:
                     machine = self._manager.machine
-                    if machine is None or self._manager.is_rebuilding:
-                        raise SnapshotError("the state is being rebuilt; no snapshot was taken")
+                    if (obstacle := self._obstacle()) or machine is None:
+                        raise SnapshotError(f"{obstacle}; no snapshot was taken")
                     last_included = machine.last_applied()
                     sessions = self._manager.sessions_at(last_included)
                     writing = asyncio.ensure_future(
@@ -269,12 +323,14 @@ class Snapshotter:
                 checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()
-                self.newest = await in_thread(self._store.publish, directory, metadata, sessions)
+                self.newest = await self._publish(directory, metadata, sessions)
                 self._was_due = False
             except CorruptionError as exc:
                 self._on_damage(exc)
                 raise
             finally:
+                if writing is not None:  # it must not write into the next snapshot's directory
+                    await cancel_all([writing])
                 await in_thread(remove_directory, directory)
             if self._shared is not None:
                 await self._shared.publish_snapshot(self.newest.metadata, self.newest.directory)
@@ -286,12 +342,45 @@ class Snapshotter:
             await self._purge()
             return self.newest
 
+    async def _publish(
+        self, directory: Path, metadata: SnapshotMetadata, sessions: bytes
+    ) -> PublishedSnapshot:
+        """Publish a snapshot; a custom one only if it installs, since the log is purged for it."""
+        if self._manager.versions is None:
+            return await in_thread(self._store.publish, directory, metadata, sessions)
+        scratch = await in_thread(self._store.new_directory, "trial")
+        try:
+            # The trial gets it as a later start would: with its metadata, and at another path.
+            moved = await in_thread(SnapshotStore(scratch).publish, directory, metadata, sessions)
+            await self._try(moved, scratch / "machine")
+            return await in_thread(self._store.publish, moved.directory, metadata)
+        finally:
+            await in_thread(remove_directory, scratch)
+
+    async def _try(self, snapshot: PublishedSnapshot, scratch: Path) -> None:
+        try:
+            if self._source.destroys:
+                raise NotCheckedError("its state is not in its directory")
+            await try_install(self._source, snapshot, scratch)
+        except NotCheckedError as exc:
+            if str(exc) != self._not_checked:
+                self._not_checked = str(exc)
+                text = "the node could not check that the snapshots of %r install, because %s"
+                logger.warning(text, self._source.name, exc)
+        except SnapshotError as exc:
+            logger.error(
+                "%s. It is discarded, and the log grows until the code is fixed",
+                exc,
+                exc_info=exc.__cause__,
+            )
+            raise
+
     async def _purge(self) -> None:
         """Keep the retained snapshots, and the log behind the oldest."""
         listed, count = await in_thread(self._store.list), LEAST
         if not self._log.is_shared:  # whose servers have the history
             with storage_errors(self._store.directory, "read"):
-                count = kept_count(self.retention(), self._starts(listed))
+                count = self.kept_count(self._starts(listed))
         if count > len(listed):
             return
         if index := await in_thread(self._store.keep, LEAST, listed[count - 1]):

@@ -13,7 +13,7 @@ from dengine_sm._base.histogram import Durations
 from dengine_sm._base.signatures import offered
 from dengine_sm.contract import LogId, ReadConsistency, SnapshotMetadata
 from dengine_sm.errors import DEngineError
-from dengine_sm.log._optional import SupportsSyncTimes
+from dengine_sm.log._optional import SupportsDivergence, SupportsSyncTimes
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
 from dengine_sm.node._shipper import BackupStatus
@@ -49,6 +49,8 @@ class NodeStatus(_Counted):
     """As `Node.outage`."""
     backup: BackupStatus | None = attrs.field(default=None, eq=False)
     """The continuous backup, if the node has one."""
+    divergence: str = attrs.field(default="", eq=False)
+    """How the replicas differed when their snapshots were last compared; else empty."""
 
 
 @attrs.frozen
@@ -178,6 +180,7 @@ class StatusMethods:
         """Return what the node knows of itself; answers also while it is stopped."""
         core = self._core
         newest, machine = core.snapshotter.newest, core.manager.machine
+        comparing = offered(core.log, SupportsDivergence)
         status = NodeStatus(
             name=core.config.node.name,
             backend=core.source.name,
@@ -191,6 +194,7 @@ class StatusMethods:
             in_flight=core.front.pending,
             outage=core.outage,
             backup=core.shipper.status(),
+            divergence="" if comparing is None else comparing.divergence,
         )
         object.__setattr__(status, "_count", lambda: 0 if machine is None else machine.len())
         return status

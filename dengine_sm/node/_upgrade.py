@@ -1,0 +1,144 @@
+"""Brings the log of a custom state machine to the version of the code (NODE-11).
+
+A starting node appends the version entry, and takes a snapshot there. In a cluster, the old nodes
+have acknowledged commands until that entry. So they publish their state before they stop, and the
+new node installs it in place of what its own code has made of those commands.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+import attrs
+
+from dengine_sm._base.signatures import offered
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown
+from dengine_sm.log._optional import SupportsVersions
+from dengine_sm.log._version_entries import Change
+from dengine_sm.log.contract import SharedCommitLog
+from dengine_sm.node._applier import Applier, SupersededError
+from dengine_sm.node._formats import is_older
+from dengine_sm.node._lifecycle import MachineManager
+from dengine_sm.node._proposer import Proposer
+from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.node._versions import Versions
+
+_HANDOVER_S = 300.0
+"""How long a node waits for the snapshot of old nodes that are still live."""
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+@attrs.define
+class Upgrade:
+    """The changes of version in one run of a node."""
+
+    _versions: Versions
+    _manager: MachineManager
+    _shared: SharedCommitLog | None
+    _proposer: Proposer
+    _applier: Applier
+    _snapshotter: Snapshotter
+    is_pending: bool = True
+    """Whether the node may still append a version entry."""
+    _superseded_at: int = -1
+    """Where a snapshot was tried in place of the replay; one that fails is not tried again."""
+
+    @property
+    def _log(self) -> SupportsVersions | None:
+        return offered(self._shared, SupportsVersions)
+
+    async def run(self, stopped_at: int) -> bool:
+        """Make the code's version that of the log; tell whether that has needed a snapshot.
+
+        Args:
+            stopped_at: the index of this node's last clean stop, or 0.
+        """
+        versions = self._versions
+        if versions.is_foreign:
+            logger.warning("the log was begun by another state machine than %r", versions.own)
+            self.refrain()
+            return False
+        if self._log is not None:
+            await self._log.name_version(versions.current)
+        versions.require_supported()
+        newest = await self._snapshotter.newest_for_all()
+        if newest is not None and newest.last_included.index <= stopped_at:
+            versions.accept_recorded()
+        before, has_entry = versions.current, not versions.is_own
+        while not versions.is_own:
+            logger.info("the log changes from %r to %r", versions.current, versions.own)
+            try:
+                await self._proposer.propose(Change(versions.current, versions.own).pack())
+            except ProposalOutcomeUnknown:  # also if the old nodes' snapshot is being installed
+                await self._proposer.propose(b"")
+            await self._applier.wait_applied(0)
+        versions.is_serving, self.is_pending = True, False
+        if before == versions.own and not self._lacks_snapshot(newest):
+            return False
+        if not has_entry:  # an index has one snapshot, and this one may have an old one
+            await self._proposer.propose(b"")
+        await self._snapshotter.require(self._applier.applied.index)
+        return True
+
+    def refrain(self) -> None:
+        """Leave the log at the version that it has."""
+        self._versions.report_replay()
+        self.is_pending = False
+
+    def _lacks_snapshot(self, newest: SnapshotMetadata | None) -> bool:
+        """Tell whether an earlier start may have ended between the entry and its snapshot."""
+        own = self._versions.own
+        if newest is not None:
+            return newest.format != own and not is_older(own, newest.format)
+        return bool(self._applier.applied.index) and is_older(f"{own.rpartition('/')[0]}/1", own)
+
+    async def leave_snapshot(self) -> None:
+        """At a clean stop, take the snapshot that saves the next version a replay."""
+        # In a cluster, the next version may start on a node that lacks this one's state.
+        if self._versions.is_serving and (self._shared or not self._manager.keeps_state):
+            await self._snapshotter.take_last()
+
+    async def before_entry(self, change: Change) -> None:
+        """Hand the state over, or take it over, before a version entry of a shared log is applied.
+
+        Raises:
+            SupersededError: a published snapshot has to replace the state.
+        """
+        versions, index = self._versions, self._manager.applied.index
+        if (log := self._log) is None or not versions.counts(change) or not index:
+            return
+        if versions.stops_at(change):
+            await self._hand_over(log, change, index)
+            return
+        if self._superseded_at == index:
+            return
+        if versions.replayed and versions.current in versions.readable:
+            log.skip_mark(index)
+            logger.info("waiting for the snapshot of any nodes with %r", versions.current)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_HANDOVER_S):
+                    await log.wait_for_snapshot(index)
+        newest = await log.newest_published()
+        # One after the entry counts even without a replay: the other nodes have continued from it.
+        needed = index if versions.replayed else index + 1
+        if newest and newest.last_included.index >= needed and newest.format in versions.readable:
+            self._superseded_at = index
+            raise SupersededError(f"the other nodes have a snapshot at {newest.last_included}")
+
+    async def _hand_over(self, log: SupportsVersions, change: Change, index: int) -> None:
+        if self._versions.is_serving:  # its clients need not wait for the snapshot to fail over
+            cause = self._versions.refusal(change.new)
+            refusal = NotRunningError(f"{cause}; nothing changed")
+            self._proposer.fail(refusal, f"the node stopped ({cause})")
+            self._applier.fail(refusal)
+        try:
+            async with self._manager.snapshotting:  # the entry's mark has usually begun one
+                published = await log.newest_published()
+            if published is None or published.last_included.index < index:
+                await self._snapshotter.take_here()
+        except DEngineError as exc:
+            logger.warning("no snapshot was left for the next version: %s", exc)

@@ -1,0 +1,156 @@
+"""Knows under which version of a custom state machine each entry was written (NODE-11).
+
+A snapshot or a stored state names the version at its last entry, and version entries change it from
+there. So that this holds, a node takes no snapshot while the log has another version than its code.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from itertools import pairwise
+
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import UpgradeRequiredError
+from dengine_sm.log._version_entries import Change, change_in, reserved_in, unescape
+from dengine_sm.node._formats import is_older
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+class Versions:
+    """The version of the log at the last applied entry, beside that of the code.
+
+    Args:
+        machine: declares the versions; it need not be started.
+        recorded: the version that the data directory names, if any.
+        named: returns the version that a shared log names for its beginning, once that is read.
+    """
+
+    def __init__(
+        self, machine: object, recorded: str | None, named: Callable[[], str | None] = lambda: None
+    ) -> None:
+        self.own: str = getattr(machine, "snapshot_format", "")
+        self.readable = {self.own, *getattr(machine, "readable_formats", ())}
+        self._alike = {self.own, *getattr(machine, "same_commands_as", ())}
+        self._recorded, self._named = recorded, named
+        self.is_serving = False
+        """Whether the node has brought the log to its own version, and takes commands."""
+        self.begin(None)
+
+    def begin(self, format: str | None) -> None:
+        """Continue after a state of a version; None for the empty state, which has none."""
+        self._known, self._has_changed = format, False
+        self.replayed: dict[str, tuple[int, int]] = {}
+        """The first and last index of the commands of other versions that this code has applied."""
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether a shared log names another machine, whose nodes this one must not disturb."""
+        named = self._named()
+        if not named or named in self.readable | self._alike:
+            return False
+        return not (is_older(named, self.own) or is_older(self.own, named))
+
+    @property
+    def current(self) -> str:
+        """The version of the next entry. A log that records none has that of the code."""
+        if self._known is not None:
+            return self._known
+        named = None if self.is_foreign else self._named()
+        return next(one for one in (named, self._recorded, self.own) if one is not None)
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the next entry means what this code takes it for."""
+        return self.current in self._alike
+
+    def accept_recorded(self) -> None:
+        """Believe a data directory that has run this version, although no entry has changed to it.
+
+        Release 0.4.0 wrote no version entries. One now would stop its nodes, which have this code.
+        """
+        if self._recorded == self.own and not (self._has_changed or self.is_own):
+            self.report_replay()
+            self._known = self.own
+
+    def require_supported(self) -> None:
+        """Raise `UpgradeRequiredError` if the log has a later version that is not listed."""
+        if self.current not in self.readable | self._alike and is_older(self.own, self.current):
+            raise self.refusal(self.current)
+
+    def counts(self, change: Change) -> bool:
+        """Tell whether an entry changes anything; nodes that start together each append one."""
+        is_overtaken = is_older(change.new, self.current) and change.old != self.current
+        is_repeated = change.new == self.current or (self.is_own and change.new in self._alike)
+        return not (is_overtaken or is_repeated)
+
+    def stops_at(self, change: Change) -> bool:
+        """Tell whether this code must not apply the entries after a change that counts."""
+        if change.new in self._alike:
+            return False
+        if is_older(self.own, change.new):
+            return True
+        is_rollback = self.is_serving and self.is_own
+        return is_rollback or not (is_older(change.new, self.own) or change.new in self.readable)
+
+    def refusal(self, needed: str) -> UpgradeRequiredError:
+        """Return the error of a node whose code is too old."""
+        return UpgradeRequiredError(
+            f"the log has changed to version {needed!r} of the state machine, and this node has "
+            f"{self.own!r}: it needs the upgrade. Keep its data, and start it with {needed!r}",
+            expected=self.own,
+            observed=needed,
+        )
+
+    def admit(self, part: EntryBlock) -> EntryBlock:
+        """Note the next of `parts`, and return it as the machine gets it.
+
+        Raises:
+            UpgradeRequiredError: this code must not apply it.
+        """
+        if reserved := reserved_in(part.payloads):
+            if (change := change_in(part.payloads[0])) and self.counts(change):
+                if self.stops_at(change):
+                    raise self.refusal(change.new)
+                self.report_replay()
+                self._known, self._has_changed = change.new, True
+            part = EntryBlock.of(part[:])
+            for at in reserved:
+                part.payloads[at] = unescape(part.payloads[at])
+        part.format = self.entry_format
+        if part.format != self.own:
+            self.require_supported()
+            if any(part.payloads):
+                first, _ = self.replayed.get(part.format, (part.first_index, 0))
+                self.replayed[part.format] = first, part.last_id.index
+        return part
+
+    @property
+    def entry_format(self) -> str:
+        """`Entry.format`; nodes may name different ones of the versions with the same commands."""
+        return self.own if self.is_own else self.current
+
+    def report_replay(self) -> None:
+        """Warn of the commands of other versions that this code has applied."""
+        for format, (first, last) in self.replayed.items():
+            logger.warning(
+                "the entries %d to %d were written under %r, and are replayed by %r, because %s. "
+                "If a command has changed its meaning and the code does not test Entry.format, "
+                "the state differs from what was acknowledged: 'dengine-sm restore --until %d' "
+                "then makes a directory for %r; start and stop that version on it before upgrading",
+                *(first, last, format, self.own),
+                "no snapshot or stored state has them"
+                if format in self.readable
+                else "readable_formats does not list that version",
+                *(last, format),
+            )
+        self.replayed = {}
+
+
+def parts(block: EntryBlock) -> list[EntryBlock]:
+    """Cut a chunk before each version entry, so that each part has one version."""
+    cuts = [at for at in reserved_in(block.payloads) if at and change_in(block.payloads[at])]
+    if not cuts:
+        return [block]
+    return [EntryBlock.of(block[start:stop]) for start, stop in pairwise([0, *cuts, len(block)])]

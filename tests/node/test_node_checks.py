@@ -1,0 +1,71 @@
+"""What a node checks of a custom machine on real data, and what it reports."""
+
+import errno
+import json
+
+import pytest
+from support.wallets import node_of, total, wallet
+
+from dengine_sm import ProposalOutcomeUnknown, SnapshotError
+
+
+def loading(change):
+    """Return a machine whose `load` changes each row; the loader's trial has no rows."""
+
+    def load(_, path):
+        term, index, rows = json.loads(path.read_text())
+        return [term, index, [*map(change, rows)]]
+
+    return wallet(1, load=load)
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [(lambda row: row[2], "IndexError"), (lambda row: [0, ""], "loading loses something")],
+)
+async def test_the_log_is_kept_while_snapshots_do_not_install(tmp_path, change, cause):
+    async with node_of(loading(change), tmp_path) as node:
+        for _ in range(3):
+            await node.propose(b"1")
+            with pytest.raises(SnapshotError, match=f"cannot install the snapshot at .*{cause}"):
+                await node.take_snapshot()
+
+    assert not [*(tmp_path / "snapshots").iterdir()]
+    async with node:
+        assert await total(node) == 3
+
+
+def no_room(_):
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+@pytest.mark.parametrize(
+    ("make", "cause"),
+    [
+        (wallet(1), "was given as an instance"),
+        (lambda _: loading(no_room), "no room"),
+        (lambda _: wallet(1, destroy_state=lambda _: None), "not in its directory"),
+        (lambda path: lambda _, one=wallet(1)(path): one, "not in its directory"),  # noqa: B008 - the one instance
+    ],
+)
+async def test_says_once_that_it_could_not_check(tmp_path, caplog, make, cause):
+    async with node_of(make(tmp_path / "unused"), tmp_path / "data") as node:
+        for _ in range(3):
+            await node.propose(b"1")
+            await node.take_snapshot()
+
+        assert node.status().first_index > 1
+        assert await total(node) == 3
+    [message] = [one for one in caplog.messages if "could not check" in one]
+    assert cause in message
+
+
+async def test_a_command_that_raises_is_logged_with_its_position(tmp_path, caplog):
+    async with node_of(wallet(1), tmp_path) as node:
+        with pytest.raises(ProposalOutcomeUnknown):
+            await node.propose_many([b"1", b"2", b"three", b"4"])
+
+    for text in ("ValueError", "1 to 4, of which it held 3", "in accepts", "restore --until 2"):
+        assert text in caplog.text
+    async with node_of(wallet(1, accepts=lambda _, entry: entry.data.isdigit()), tmp_path) as node:
+        assert await total(node) == 7

@@ -1,0 +1,117 @@
+"""The versions of a custom machine in a cluster."""
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+from conformance.stores import Unsynced
+from support.polling import until_async
+from support.wallets import crash, node_of, rows, total, wallet
+
+from dengine_sm import NotRunningError, ProposalOutcomeUnknown, Survives
+from dengine_sm.errors import UpgradeRequiredError
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.node._internal import core_of
+
+pytestmark = pytest.mark.slow
+both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
+
+
+@pytest.fixture
+async def start(tmp_path):
+    async def start(name, machine, *, is_visitor=False):
+        log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
+        node = node_of(machine, tmp_path / name, log)
+        core_of(node).is_visitor = is_visitor
+        stack.push_async_callback(crash, node)  # which is faster than a stop
+        await node.start()
+        return node
+
+    async with AsyncExitStack() as stack:
+        yield start
+
+
+@both
+async def test_a_rolling_upgrade_keeps_what_old_nodes_acknowledge(start, survives, caplog):
+    a, b, c = [await start(name, wallet(1, survives)) for name in "abc"]
+    await a.propose(b"5000")
+    await a.stop()
+    acknowledged = [await b.propose(b"5000")]
+
+    async def write():
+        with suppress(NotRunningError, ProposalOutcomeUnknown):
+            while True:
+                acknowledged.append(await b.propose(b"5000"))
+
+    a, _ = await asyncio.gather(start("a", wallet(2, survives)), write())
+    await a.propose_many([b"7", b"6000"])
+
+    for old in (b, c):
+        await until_async(lambda old=old: old.status().failure)
+        assert isinstance(core_of(old).failure, UpgradeRequiredError)
+        await old.stop()
+    with pytest.raises(UpgradeRequiredError, match="needs the upgrade"):
+        await start("b", wallet(1, survives))
+    for node in [a, *[await start(name, wallet(2, survives)) for name in "bcd"]]:
+        assert await total(node) == 5007 + 5000 * len(acknowledged)
+    assert "replayed" not in caplog.text
+
+
+async def test_nodes_without_data_that_start_together_agree(start, tmp_path):
+    await (await start("old", wallet(1))).propose(b"5000")
+    machines = {"a": wallet(2), "b": wallet(2, Survives.KILL), "c": wallet(2)(tmp_path / "unused")}
+
+    nodes = await asyncio.gather(*(start(*one) for one in machines.items()))
+
+    await nodes[0].propose(b"7")
+    assert [await rows(one) for one in nodes] == [[[5000, "wallet/1"], [7, "wallet/2"]]] * 3
+
+
+@both
+async def test_a_clean_stop_leaves_a_snapshot_for_a_node_without_data(start, survives):
+    old = await start("old", wallet(1, survives))
+    await old.propose(b"5000")
+    await old.stop()
+
+    assert await total(await start("new", wallet(2, survives))) == 5000
+
+
+async def test_after_a_crash_of_all_nodes_one_replays_and_the_others_follow(start, caplog):
+    old = await start("a", wallet(1, Survives.KILL))
+    await old.propose_many([b"5000", b"7"])
+    await crash(old)
+
+    nodes = [await start(name, wallet(2, Survives.KILL)) for name in "ba"]
+
+    assert [await rows(one) for one in nodes] == [[[7, "wallet/1"]]] * 2
+    assert "written under 'wallet/1', and are replayed by 'wallet/2'" in caplog.text
+
+
+async def test_old_nodes_continue_beside_a_version_with_the_same_commands(start):
+    old = await start("old", wallet(1))
+    await old.propose(b"1")
+
+    new = await start("new", wallet(2, same_commands_as=["wallet/1"]))
+
+    await new.propose(b"2")
+    await old.propose(b"4")
+    assert (await total(old), await total(new)) == (7, 7)
+    assert new.status().snapshot.format == "wallet/2"
+
+
+async def test_an_older_node_cannot_join_a_log_without_a_snapshot(start):
+    await start("new", wallet(2))
+
+    with pytest.raises(UpgradeRequiredError):
+        await start("old", wallet(1))
+
+
+async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
+    service = await start("service", wallet(1))
+    await service.propose(b"1")
+
+    await (await start("tool", wallet(2), is_visitor=True)).stop()
+    await (await start("other", wallet(1, snapshot_format="other/1"))).stop()
+
+    assert (await service.propose(b"1")).index == 2
+    assert service.status().snapshot is None
