@@ -79,6 +79,7 @@ nav:
       - tutorial-backend.md
       - howto/engine-on-a-server.md
       - howto/custom-state-machine.md
+      - howto/change-a-state-machine.md
       - howto/twenty-methods.md
       - howto/prove-a-backend.md
       - howto/write-a-log.md
