@@ -2,13 +2,16 @@
 
 PYTHON ?= python3
 VENV ?= .venv
-BACKEND ?= file
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/installed.txt
 UV := .venv-uv/bin/uv
 PLUGINS := $(wildcard plugins/*)
+ROCKSDB := plugins/dengine-sm-rocksdb
 PROJECTS := '.[dev]' $(PLUGINS:%='%[test]')
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+INSTALL_LOCKED = $(PIP_INSTALL) --require-hashes --no-build-isolation
+# Type checkers cannot follow the import hook of the default editable mode.
+INSTALL_OURS = $(PIP_INSTALL) --no-deps --no-build-isolation --config-settings editable_mode=compat
 
 # Half as many again as there are cores: many tests wait for other processes.
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(max(2, (os.cpu_count() or 1) * 3 // 2))')
@@ -20,8 +23,9 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: run test test-slow bytecode test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
 
+# `make run BACKEND=lmdb` for another backend.
 run: $(INSTALLED)
-	$(BIN)/python examples/run_demo.py --backend $(BACKEND)
+	$(BIN)/python examples/run_demo.py $(BACKEND:%=--backend %)
 
 # The fast tier touches every package and plugin. The slow tier has all other tests.
 test: lint
@@ -113,10 +117,15 @@ $(INSTALLED): requirements/build.txt requirements/dev.txt pyproject.toml $(PLUGI
 	    "make PYTHON=/path/to/python3.11" >&2; exit 1; }
 	$(PYTHON) -m venv --clear $(VENV)
 	$(PIP_INSTALL) --require-hashes -r requirements/build.txt
-	$(PIP_INSTALL) --require-hashes --no-build-isolation -r requirements/dev.txt
-	@# Type checkers cannot follow the import hook of the default editable mode.
-	$(PIP_INSTALL) --no-deps --no-build-isolation --config-settings editable_mode=compat \
-	  -e . $(PLUGINS:%=-e %)
+	@# RocksDB's bindings have no wheels for the newest Python, so they come last, and may fail.
+	sed '/^[a-z-]*rocks/,/# via/d' requirements/dev.txt >$(VENV)/without-rocksdb.txt
+	$(INSTALL_LOCKED) -r $(VENV)/without-rocksdb.txt
+	$(INSTALL_OURS) -e . $(patsubst %,-e %,$(filter-out $(ROCKSDB),$(PLUGINS)))
+	@if $(INSTALL_LOCKED) -r requirements/dev.txt 2>$(VENV)/rocksdb.log; then \
+	  echo "Installing $(ROCKSDB)"; $(INSTALL_OURS) -e $(ROCKSDB); \
+	else \
+	  echo "RocksDB's binding did not install (see $(VENV)/rocksdb.log); continuing without it"; \
+	fi
 	$(BIN)/python -m pip check
 	@touch $@
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from importlib.util import find_spec
 from pathlib import Path
 
 import hypothesis
@@ -23,6 +24,15 @@ hypothesis.settings.register_profile(
     "untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("untimed")
+
+_HAS_ROCKSDB = find_spec("dengine_sm_rocksdb") is not None
+collect_ignore = [] if _HAS_ROCKSDB else ["plugins/dengine-sm-rocksdb"]
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip the tests that name RocksDB where its binding does not install."""
+    if not _HAS_ROCKSDB and "rocksdb" in item.name:
+        pytest.skip("needs dengine-sm-rocksdb")
 
 
 def pytest_collection_finish() -> None:

@@ -90,6 +90,7 @@ def test_a_lock_on_macos_kills_a_process_that_outlives_its_job(mac):
 
 @pytest.mark.slow
 def test_the_kit_runs_on_macos(mac):
+    pytest.importorskip("dengine_sm_rocksdb")
     checks = "start_ or crash_ or snap_4 or snap_5 or det_1"  # those that use the operating system
 
     output = mac.run(f"dengine-sm conformance rocksdb --profile quick -- -rs -k '{checks}'")

@@ -18,7 +18,6 @@ from types import MappingProxyType
 import attrs
 from conformance import broken_engines, custom
 from conformance.machines import JournalEngine
-from dengine_sm_rocksdb import RocksDBEngine
 from dengine_sm_sqlite import SQLiteEngine
 
 from dengine_sm import (
@@ -386,18 +385,21 @@ class ServesDamagedRows(Machine):
             return True
 
 
-class TakesDamagedForAbsent(Machine):
-    clause = "READ-4"
-    survives = Survives.KILL
+with suppress(ModuleNotFoundError):  # RocksDB does not install on every Python
+    from dengine_sm_rocksdb import RocksDBEngine
 
-    class Engine(RocksDBEngine):
-        def open(self):
-            super().open()
-            del self.get
+    class TakesDamagedForAbsent(Machine):
+        clause = "READ-4"
+        survives = Survives.KILL
 
-        def get(self, key):
-            with suppress(Exception):
-                return super().get(key)
+        class Engine(RocksDBEngine):
+            def open(self):
+                super().open()
+                del self.get
+
+            def get(self, key):
+                with suppress(Exception):
+                    return super().get(key)
 
 
 class SharesOneOldView(Machine):

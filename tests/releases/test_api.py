@@ -103,9 +103,11 @@ def problem_of(line):
 @pytest.mark.slow
 @pytest.mark.parametrize("file", RELEASES, ids=lambda file: file.stem)
 def test_the_names_of_a_release_are_kept(file):
+    from releases.installed import checkable  # not on the path when a release is recorded
+
     kept = [line for line in file.read_text().splitlines() if line[0] != "-"]
 
-    assert [*filter(None, map(problem_of, kept))] == []
+    assert [*filter(None, map(problem_of, checkable(kept)))] == []
 
 
 def test_the_upgrade_guide_lists_what_is_not_kept():

@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha import proto_reflection_descriptor_database as reflection
+from releases.installed import checkable
 
 from dengine_sm import Backend, LogBackend, NodeBuilder, NodeConfig, load_config
 from dengine_sm.cli import main
@@ -140,7 +141,7 @@ async def test_routes_and_fields_are_kept(release, tmp_path):
 @pytest.mark.filterwarnings("ignore:.*is deprecated:DeprecationWarning")
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_configuration_key_is_accepted(release, tmp_path):
-    for text in RELEASES[release]["config"].values():
+    for text in checkable(RELEASES[release]["config"].values()):
         (tmp_path / "node.toml").write_text(text)
         config = load_config(tmp_path / "node.toml", environ={})
         structure_options(find(Backend, config.state_machine.backend), config.state_machine.options)

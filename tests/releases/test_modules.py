@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from releases.installed import checkable
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -39,7 +40,7 @@ def problem_of(line):
 def test_what_a_release_could_import_is_kept(release, kind):
     lines = (release / f"{kind}.txt").read_text().split()
 
-    assert [*filter(None, map(problem_of, lines))] == []
+    assert [*filter(None, map(problem_of, checkable(lines)))] == []
 
 
 @pytest.mark.parametrize(

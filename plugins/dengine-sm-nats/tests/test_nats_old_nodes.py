@@ -101,6 +101,7 @@ async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_p
     shutil.copytree(tmp_path / "n0", tmp_path / "old-directory")
     shutil.rmtree(tmp_path / "n2")
 
+    pytest.importorskip("dengine_sm_rocksdb")
     cluster.start(NEW, "Second", ("file", "sqlite", "rocksdb"))
 
     assert [expected] * 3 == [old.shop("read", target) for target in cluster.targets]
