@@ -1,4 +1,4 @@
-"""`make run`: load a real history, kill the node half-way, go on, and check the result.
+"""`make run`: choose a plugin by name, test it, and load a real history through a kill.
 
 The history is that of a public git repository: every change of a file is a put or a delete. The
 oracle says what `git ls-tree` showed at some of its commits; it does not come from this project.
@@ -58,10 +58,10 @@ def call(*arguments: object) -> list[str]:
 
 
 @contextmanager
-def node(data_dir: Path, backend: str, listen: str) -> Iterator[subprocess.Popen[bytes]]:
+def node(config: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Run a node, and make it the one that the other commands talk to."""
-    arguments = ["--data-dir", data_dir, "--backend", backend, "--listen", listen, "--json"]
-    with subprocess.Popen(command("run", *arguments), stdout=subprocess.PIPE) as process:
+    arguments = command("run", "--config", config, "--listen", "127.0.0.1:0", "--json")
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
             line = process.stdout.readline()
@@ -69,7 +69,7 @@ def node(data_dir: Path, backend: str, listen: str) -> Iterator[subprocess.Popen
                 sys.exit("the node did not start")
             ready = json.loads(line)
             os.environ["DENGINE_SM_TARGET"] = ready["listen"]
-            console.print(f"   ready, with {ready['last_applied']} entries applied")
+            console.print(f"   ready on {ready['backend']}, at entry {ready['last_applied']}")
             yield process
         finally:
             process.kill()
@@ -107,15 +107,54 @@ def kill_during_load(process: subprocess.Popen[bytes]) -> int:
     return acknowledged
 
 
-def demonstrate(data_dir: Path, backend: str) -> None:
+def find_backend(name: str | None) -> str:
+    """Show the plugin that registers a backend; by default RocksDB, if it is installed."""
+    console.print("[bold]Install a plugin[/]")
+    installed = {
+        row["name"]: row["distribution"]
+        for row in map(json.loads, call("backends", "--json"))
+        if row["setting"] == "state_machine.backend"
+    }
+    if name is None:
+        name = next(one for one in ("rocksdb", "sqlite", "file") if one in installed)
+        if name != "rocksdb":
+            console.print(f"   rocksdb is not installed (see docs/howto/install.md); using {name}")
+    if name not in installed:
+        sys.exit(f"no backend named {name!r}; installed: {', '.join(installed)}")
+    console.print(f"   {installed[name]} is installed, and has the entry point {name!r}")
+    folder = f"./plugins/dengine-sm-{name}"
+    if (DATA.parents[1] / folder).is_dir():
+        console.print(f"   in another environment: pip install . {folder}")
+    return name
+
+
+def configure(directory: Path, backend: str) -> Path:
+    """Write the node's configuration file, and show it."""
+    console.print("\n[bold]Name it in a configuration file[/]")
+    config = directory / "node.toml"
+    data_dir = json.dumps(str(directory / "data"), ensure_ascii=False)  # also a TOML string
+    config.write_text(f'node.data_dir = {data_dir}\nstate_machine.backend = "{backend}"\n')
+    console.print(f"[dim]$ cat {config}[/]\n{config.read_text()}")
+    return config
+
+
+def run_kit(backend: str) -> None:
+    """End the demonstration unless the backend keeps the contract."""
+    console.print("[bold]Run the conformance kit[/]")
+    if subprocess.call(command("conformance", backend, "--profile", "quick", "--", "--no-header")):
+        sys.exit(f"the backend {backend!r} did not pass the kit")
+
+
+def demonstrate(config: Path) -> None:
     """Load, kill, start again, go on, stop."""
-    with node(data_dir, backend, "127.0.0.1:0") as process:
+    console.print("\n[bold]Start the node, and load the history[/]")
+    with node(config) as process:
         load_to(CHECKPOINTS[3])
         console.print("\n[bold]Kill the node while it is written to[/]")
         acknowledged = kill_during_load(process)
 
     console.print("\n[bold]Start it again, on the same directory[/]")
-    with node(data_dir, backend, "127.0.0.1:0") as process:
+    with node(config) as process:
         [bookmark] = call("scan", "dengine-sm/load/", "--json")
         kept, _ = json.loads(json.loads(bookmark)["value"])
         check(f"at least {acknowledged} lines are there", True, kept >= acknowledged)
@@ -133,14 +172,17 @@ def demonstrate(data_dir: Path, backend: str) -> None:
 def main() -> int:
     """Run the demonstration; 0 if everything was as it should be."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--backend", default="file", help="an installed backend (default: file)")
-    backend = parser.parse_args().backend
+    parser.add_argument("--backend", help="an installed backend (default: rocksdb, or else sqlite)")
+    chosen = parser.parse_args().backend
     # Settings of the user's own node are not for this one.
     for name in [name for name in os.environ if name.startswith("DENGINE_SM_")]:
         del os.environ[name]
     began_s = time.monotonic()
+    backend = find_backend(chosen)
     with tempfile.TemporaryDirectory(prefix="dengine-demo-") as directory:
-        demonstrate(Path(directory) / "data", backend)
+        config = configure(Path(directory), backend)
+        run_kit(backend)
+        demonstrate(config)
     duration_s = time.monotonic() - began_s
     console.print(f"\n{sum(checks)} of {len(checks)} checks passed, in {duration_s:.0f} s")
     console.print("Next: [bold].venv/bin/dengine-sm --help[/], and docs/tutorial.md")

@@ -9,10 +9,12 @@ import os
 import re
 import shlex
 import shutil
+import sys
 import sysconfig
 import tomllib
 import venv
 from importlib.metadata import distribution
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -32,6 +34,8 @@ WAYS = dict(
         r"## From (.*?)\n.*?```sh\n(.*?)```", (ROOT / "docs/howto/install.md").read_text(), re.S
     )
 )
+SHORT_KIT = "PYTEST_ADDOPTS='-k start_1'"
+"""The tests of each plugin run the whole kit."""
 
 
 class Environment(Shell):
@@ -165,6 +169,46 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
     log = "DENGINE_SM__LOG__ENGINE=postgres DENGINE_SM__LOG__OPTIONS__DSN=host=127.0.0.1"
     user.run(f"{log} dengine-sm config check")
     assert "s3://" in user.run("dengine-sm backends --json")
+
+
+@pytest.mark.slow
+def test_the_readme_leads_to_a_node_on_rocksdb(user, tmp_path):
+    block = re.search(r"```sh\n(pip install .*?)```", (ROOT / "README.md").read_text(), re.S)
+    install, configure, kit, run, put = block[1].splitlines()
+    [plugin] = (one for one in PLUGINS if one["name"] == "dengine-sm-rocksdb")
+    bindings = [one for one in plugin["dependencies"] if not one.startswith("dengine-sm")]
+    user.link(EXTRAS["conformance"] + bindings)
+
+    user.in_clone(install)
+    user.run(configure)
+
+    assert "1 passed" in user.run(f"{SHORT_KIT} {kit}")
+    with user.node(run.removeprefix("dengine-sm run")):
+        user.run(put)
+        assert user.run("dengine-sm get greeting") == "hello"
+    assert list(tmp_path.glob("dengine-data/*/MANIFEST-*"))
+
+
+@pytest.mark.slow
+def test_the_demonstration_finds_nothing_wrong(tmp_path):
+    backend = "rocksdb" if find_spec("dengine_sm_rocksdb") else "sqlite"
+    shell = Shell(tmp_path, Path(sys.executable).parent, DEMO=str(ROOT / "examples/run_demo.py"))
+
+    output = shell.run(f'{SHORT_KIT} python -W error "$DEMO"')
+
+    assert "1 passed" in output
+    assert f"ready on {backend}" in output
+    assert "6 of 6 checks passed" in output
+    assert [*tmp_path.iterdir()] == []
+
+
+@pytest.mark.skipif(
+    sys.version_info >= (3, 15) or sysconfig.get_platform() != "linux-x86_64",
+    reason="RocksDB's binding may have no wheel",
+)
+def test_no_plugin_is_left_out_where_all_of_them_install():
+    """`make` continues without RocksDB, so a failed download would only skip its tests."""
+    assert find_spec("dengine_sm_rocksdb"), "see rocksdb.log in the environment"
 
 
 def test_no_install_line_takes_our_names_from_an_index():

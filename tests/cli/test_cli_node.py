@@ -388,16 +388,3 @@ def test_a_lost_log_is_refused_until_the_choice_is_made(tmp_path: Path) -> None:
     assert chosen.stdout.startswith("recovered up to entry 1; the old files are in")
     with running(tmp_path) as node:
         assert node.call("get", "k").stdout == "1\n"
-
-
-@pytest.mark.slow
-def test_the_demonstration_finds_nothing_wrong() -> None:
-    done = subprocess.run(
-        [sys.executable, "-W", "error", ROOT / "examples" / "run_demo.py"],
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
-
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "6 of 6 checks passed" in done.stdout
