@@ -49,7 +49,6 @@ from dengine_sm.contract import ApplyResult, StateMachine
 from dengine_sm.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
-
     from dengine_sm._connect.dispatcher import Dispatcher
     from dengine_sm._connect.local_reads import LocalReader
     from dengine_sm.client import Client

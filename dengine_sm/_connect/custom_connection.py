@@ -12,6 +12,9 @@ from dengine_sm.errors import UnsupportedError
 if TYPE_CHECKING:
     from dengine_sm._connect.custom_router import CustomRouter
 
+_MAX_BYTES = 128 << 20
+"""A batch with such a command still fits the command socket."""
+
 
 class CustomRejected(Rejected):
     """A custom state machine has rejected a command; `message` is its answer as text."""
@@ -89,8 +92,8 @@ class AsyncCustomConnection(AsyncBase, _Refusals):
 def _check_command(command: object) -> None:
     if type(command) is not bytes:
         raise TypeError(f"expected a command as bytes, observed {command!r:.80}")
-    if not command:
-        raise ValueError("expected a command, observed no bytes: a machine skips an empty entry")
+    if not 0 < len(command) <= _MAX_BYTES:  # a machine would skip an empty entry
+        raise ValueError(f"expected a command of 1 to {_MAX_BYTES} bytes, observed {len(command)}")
 
 
 def _value_of(result: ApplyResult) -> bytes | None:

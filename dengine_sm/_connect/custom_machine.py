@@ -97,6 +97,14 @@ def find_custom(machine: str | type[Any], config: NodeConfig) -> CustomMachine:
     return CustomMachine(type(sample), section, format_of(sample), same)
 
 
+def not_deployed(own: str, deployed: str) -> ConfigError:
+    """Return the error of a process with `host=False` whose version the service does not have."""
+    return ConfigError(
+        f"the service runs {deployed!r}, and could misread a command of {own!r}; deploy that "
+        "version first, since host=False deploys nothing"
+    )
+
+
 def _sample(machine: str | type[Any], section: StateMachineSection, config: NodeConfig) -> Any:
     """Construct a machine without the loader's trial, which must not open storage before a fork."""
     try:

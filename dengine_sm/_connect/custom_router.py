@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
-from dengine_sm._connect.custom_machine import CustomMachine
+from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm._connect.custom_batches import BatchQueue, Results, send_envelopes
+from dengine_sm._connect.custom_machine import CustomMachine, not_deployed
 from dengine_sm._connect.election import Happened
 from dengine_sm._connect.fingerprint import FORMAT
-from dengine_sm._connect.host import Hosting
+from dengine_sm._connect.host import Hosting, is_machines_own
 from dengine_sm._connect.router import Router, as_from_server, report_call
 from dengine_sm.client import Client
 from dengine_sm.client._client import send_envelope
@@ -35,6 +38,16 @@ class CustomRouter(Router):
         self._machine = machine
         self.sessions = SessionPool(self._propose, self.timeout_s, is_custom=True)
         self._has_own_log = hosting is not None and hosting.directory.has_own_log
+        self._to_node, self._to_host = BatchQueue(self._submit_all), BatchQueue(self._forward_all)
+        path = "" if hosting is None else str(hosting.directory.command_socket)
+        self._socket = CommandClient(path, self.timeout_s)
+
+    async def close(self) -> None:
+        """Close as a `Router` does, and disconnect."""
+        try:
+            await super().close()
+        finally:
+            self._socket.close()
 
     async def execute_bytes(self, command: bytes) -> ApplyResult:
         """Commit a command once."""
@@ -46,7 +59,7 @@ class CustomRouter(Router):
     async def _send(self, command: bytes, node: Node | None) -> ApplyResult:
         if node is not None and self._has_own_log:  # no connection can break: it needs no session
             try:
-                return await node.submit(command)
+                return await self._to_node.submit(command)
             except DEngineError as exc:
                 raise as_from_server(exc, writes=True) from exc
         try:
@@ -56,23 +69,29 @@ class CustomRouter(Router):
 
     async def _propose(self, envelope: bytes) -> ApplyResult:
         """Make one attempt for a session; each one may find another host."""
-        if (node := self._route(is_known=False)) is None:
-            self._refuse_older_host()
+        if self.hosting is None:
             return await send_envelope(self.client, envelope)
+        if (node := self._route(is_known=False)) is None:
+            return await self._to_host.submit(envelope)
         try:
             return await core_of(node).propose_envelope(envelope)
         except (NotRunningError, CommitLogError, UnsupportedError) as exc:
             raise as_from_server(exc, writes=True) from exc
 
-    def _refuse_older_host(self) -> None:
-        """Only a process with `host=False` follows an older version; any other takes over."""
+    # The host may have changed while a batch has waited, so these two look again.
+
+    async def _submit_all(self, commands: list[bytes]) -> Results:
+        if self.hosting is None or (node := self.hosting.node) is None:
+            raise NotRunningError("the node has stopped")
+        return await asyncio.gather(*map(node.submit, commands), return_exceptions=True)
+
+    async def _forward_all(self, envelopes: list[bytes]) -> Results:
+        self._route(is_known=False)
+        # Only a process with `host=False` follows an older version; any other takes over.
         host, own = self.hosting.own.host if self.hosting else None, self._machine
         if host and host.version < own.version and host.modules[FORMAT] not in own.same_commands_as:
-            raise ClientError(
-                f"the service runs {host.modules[FORMAT]!r} and could misread a command of "
-                f"{own.format!r}; upgrade it first, since host=False does not take over",
-                code="UNIMPLEMENTED",
-            )
+            raise not_deployed(own.format, host.modules[FORMAT])
+        return await asyncio.to_thread(send_envelopes, self._socket, envelopes)
 
     async def query_bytes(self, query: bytes) -> bytes:
         """Have the node answer a query."""
@@ -97,6 +116,12 @@ class CustomRouter(Router):
         if hosting is not None and (error := hosting.lasting_failure()) is not None:
             if hosting.awaits_newer_version():
                 raise ClientError(str(error), code="UNAVAILABLE")
+            if is_machines_own(error):  # unwrapped, it would seem to come from this call
+                raise NoRetryError(
+                    f"the node cannot start, because {self._machine.cls.__name__} has raised "
+                    f"{type(error).__name__}: {error}; start a worker with corrected code",
+                    code="INTERNAL",
+                ) from error
             if not is_known:
                 raise NoRetryError(f"{type(error).__name__}: {error}", code="UNAVAILABLE")
         return super()._route(is_known)

@@ -29,7 +29,8 @@ from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.signatures import offered
 from dengine_sm._connect.command_socket import MOST_BYTES, CommandServer
-from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine
+from dengine_sm._connect.custom_batches import EnvelopeServer
+from dengine_sm._connect.custom_machine import AnyMachine, CustomMachine, not_deployed
 from dengine_sm._connect.election import (
     Action,
     Candidate,
@@ -47,6 +48,7 @@ from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.target import Directory
 from dengine_sm._urls import is_cache
+from dengine_sm.application import Rejected
 from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
 from dengine_sm.contract import Survives
 from dengine_sm.errors import (
@@ -54,8 +56,10 @@ from dengine_sm.errors import (
     DataLossError,
     DEngineError,
     PluginError,
+    QueryError,
     StorageFormatError,
     StorageLockedError,
+    UpgradeRequiredError,
 )
 from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
@@ -76,7 +80,6 @@ _PAUSES_S = {Action.COMPETE: 0.0, Action.DEFER: 0.5, Action.DEFER_LONGER: 1.0}
 _AFTER_FAILURE_S = _CHECK_SOCKETS_S = 1.0
 _AFTER_LASTING_S = 10.0
 """After a lasting failure, only a call that comes so much later causes another start."""
-_TOO_OLD = (StorageFormatError,)
 _RETURN_S = 3.0
 """The time that a displaced host of 0.2.0 has to come back as a standby."""
 
@@ -139,6 +142,8 @@ class Hosting:
         """Whether the directory has had data. If it is empty later, no new node may begin there."""
         self._known_log = ""
         """The identity of the log at the URL, which this process remembers in place of a disk."""
+        self._is_outdated = False
+        """Whether the last host had a higher version of this custom machine."""
         self._gave_up_s: float | None = None
         """When a start had a lasting failure, until a call asks for another one."""
         self._peers: set[asyncio.StreamWriter] = set()
@@ -179,7 +184,7 @@ class Hosting:
     def _is_lasting(self, error: Exception) -> bool:
         """Tell whether a custom machine's code has failed, so that each replay would fail alike."""
         return isinstance(self.machine, CustomMachine) and (
-            isinstance(error, (PluginError, *_TOO_OLD)) or not isinstance(error, DEngineError)
+            isinstance(error, PluginError | StorageFormatError) or is_machines_own(error)
         )
 
     def lasting_failure(self) -> Exception | None:
@@ -187,13 +192,17 @@ class Hosting:
         error = self.own.failure
         if error is None or not self._is_lasting(error):
             return None
-        if self._gave_up_s and time.monotonic() >= self._gave_up_s + _AFTER_LASTING_S:
+        is_due = self._gave_up_s and time.monotonic() >= self._gave_up_s + _AFTER_LASTING_S
+        if is_due and not isinstance(error, UpgradeRequiredError):
             self._gave_up_s = None
         return error
 
     def awaits_newer_version(self) -> bool:
         """Tell whether this code is too old for the data, and another process can take over."""
-        return isinstance(self.own.failure, _TOO_OLD) and self.membership.has_higher_version()
+        return (
+            isinstance(self.own.failure, StorageFormatError)
+            and self.membership.has_higher_version()
+        )
 
     def close(self) -> None:
         """Make `run` stop the node and return."""
@@ -315,6 +324,8 @@ class Hosting:
         self.membership.enter()
         self._note_data()
         self._unlisted_until_s = 0.0 if CLASS in host.modules else math.inf
+        is_custom = isinstance(self.machine, CustomMachine)
+        self._is_outdated = is_custom and host.version > self.machine.version
         action = self.report(HostMet(host))
         if action is Action.FOLLOW:
             self._offer_retention()
@@ -334,6 +345,9 @@ class Hosting:
             self.obstacle = f"no service runs on {self.directory.path}, and host=False starts none"
             return False
         if self._gave_up_s and self.own.failure:
+            return False
+        if self._is_outdated and self.membership.has_higher_version():
+            self.obstacle = "a process with a higher version has not taken over yet"
             return False
         self._gave_up_s = None
         if not self.own.may_host:
@@ -359,6 +373,9 @@ class Hosting:
         # Clear it only now, because a second successor may have asked while the node stopped.
         if not self._closing.is_set():
             self._leave.clear()
+        # No restart: code that can read the newer version would roll it back.
+        if isinstance(failure := core_of(node).failure, UpgradeRequiredError):
+            raise failure
         return True
 
     async def _until_sockets_go(self) -> None:
@@ -405,6 +422,9 @@ class Hosting:
             await node.start()
         finally:
             self.report(Happened.NODE_START_ENDED)
+        versions = core_of(node).manager.versions
+        if self.directory.is_visitor and versions is not None and not versions.is_own:
+            raise not_deployed(versions.own, versions.current)
         self._note_data()
         self._unlisted_until_s = min(self._unlisted_until_s, time.monotonic() + _RETURN_S)
         if self._leave.is_set():  # it gives way, and must answer no call
@@ -427,9 +447,10 @@ class Hosting:
                 servers.append(server)
             if not node.config.server.enabled:
                 node.announce("")  # other computers cannot reach the private socket
+            commands = EnvelopeServer if isinstance(self.machine, CustomMachine) else CommandServer
             # Peers last: a standby that is greeted sends calls at once.
             protocols: list[Callable[[], asyncio.Protocol]] = [
-                partial(CommandServer, node, transports),
+                partial(commands, node, transports),
                 *([partial(FeedServer, node, transports, feed)] if feed else []),
                 self._new_peer,
             ]
@@ -487,6 +508,11 @@ class Hosting:
         finally:
             self._peers.discard(writer)
             writer.close()
+
+
+def is_machines_own(error: Exception) -> bool:
+    """Tell whether a failed start has passed on what a state machine raised."""
+    return isinstance(error, Rejected | QueryError) or not isinstance(error, DEngineError)
 
 
 def _close_all(transports: set[asyncio.Transport]) -> None:

@@ -394,6 +394,7 @@ async def _send_until_known(
             if isinstance(exc, NoRetryError):
                 text = f"the command may or may not have run, and no node can tell: {exc}"
                 raise ProposalOutcomeUnknown(text) from exc
-        if backoff.next_s() >= backoff.left_s():
-            raise ProposalOutcomeUnknown(f"the outcome was not known within {timeout_s:g} s")
+            if backoff.next_s() >= backoff.left_s():
+                text = f"the outcome was not known within {timeout_s:g} s"
+                raise ProposalOutcomeUnknown(text) from exc
         await backoff.pause()

@@ -1,0 +1,358 @@
+"""`connect` with a custom state machine: calls, options, takeovers, upgrades and failures."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from click.testing import CliRunner
+from connect.test_urls import url as url
+from support.polling import until
+from support.sums import Hundreds, Sum
+
+from dengine_sm import (
+    ClientError,
+    ConfigError,
+    CustomRejected,
+    DataLossError,
+    NodeBuilder,
+    NodeConfig,
+    PluginError,
+    ProposalOutcomeUnknown,
+    QueryError,
+    ResultLostError,
+    UnsupportedError,
+    connect,
+    connect_async,
+    sandbox,
+)
+from dengine_sm._connect import host as hosting_module
+from dengine_sm._connect.command_socket import CommandClient
+from dengine_sm.cli import main
+from dengine_sm.client import Client
+from dengine_sm.config import (
+    HistorySection,
+    LogSection,
+    NodeSection,
+    ServerSection,
+    StateMachineSection,
+)
+from dengine_sm.errors import UpgradeRequiredError
+from dengine_sm.node._internal import core_of
+from dengine_sm.server import NodeServer
+
+
+@pytest.fixture
+def data(tmp_path):
+    return tmp_path / "data"
+
+
+@pytest.fixture(params=["data", pytest.param("url", marks=pytest.mark.slow)])
+def where(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def opened():
+    with ExitStack() as stack:
+        yield lambda *args, **options: stack.enter_context(connect(*args, **options))
+
+
+@pytest.fixture
+def installed(tmp_path, monkeypatch):
+    (info := tmp_path / "sums" / "sums-1.dist-info").mkdir(parents=True)
+    (info / "METADATA").write_text("Name: sums\nVersion: 1\n")
+    (info / "entry_points.txt").write_text("[dengine_sm]\nsum = support.sums\n")
+    monkeypatch.syspath_prepend(info.parent)
+
+
+def configured(data, **section):
+    machine, server = StateMachineSection(**section), ServerSection(enabled=False)
+    return NodeConfig(NodeSection(data_dir=data), state_machine=machine, server=server)
+
+
+def hosting(connection):
+    return connection._opener.dispatcher().hosting
+
+
+def test_the_host_and_another_worker_get_the_same_answers(where, opened):
+    for total, one in enumerate([opened(Sum, where), opened(Sum, where)], 1):
+        assert one.execute(b"add 1") == one.query(b"total") == b"%d" % total
+        assert [one.execute(b"echo"), one.execute(b"nothing")] == [b"", None]
+        with pytest.raises(CustomRejected, match=r"^session unknown$") as raised:
+            one.execute(b"reject session unknown")  # the words of one of the node's refusals
+        assert raised.value.value == b"session unknown"
+        with pytest.raises(QueryError, match="KeyError"):
+            one.query(b"what")
+        for call in (one.execute, one.query):
+            with pytest.raises(TypeError, match="as bytes, observed 'text'"):
+                call("text")
+        with pytest.raises(ValueError, match="observed 0"):
+            one.execute(b"")
+        assert one.status()["backend"] == "Sum"
+        assert "dengine_sm_up 1" in one.metrics()
+
+
+async def test_concurrent_async_callers_of_two_workers_commit_once_each(where):
+    async with connect_async(Sum, where) as first, connect_async(Sum, where) as second:
+        totals = await asyncio.gather(*(one.execute(b"add 1") for one in [first, second] * 50))
+
+        assert sorted(map(int, totals)) == [*range(1, 101)]
+        assert await second.query(b"total") == b"100"
+
+
+def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, opened):
+    release, chunks = threading.Event(), []
+
+    class Slow(Sum):
+        def apply(self, command):
+            if command == b"add 1":
+                release.wait()
+            return super().apply(command)
+
+    one = opened(Slow, data)
+    core_of(hosting(one).node).applier.on_applied = lambda block: chunks.append(len(block))
+    with ThreadPoolExecutor(10) as pool:
+        for calls in range(1, 11):
+            pool.submit(one.execute, b"add 1")
+            until(lambda calls=calls: one._opener.dispatcher().router._calls == calls)
+        release.set()
+
+    assert sum(chunks) == 10
+    assert len(chunks) <= 2
+
+
+@pytest.mark.parametrize(("machine", "backend"), [("sum", "file"), ("SUM", "sum"), (Sum, "sum")])
+def test_a_backend_gets_the_options_of_a_configuration(installed, data, opened, machine, backend):
+    opened(machine, configured(data, backend=backend, options={"start": 40}))
+
+    assert opened("sum", data).execute(b"add 2") == b"42"
+    assert opened(Sum, data).execute(b"add 2") == b"44"
+
+
+@pytest.mark.parametrize(
+    ("machine", "section", "text"),
+    [
+        ("sum", {"backend": "memory"}, "state_machine.backend: is 'memory'"),
+        (Hundreds, {"backend": "sum"}, "connect was given 'Hundreds'"),
+        (Sum, {"options": {"start": 1}}, "state_machine.options"),
+        ("sum", {"options": {"begin": 1}}, "begin"),
+        (Sum, {"storage": "memory"}, "state_machine.storage"),
+        ("memory", {}, "is a key-value store"),
+        ("summ", {}, "Did you mean 'sum'"),
+    ],
+)
+def test_refuses_a_machine_that_does_not_fit(installed, data, machine, section, text):
+    with pytest.raises((ConfigError, PluginError), match=text):
+        connect(machine, configured(data, **section))
+
+
+def test_refuses_by_name_what_only_a_machine_has(data):
+    options = {"readonly": True, "at": 0, "local_queries": True, "max_staleness_s": 1}
+    for name, value in options.items():
+        with pytest.raises(ConfigError, match=f"{name}: only for a Machine"):
+            connect(Sum, data, **{name: value})
+    for one in (connect(Sum, data), connect_async(Sum, data)):
+        for name in ("once", "watch"):
+            with pytest.raises(UnsupportedError, match=f"{name}: only for a Machine"):
+                getattr(one, name)("a")
+        with pytest.raises(ConfigError, match="sandbox: only for a Machine"), sandbox(one):
+            pass
+    assert not data.exists()
+
+
+def test_refuses_an_empty_directory_or_another_machine(data, opened):
+    class Other(Sum):
+        snapshot_format = "other/7"
+
+    with pytest.raises(DataLossError):
+        opened(Sum, data, create=False)
+    opened(Sum, data)
+    with pytest.raises(ConfigError, match="holds the custom machine 'sum'"):
+        opened(Other, data)
+
+
+@pytest.mark.slow
+def test_backup_and_history_take_effect(data, tmp_path, opened):
+    (backup := tmp_path / "backup").mkdir()
+    history, restored = HistorySection(max_age_s=60), tmp_path / "restored"
+    with connect(Sum, data, backup=backup, history=history) as first, connect(Sum, data) as second:
+        first.execute(b"add 1")
+        second.execute(b"add 2")
+        first.close()
+        second.execute(b"add 4")
+        assert core_of(hosting(second).node).history() == history
+
+    typed = CliRunner().invoke(main, ["restore", str(backup), "--data-dir", str(restored)])
+
+    assert typed.exit_code == 0, typed.output
+    assert opened(Sum, restored, create=False).query(b"total") == b"7"
+
+
+@pytest.mark.slow
+def test_a_command_whose_host_is_killed_commits_once(where, opened):
+    with subprocess.Popen(
+        [sys.executable, "-m", "support.sums", where],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    ) as host:
+        assert host.stdout.readline() == b"hosting\n"
+        workers = [opened(Sum, where), opened(Sum, where)]
+        commands = [b"add 1"] * 100 + [b"kill 1"] + [b"add 1"] * 99
+        with ThreadPoolExecutor(20) as pool:
+            totals = [*pool.map(lambda one, what: one.execute(what), workers * 100, commands)]
+
+    assert host.returncode == -signal.SIGKILL
+    assert sorted(map(int, totals)) == [*range(1, 201)]
+    assert workers[0].query(b"total") == b"200"
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_a_lost_answer_is_looked_up_after_a_takeover(data, opened, monkeypatch, is_kept):
+    first, second = opened(Sum, data), opened(Sum, data)
+    second.execute(b"add 1")
+
+    def lose(*args):
+        monkeypatch.undo()
+        CommandClient.send(*args)
+        first.close()
+        raise ProposalOutcomeUnknown("the node has stopped")
+
+    monkeypatch.setattr(CommandClient, "send", lose)
+
+    if not is_kept:
+        with pytest.raises(ResultLostError):
+            second.execute(b"echo " + bytes(2 << 20))
+    assert second.execute(b"add 1") == second.query(b"total") == b"2"
+    assert hosting(second).node
+
+
+@pytest.mark.slow
+def test_a_higher_version_takes_over_and_an_older_one_never_takes_it_back(where, opened):
+    old = opened(Sum, where)
+    old.execute(b"add 7")
+    new = opened(Hundreds, where)
+    assert old.query(b"code") == b"sum/1"
+
+    assert new.execute(b"add 5") == b"507"
+    for one in (old, opened(Sum, where, host=True)):
+        assert (one.execute(b"add 0"), one.query(b"code")) == (b"507", b"sum/2")
+
+    new.close()
+    with pytest.raises(UpgradeRequiredError, match="sum/2"):
+        old.query(b"total")
+    new.open()
+    assert old.execute(b"add 0") == b"507"
+
+
+@pytest.mark.slow
+def test_an_older_worker_that_could_roll_back_waits_for_a_slow_newer_one(data, opened):
+    class Prepared(Sum):
+        readable_formats = ("sum/2",)
+
+    first, slow, old = opened(Hundreds, data), opened(Hundreds, data), opened(Prepared, data)
+    slow._opener.dispatcher().call_soon((release := threading.Event()).wait)
+    first.close()
+    until(lambda: hosting(old).node or "higher version" in hosting(old).obstacle)
+    release.set()
+
+    assert old.query(b"code") == b"sum/2"
+
+
+def test_an_older_worker_leaves_a_newer_one_that_has_only_queried(data, opened):
+    node = hosting(new := opened(Hundreds, data)).node
+
+    assert opened(Sum, data).execute(b"add 0") == b"0"
+    assert hosting(new).node is node
+
+
+def test_a_newer_script_with_host_false_sends_old_code_no_command(where, opened):
+    service = opened(Sum, where)
+    assert opened(Sum, where, host=False).execute(b"add 1") == b"1"
+
+    with pytest.raises(ConfigError, match="the service runs 'sum/1'"):
+        opened(Hundreds, where, host=False).execute(b"add 1")
+
+    assert service.query(b"total") == b"1"
+
+
+@pytest.mark.slow
+def test_the_workers_of_an_outdated_host_are_told_to_upgrade(url, opened, monkeypatch, tmp_path):
+    workers = [opened(Sum, url, timeout_s=3600) for _ in range(2)]
+    assert [one.execute(b"add 1") for one in workers] == [b"1", b"2"]
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "another host"))
+
+    assert (new := opened(Hundreds, url)).execute(b"add 5") == b"502"
+
+    for one in workers:
+        with pytest.raises(UpgradeRequiredError, match="sum/2"):
+            one.query(b"total")
+        with pytest.raises(UpgradeRequiredError, match="sum/2"):
+            one.execute(b"add 1")
+    assert new.query(b"total") == b"502"
+
+
+@pytest.mark.slow
+async def test_clients_of_several_servers_leave_an_outdated_one(url, tmp_path):
+    def node_of(machine):
+        section = NodeSection(data_dir=tmp_path / machine.__name__)
+        config = NodeConfig(section, log=LogSection(url=url))
+        return NodeBuilder(config).state_machine(machine).build()
+
+    old, new = node_of(Sum), node_of(Hundreds)
+    async with old, NodeServer(old) as first, NodeServer(new) as second:
+        addresses = [first.address, second.address]
+        async with Client(*addresses) as client, connect_async(Sum, addresses) as connection:
+            assert await connection.execute(b"add 7") == await client.query_bytes(b"total")
+            async with new:
+                with pytest.raises(UpgradeRequiredError):
+                    await old.wait_stopped()
+
+                assert (await client.apply([b"add 1"]))[0].value == b"107"
+                assert await connection.execute(b"add 1") == b"207"
+                assert await connection.query(b"code") == b"sum/2"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("caller", [0, 1], ids=["host", "standby"])
+def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opened, caller):
+    class Fixed(Sum):
+        def apply(self, command):
+            return None if command == b"divide 0" else super().apply(command)
+
+    workers = [opened(Sum, where, timeout_s=3600) for _ in range(2)]
+    workers[caller].execute(b"add 7")
+
+    with pytest.raises(ClientError, match="by zero") as raised:
+        workers[caller].execute(b"divide 0")
+
+    assert not raised.value.outcome_known
+    for one in workers:
+        with pytest.raises(ClientError, match="Sum has raised ZeroDivisionError"):
+            one.query(b"total")
+        assert not one._opener.dispatcher().run(hosting(one)._host())  # it starts no node
+    assert opened(Fixed, where).execute(b"add 1") == b"8"
+    until(lambda: hosting(workers[caller]).own.host)
+    assert workers[caller].execute(b"add 1") == b"9"
+
+
+def test_a_later_call_retries_a_start_whose_failure_has_passed(data, opened, monkeypatch):
+    one = opened(Hundreds, data)
+    with monkeypatch.context() as patch:
+        patch.setattr(Hundreds, "factor", None)
+        with pytest.raises(ClientError, match="NoneType"):
+            one.execute(b"add 1")
+        until(lambda: hosting(one).own.failure)
+    monkeypatch.setattr(hosting_module, "_AFTER_LASTING_S", 0)
+
+    with pytest.raises(ClientError, match="NoneType"):
+        one.query(b"total")
+
+    until(lambda: hosting(one).node)
+    assert one.query(b"total") == b"100"
