@@ -6,13 +6,19 @@ openapi.json    describes these two, for every user
 fields, fields/NAME, calls, tasks, dump
                 show the state, for the role `root`
 
-`/query` asks a custom state machine: GET with `?q=`, or POST with the query as the body.
+A custom state machine takes and returns bytes:
+
+/query          GET with `?q=`, or POST; needs the right to read everything
+/command        POST, for the role `root`; with `?session=&sequence=`, a retry commits once
+/session        POST, for the same role; returns the id of a new session
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
+from base64 import b64encode
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from functools import partial
@@ -31,7 +37,7 @@ from dengine_sm.application import (
 )
 from dengine_sm.application._internal import Parsed, browse, pending_tasks, with_numbers
 from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
-from dengine_sm.contract import ReadConsistency
+from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.errors import (
     CommitLogError,
     DEngineError,
@@ -41,8 +47,11 @@ from dengine_sm.errors import (
     UnsupportedError,
 )
 from dengine_sm.etcd._space import Space, is_disk_full
+from dengine_sm.kv._results import SEQUENCE_PASSED
+from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
-from dengine_sm.node._internal import read_machine
+from dengine_sm.node._internal import core_of, read_machine
+from dengine_sm.node._session_table import RESULT_LOST, Refusal
 from dengine_sm.rpc import RpcError, Status, WebHandler
 from dengine_sm.rpc._web import Answer, url_query
 from dengine_sm.server import _arguments, _dump, _openapi
@@ -52,7 +61,8 @@ from dengine_sm.server._monitoring import Counts, Traffic
 from dengine_sm.users import ROOT, Right
 
 _PREFIX = "/machine/"
-_QUERY = "/query"
+_CUSTOM = _QUERY, _COMMAND, _SESSION = "/query", "/command", "/session"
+_BYTES = "application/octet-stream"
 _CALLS = ("commands", "queries")
 _VIEWS = ("fields", "calls", "tasks", "dump")
 _OPENAPI = "openapi.json"
@@ -118,11 +128,11 @@ class MachinePages:
         self, method: str, path: str, headers: Mapping[str, str], body: bytes
     ) -> Answer:
         """Answer a request."""
-        if not path.startswith(_PREFIX) and path != _QUERY:
+        if not path.startswith(_PREFIX) and path not in _CUSTOM:
             return await self._others(method, path, headers, body)
         kind, _, name = path.removeprefix(_PREFIX).partition("/")
-        kind = _QUERY if path == _QUERY else kind
-        label = kind if kind in (*_CALLS, *_VIEWS, _OPENAPI, _QUERY) else "other"
+        kind = path if path in _CUSTOM else kind
+        label = kind if kind in (*_CALLS, *_VIEWS, _OPENAPI, *_CUSTOM) else "other"
         counted = self._traffic.calls.setdefault(("unary", "http.machine", label), Counts())
         counted.started += 1
         self._traffic.received_bytes += len(body)
@@ -149,7 +159,12 @@ class MachinePages:
         if kind == _QUERY:
             await self._access.check_request(headers, [READ_ALL])
             answer = await self._query_bytes(method, body)
-            return 200, _JSON | {"content-type": "application/octet-stream"}, answer
+            return 200, _JSON | {"content-type": _BYTES}, answer
+        if kind in _CUSTOM:
+            await self._access.check_request(headers, [Right(ROOT)])
+            self._check_custom_write(method, headers)
+            answer = await (self._commit if kind == _COMMAND else self._open_session)(body)
+            return 200, _JSON | {"content-type": _BYTES}, answer
         rights = [right_to_call(name)] if kind in _CALLS else [Right(ROOT)] * (kind in _VIEWS)
         await self._access.check_request(headers, rights)
         machine = self._machine()
@@ -202,12 +217,45 @@ class MachinePages:
 
     async def _execute(self, call: Any, arguments: list[Any], key: str | None, size: int) -> Any:
         runner = self._node if key is None else self._node.once(_key_in(key))
+        self._admit(size)
+        return await runner.execute(call, Parsed(arguments))
+
+    def _admit(self, size: int) -> None:
         if self._space.is_limited:
             try:
                 self._space.admit(size)
             except RpcError as exc:
                 raise _HttpError(507, "NoSpace", exc.message) from exc
-        return await runner.execute(call, Parsed(arguments))
+
+    def _check_custom_write(self, method: str, headers: Mapping[str, str]) -> None:
+        _require_method(method, "POST")
+        if not (core := core_of(self._node)).keeps_sessions():
+            raise UnsupportedError(f"{core.source.name!r} is no custom state machine")
+        _require_type(headers, _BYTES)
+        if "idempotency-key" in headers:
+            text = (
+                "Idempotency-Key: only for a Machine. To retry safely, POST /session, and then "
+                "/command?session=ID&sequence=N; nothing was committed"
+            )
+            raise _HttpError(400, "InvalidArguments", text)
+
+    async def _open_session(self, body: bytes) -> bytes:
+        if body or url_query.get():
+            raise _HttpError(400, "InvalidArguments", "expected no body and no parameters")
+        opened = await core_of(self._node).propose_envelope(Envelope.of(0, 0))
+        return b"%d" % int.from_bytes(opened.value or b"", "big")
+
+    async def _commit(self, command: bytes) -> bytes:
+        if not command:
+            raise _HttpError(400, "InvalidArguments", "expected the command as the body")
+        self._admit(len(command))
+        if parameters := url_query.get():
+            result = await core_of(self._node).propose_envelope(_envelope(parameters, command))
+        else:
+            result = await self._node.propose(command)
+        if not result.succeeded:
+            raise _custom_rejection(result)
+        return result.value or b""
 
     async def _query(self, call: Any, arguments: list[Any]) -> bytes:
         show = partial(_encode_result, call)
@@ -264,10 +312,37 @@ def _require_method(method: str, *allowed: str) -> None:
         raise _HttpError(405, "MethodNotAllowed", f"expected {text}", allow=text)
 
 
+def _require_type(headers: Mapping[str, str], expected: str) -> None:
+    # A form cannot send our types, and a script of another site would have to ask first.
+    if headers.get("content-type", "").partition(";")[0].strip().lower() != expected:
+        raise _HttpError(415, "UnsupportedMediaType", f"expected Content-Type: {expected}")
+
+
+def _envelope(parameters: str, command: bytes) -> Envelope:
+    # Neither may be 0, which has a meaning of its own. 19 digits fit into 64 bits.
+    pattern = r"sequence=([1-9][0-9]{0,18})&session=([1-9][0-9]{0,18})"
+    if not (found := re.fullmatch(pattern, "&".join(sorted(parameters.split("&"))))):
+        text = "expected no parameters, or ?session=ID&sequence=N with N from 1"
+        raise _HttpError(400, "InvalidArguments", text)
+    return Envelope.of(int(found[2]), int(found[1]), command)
+
+
+def _custom_rejection(result: ApplyResult) -> _HttpError:
+    value = result.value or b""
+    if not isinstance(result, Refusal):
+        error = _HttpError(409, "Rejected", str(value, errors="backslashreplace"))
+        error.body["fields"] = {"value": b64encode(value).decode()}
+        return error
+    if value == RESULT_LOST:
+        return _HttpError(410, "ResultLost", "the command was applied once; its result is gone")
+    doubt = "this request was not executed, but an earlier attempt may have been"
+    if value == SEQUENCE_PASSED:
+        return _HttpError(410, "SequencePassed", f"the session has used a higher number; {doubt}")
+    return _HttpError(410, "SessionExpired", f"the session is unknown or has expired; {doubt}")
+
+
 async def _posted(call: Any, headers: Mapping[str, str], body: bytes) -> list[Any]:
-    # A form cannot send this type, and a script of another site would have to ask first.
-    if headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
-        raise _HttpError(415, "UnsupportedMediaType", "expected Content-Type: application/json")
+    _require_type(headers, "application/json")
     if url_query.get():
         raise TypeError("expected the arguments of a POST in its body, not in the URL")
     if len(body) > _LONG_BYTES:
