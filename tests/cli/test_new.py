@@ -44,7 +44,7 @@ def test_a_new_application_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flag", ["--custom", "--log"])
+@pytest.mark.parametrize("flag", ["--custom", "--log", "--backup"])
 def test_a_new_plugin_is_found_by_name_and_passes_its_kit(tmp_path, flag):
     result = CliRunner().invoke(main, ["new", "mine", flag, "--directory", str(tmp_path)])
     project = tomllib.loads((tmp_path / "pyproject.toml").read_text())["project"]

@@ -20,12 +20,14 @@ from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._hosts.agent import Agent, digest
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.life import Disturbed, Life, run_life
+from dengine_sm.conformance._hosts.tripwire import lacks_sync
 from dengine_sm.conformance._life.history import Note, Step, draw_history
 from dengine_sm.conformance._log_store.trial import random_name, together
 
 _STEPS = {"write": 3, "snapshot": 2, "purge": 1, "restart": 1, "kill": 1, "take_over": 1, "mix": 1}
 _FAULTS = {
     "create": "kill fail pause overlap",
+    "create_large": "kill",
     "create_beside": "pause overlap",
     "create_again": "kill fail",
     "read": "fail pause overlap",
@@ -202,14 +204,18 @@ class TargetLife(Life):
                 await self._expect_read(self.witness, name)
                 await self._expect_delete(self.witness, name)
 
-        await self.sweep(run, fault)
+        await self.sweep(run, fault, scenario in ("create_large", "create_again"))
 
     def _content(self) -> bytes:
         return self.rng.randbytes(100_000)
 
-    async def _create(self, disturbed: Disturbed, name: str, _: str) -> None:
+    async def _create_large(self, disturbed: Disturbed, name: str, other: str) -> None:
+        """Many stores upload an object of over 8 MiB in parts."""
+        await self._create(disturbed, name, other, 85)
+
+    async def _create(self, disturbed: Disturbed, name: str, _: str, times: int = 1) -> None:
         """A rival looks at the name, and then wants it too."""
-        ours, theirs = self.rng.randbytes(layout.PART_BYTES + 41), self._content()
+        ours, theirs = self._content() * times, self._content()
 
         async def rival(host: Host) -> str:
             listed = await host.ask("call", "list", "")
@@ -219,6 +225,8 @@ class TargetLife(Life):
             return str(await host.ask("call", "create", name, theirs))
 
         attempt = await disturbed("create", name, ours, rival=rival, in_a_race=_EXISTS)
+        is_volatile = attempt.has_returned and lacks_sync(attempt.operations)
+        require("the file of a new object", not is_volatile, "an fsync", attempt.operations)
         if attempt.outcome in ("returned", _EXISTS):
             winners = attempt.has_returned + (attempt.rival == "done")
             expect("winners of two creates of one name", 1, winners)

@@ -13,7 +13,7 @@ from typing import Any
 from dengine_sm._admin.purge import purge
 from dengine_sm.config import BackupSection, NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.conformance._harness.findings import describe_error
-from dengine_sm.conformance._hosts.tripwire import Tripwire, fail
+from dengine_sm.conformance._hosts.tripwire import Action, Tripwire, fail
 from dengine_sm.kv import Range
 from dengine_sm.node import Node, NodeBuilder
 
@@ -50,6 +50,9 @@ class Agent:
     async def once(self, method: str, *arguments: Any) -> Any:
         """Call the plugin without a retry."""
         raise NotImplementedError
+
+    async def carry_on(self) -> None:
+        """Make the calls that a node makes all the time, on the connection of `once`."""
 
     def outcome_of(self, error: Exception) -> str:
         """Return what a node concludes from an error of the plugin; see `Attempt.outcome`."""
@@ -90,15 +93,15 @@ class Agent:
         """Prepare for `attempt`, before the plugin starts any thread."""
         self._tripwire = Tripwire()
 
-    async def attempt(self, fault: str, point: int, method: str, *arguments: Any) -> list[Any]:
+    async def attempt(self, fault: str, point: int, is_opaque: bool, *request: Any) -> list[Any]:
         """Call the plugin with a fault at an I/O operation; return the fields of an `Attempt`."""
-        call = asyncio.create_task(self.once(method, *arguments))
-        actions: dict[str, Callable[[str], object]] = {
-            "kill": lambda _: os.kill(os.getpid(), signal.SIGKILL),
-            "cancel": lambda _: call.get_loop().call_soon_threadsafe(call.cancel),
+        call = asyncio.create_task(self.once(*request))
+        actions: dict[str, Action] = {
+            "kill": lambda *_: os.kill(os.getpid(), signal.SIGKILL),
+            "cancel": lambda *_: call.get_loop().call_soon_threadsafe(call.cancel),
             "fail": fail,
         }
-        self._tripwire.arm(point, actions.get(fault, lambda _: self.pause()))
+        self._tripwire.arm(point, actions.get(fault, lambda *_: self.pause()), is_opaque)
         await asyncio.wait([call])
         operations = self._tripwire.disarm()
         if call.cancelled():

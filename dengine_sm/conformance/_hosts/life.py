@@ -15,14 +15,16 @@ from typing import Any, Protocol
 import attrs
 
 from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.retries import Backoff
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
-from dengine_sm.conformance._hosts.tripwire import FALLIBLE
+from dengine_sm.conformance._hosts.tripwire import NETWORK, points_for
 from dengine_sm.conformance._life.history import Note, Step, shortest_failure
 from dengine_sm.kv import Put, encode_command
 
+_REPEATED = ("in doubt", "refused")
 _FAULTS = {
     "kill": "its process is killed",
     "fail": "it gets an I/O error",
@@ -85,7 +87,9 @@ class Life:
         self._in_doubt: dict[bytes, bytes] = {}
         """Commands without an answer, by key; the twin gets each once a node shows it."""
         self._victim: Host | None = None
-        self._rival_s = 0.0
+        self._rival_s, self._is_opaque = 0.0, False
+        self.steps: list[Step] = []
+        """Those that have begun."""
 
     def agent(self) -> Agent:
         """Return an agent for the plugin."""
@@ -104,12 +108,15 @@ class Life:
         self.trial.root.mkdir(parents=True, exist_ok=True)
         self.root = Path(tempfile.mkdtemp(dir=self.trial.root))
         try:
+            async with Agent().build(self.root / "twin"):
+                pass  # so that no fork has to import what a node needs
             self.twin = await self.host(Agent())
             await self.twin.ask("start", str(self.root / "twin"))
             self.note("the first start")
             self.witness = await self.host()
             await self.begin()
             for step in history:
+                self.steps.append(step)
                 self.rng, (name, *arguments) = step.rng(), step.name.split()
                 await getattr(self, name)(*arguments)
         finally:
@@ -147,18 +154,24 @@ class Life:
             one, other = (f"{key!r}: {state.get(key, 'missing')}" for state in (expected, observed))
             expect(f"the state of {what}, beside the twin's", one, other)
 
-    async def sweep(self, scenario: Callable[[Disturbed], Awaitable[None]], fault: str) -> None:
+    async def sweep(
+        self, scenario: Callable[[Disturbed], Awaitable[None]], fault: str, is_costly: bool
+    ) -> None:
         """Run a scenario to list the I/O operations of its call; then with a fault at each."""
         operations: list[str] = []
-        await scenario(partial(self._attempt, fault, -1, operations))
-        points = [at for at, one in enumerate(operations) if fault != "fail" or one in FALLIBLE]
-        if fault == "kill":
-            points = [*points[1:], len(points)]
-        if len(points) > (most := self.trial.effort(12, 40, 200)):
+        for is_opaque in False, True:
+            if not operations:
+                self._is_opaque = is_opaque
+                await scenario(partial(self._attempt, fault, -1, operations))
+        points = points_for(fault, operations)
+        if len(points) > (most := self.trial.effort(4 if is_costly else 12, 40, 200)):
             offset = self.rng.random()
             points = [points[int((at + offset) * len(points) / most)] for at in range(most)]
         for point in points:
             await scenario(partial(self._attempt, fault, point, operations))
+        if fault in ("cancel", "fail"):  # a node keeps using the connection
+            await scenario(partial(self._attempt, fault, -1, operations))
+            await (await self.victim()).ask("carry_on")
 
     async def victim(self) -> Host:
         """Return the process that makes the next call with a fault."""
@@ -184,10 +197,9 @@ class Life:
         else:
             where = [*operations, "after the last"][point]
             self.note(f"{what} reaches I/O operation {point + 1} ({where}); {_FAULTS[fault]}")
-        # A node keeps using the connection of a cancelled call.
         other = victim if fault in ("cancel", "overlap") else self.witness
         paused = victim.next_pause()
-        tasks = [asyncio.create_task(_faulty_call(victim, fault, point, call))]
+        tasks = [asyncio.create_task(self._faulty_call(fault, point, call))]
         try:
             await asyncio.wait([paused, *tasks], return_when=asyncio.FIRST_COMPLETED)
             began_s = time.monotonic()
@@ -200,33 +212,47 @@ class Life:
             await cancel_all(tasks)
         if point < 0:
             operations[:], self._rival_s = attempt.operations, time.monotonic() - began_s
-        allowed = ["returned", "in doubt", "refused", may_raise]
-        allowed += [in_a_race] * paused.done() + ["broke"] * (fault == "fail")
+        allowed = ["returned", *_REPEATED, may_raise]
+        allowed += [in_a_race] * paused.done()
+        if fault == "fail" and not "".join(attempt.operations[point:]).startswith(NETWORK):
+            allowed.append("broke")  # a failing disk may stop a node; a lost connection may not
         expected = "a true answer, or an error that asks for a retry"
         require(f"the outcome of {what}", attempt.outcome in allowed, expected, attempt.value)
         return attrs.evolve(attempt, rival=result, has_raced=paused.done())
 
+    async def _faulty_call(self, fault: str, point: int, call: Sequence[Any]) -> Attempt:
+        victim = await self.victim()
 
-async def _faulty_call(victim: Host, fault: str, point: int, call: Sequence[Any]) -> Attempt:
-    try:
-        attempt = Attempt(*await victim.ask("attempt", fault, point, *call))
-    except HostDiedError:
-        if fault != "kill":
-            raise
-        attempt = Attempt("in doubt")
-    if fault == "fail" and attempt.outcome == "in doubt":  # a node repeats the call
-        again = Attempt(*await victim.ask("attempt", fault, -1, *call))
-        attempt = again if again.has_returned else attempt
-    if fault in ("kill", "fail") and point >= 0:
-        await victim.kill()
-    return attempt
+        async def attempt(point: int) -> Attempt:
+            return Attempt(*await victim.ask("attempt", fault, point, self._is_opaque, *call))
+
+        try:
+            first = last = await attempt(point)
+        except HostDiedError:
+            if fault != "kill":
+                raise
+            first = last = Attempt("in doubt")
+        if fault == "fail" and first.outcome == "in doubt":
+            retries = Backoff(0.02, timeout_s=self._timeout_s)
+            while (last := await attempt(-1)).outcome in _REPEATED and retries.left_s() > 0:
+                await retries.pause()
+            has_ended = last.outcome not in (*_REPEATED, "broke")
+            require(f"retries of {call[0]}() after one error", has_ended, "an answer", last.value)
+        if (fault == "kill" and point >= 0) or first.outcome == "broke":
+            await victim.kill()
+        return last if last.has_returned else first
 
 
 async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Sequence[Step]) -> None:
     """Run a history in this event loop, and keep the shortest failure."""
-    loop = asyncio.get_running_loop()
+    loop, lives = asyncio.get_running_loop(), list[Life]()
 
     def live(steps: Sequence[Step], note: Note) -> None:
-        asyncio.run_coroutine_threadsafe(new(note).live(steps), loop).result()
+        lives.append(new(note))
+        asyncio.run_coroutine_threadsafe(lives[-1].live(steps), loop).result()
 
-    trial.keep(await asyncio.to_thread(shortest_failure, live, history, trial.effort(6, 30, 120)))
+    search = partial(asyncio.to_thread, shortest_failure, live)
+    if found := await search(history, 0):
+        # A run takes seconds, and most failures need only the step that shows them.
+        steps, budget_s = lives[0].steps, trial.effort(6, 30, 120)
+        trial.keep(await search(steps[-1:], 0) or await search(steps, budget_s) or found)

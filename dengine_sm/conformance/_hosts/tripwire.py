@@ -7,11 +7,15 @@ a kill, a rival or an error matters. Counting them, unlike a timer, works alike 
 from __future__ import annotations
 
 import errno
+import fcntl
+import io
 import os
+import socket
 import sqlite3
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
@@ -25,13 +29,18 @@ _FALLIBLE = {
 }
 """The native functions that an outage makes fail, by module."""
 _OTHERS = {
-    "posix": "mkdir rmdir symlink truncate ftruncate sendfile",
+    "posix": "mkdir rmdir symlink truncate ftruncate sendfile sync",
     "io": "flush truncate",
     "fcntl": "flock lockf fcntl",
     "posixsubprocess": "fork_exec",
     "select": "register",  # a native driver has sent a request, and waits for the answer
 }
 _NOT_THE_PLUGIN = ("importlib", "linecache", "tokenize", "logging", "dengine_sm.conformance")
+_NO_PLUGINS = {"dengine_sm", *sys.stdlib_module_names}
+NETWORK = ("socket.", "ssl.")
+_UNSEEN = (".recv", ".recv_into", "ssl.read", ".connect", ".fsync")
+"""Operations that neither change the store nor look at it."""
+_READS = (".read", ".scandir", ".listdir")
 _WAKEUPS = ("_write_to_self", "_read_from_self")
 
 
@@ -39,9 +48,13 @@ def _qualified(table: dict[str, str]) -> set[str]:
     return {f"{module}.{name}" for module, names in table.items() for name in names.split()}
 
 
-FALLIBLE = _qualified(_FALLIBLE)
-_OPERATIONS = FALLIBLE | _qualified(_OTHERS)
+_MAY_FAIL = _qualified(_FALLIBLE)
+_OPERATIONS = _MAY_FAIL | _qualified(_OTHERS)
 _NAMES = {one.partition(".")[2] for one in _OPERATIONS}
+
+
+Action = Callable[[str, Any], object]
+"""Takes the name of an operation, and the file, socket or connection that it is made on."""
 
 
 class Tripwire:
@@ -49,42 +62,96 @@ class Tripwire:
 
     def __init__(self) -> None:
         self._operations: list[str] = []
-        self._point = -1
-        self._action: Callable[[str], object] | None = None
+        self._point, self._name_of = -1, _io_operation
+        self._action: Action | None = None
         threading.setprofile(self._observe)
-        sys.setprofile(self._observe)
 
-    def arm(self, point: int, action: Callable[[str], object]) -> None:
-        """Call `action` with the name of the operation of this number, before it is made."""
+    def arm(self, point: int, action: Action, is_opaque: bool) -> None:
+        """Call `action` before the operation of this number.
+
+        With `is_opaque`, for a native driver whose I/O Python cannot see, each native call, return
+        and `await` of the plugin counts as an operation.
+        """
+        self._name_of = _plugin_step if is_opaque else _io_operation
         self._operations, self._point, self._action = [], point, action
+        sys.setprofile(self._observe)
 
     def disarm(self) -> list[str]:
         """Return the names of the operations since `arm`."""
         self._action = None
+        sys.setprofile(None)
         return self._operations
 
     def _observe(self, frame: FrameType, event: str, function: Any) -> None:
-        if event != "c_call" or not (action := self._action) or function.__name__ not in _NAMES:
-            return
-        module = function.__module__ or type(function.__self__).__module__
-        name = f"{module.lstrip('_')}.{function.__name__}"
-        if (
-            name in _OPERATIONS
-            and frame.f_code.co_name not in _WAKEUPS
-            and not frame.f_globals.get("__name__", "").startswith(_NOT_THE_PLUGIN)
-            and type(function.__self__).__name__ not in ("BytesIO", "StringIO")
-        ):
+        if (action := self._action) and (name := self._name_of(frame, event, function)):
             self._operations.append(name)
             if len(self._operations) == self._point + 1:
-                action(name)
+                try:
+                    action(name, function.__self__ if event == "c_call" else None)
+                except Exception:
+                    sys.settrace(self._observe_again)  # Python drops a profiler that raises
+                    raise
+
+    def _observe_again(self, *_: object) -> None:
+        sys.settrace(None)
+        sys.setprofile(self._observe)
 
 
-def fail(operation: str) -> None:
-    """Raise the error of an outage in place of an operation; its thread is observed no longer."""
-    if operation in FALLIBLE:
-        if operation.startswith("sqlite3."):
-            error = sqlite3.OperationalError("disk I/O error")
-            error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_IOERR, "SQLITE_IOERR"
-            raise error
-        code = errno.ECONNRESET if operation.startswith(("socket.", "ssl.")) else errno.EIO
-        raise OSError(code, os.strerror(code))
+def _io_operation(frame: FrameType, event: str, function: Any) -> str:
+    if event != "c_call" or function.__name__ not in _NAMES:
+        return ""
+    owner = function.__self__
+    name = f"{(function.__module__ or type(owner).__module__).lstrip('_')}.{function.__name__}"
+    if (
+        name not in _OPERATIONS
+        or frame.f_code.co_name in _WAKEUPS
+        or frame.f_globals.get("__name__", "").startswith(_NOT_THE_PLUGIN)
+        or isinstance(owner, io.BytesIO | io.StringIO)
+    ):
+        return ""
+    with suppress(OSError, ValueError):
+        if name == "io.write" and fcntl.fcntl(owner, fcntl.F_GETFL) & (os.O_SYNC | os.O_DSYNC):
+            return "posix.fdatasync"
+    return name
+
+
+def _plugin_step(frame: FrameType, event: str, function: Any) -> str:
+    package = frame.f_globals.get("__name__", "").partition(".")[0]
+    is_step = event in ("c_call", "return") and package not in _NO_PLUGINS
+    return f"line {frame.f_lineno} of {frame.f_code.co_qualname}" if is_step else ""
+
+
+def points_for(fault: str, operations: Sequence[str]) -> list[int]:
+    """Return the points at which a fault can have another effect than at their neighbours."""
+    if fault == "fail":
+        return [at for at, one in enumerate(operations) if one in _MAY_FAIL]
+    if fault == "kill":  # after each change
+        return [at for at, one in enumerate(operations, 1) if not one.endswith(_UNSEEN + _READS)]
+    return [at for at, one in enumerate(operations) if not at or not one.endswith(_UNSEEN)]
+
+
+def lacks_sync(operations: Sequence[str]) -> bool:
+    """Tell whether a call wrote a file and named it, and did nothing that could sync it."""
+    made = {*operations} - {"fcntl.flock", "fcntl.lockf"}
+    return (
+        "io.write" in made
+        and not made.isdisjoint({"posix.link", "posix.rename", "posix.replace"})
+        and all(one.startswith(("posix.", "io.")) and "sync" not in one for one in made)
+    )
+
+
+def fail(operation: str, owner: Any) -> None:
+    """Raise the error of an outage in place of an operation."""
+    if operation not in _MAY_FAIL:
+        return
+    if operation.startswith("sqlite3."):
+        if isinstance(connection := getattr(owner, "connection", owner), sqlite3.Connection):
+            connection.rollback()  # as SQLite does after this error
+        error = sqlite3.OperationalError("disk I/O error")
+        error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_IOERR, "SQLITE_IOERR"
+        raise error
+    if isinstance(owner, socket.socket):
+        with suppress(OSError):
+            owner.shutdown(socket.SHUT_RDWR)
+    code = errno.ECONNRESET if operation.startswith(NETWORK) else errno.EIO
+    raise OSError(code, os.strerror(code))

@@ -79,6 +79,12 @@ class StoreAgent(Agent):
         result = await client.call(method, *arguments)
         return result if method in ("append", "read", "tail", "read_manifest") else None
 
+    async def carry_on(self) -> None:
+        await self.call("announce", "victim", "", 0, 1)
+        for method in "members", "describe", "read_manifest":
+            await self.call(method)
+        await self.call("tail", Place())
+
     async def records(self, after: list[int]) -> Any:
         """Return the records from a place to the end; None if the next one was trimmed."""
         try:

@@ -17,13 +17,15 @@ FAULTS = {
     "append": "kill fail cancel pause",
     "read": "fail cancel pause",
     "tail": "fail cancel",
-    "trim": "kill pause",
+    "trim": "kill cancel pause",
     "write_blob": "kill fail cancel pause",
-    "read_blob": "fail pause",
-    "trim_blobs": "kill pause",
-    "read_manifest": "fail pause",
-    "swap_manifest": "kill cancel pause",
-    "announce": "kill cancel",
+    "read_blob": "fail cancel pause",
+    "trim_blobs": "kill cancel pause",
+    "read_manifest": "fail cancel pause",
+    "swap_manifest": "kill fail cancel pause",
+    "announce": "kill fail cancel",
+    "members": "cancel",
+    "describe": "cancel",
 }
 """The faults that can harm each scenario."""
 _MANIFEST_BYTES = 30_000
@@ -190,6 +192,14 @@ class Calls:
     async def announce(self, disturbed: Disturbed) -> None:
         await disturbed("announce", "victim", "", self._place.position, 1, rival=self._append)
         await self._call("members")
+        await self._catch_up()
+
+    async def members(self, disturbed: Disturbed) -> None:
+        await disturbed("members", rival=self._append)
+        await self._catch_up()
+
+    async def describe(self, disturbed: Disturbed) -> None:
+        await disturbed("describe", rival=self._append)
         await self._catch_up()
 
 

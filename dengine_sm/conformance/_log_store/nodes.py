@@ -29,7 +29,10 @@ async def nodes(trial: StoreTrial) -> None:
     await first.close()
     rounds = trial.effort(1, 4, 20)
     counts = {name: count * rounds for name, count in _STEPS.items()}
-    counts |= {f"large {int(min(*room_bytes, 16 << 20))}": 1, "lag": trial.effort(0, 1, 3)}
+    counts |= {
+        f"large {int(min(*room_bytes, trial.effort(2, 16, 16) << 20))}": 1,
+        "lag": trial.effort(0, 1, 3),
+    }
     if can_fork := trial.subject.can_fork and await _is_shared_by_forks(trial):
         counts["kill"] = rounds
         counts |= {f"disturb {call} {one}": 1 for call in FAULTS for one in FAULTS[call].split()}
@@ -167,4 +170,8 @@ class StoreLife(Life):
         if self._calls is None:
             name = self.trial.new_name()
             self._calls = Calls(self, self.trial, name, await self.witness.ask("connect", name))
-        await self.sweep(getattr(self._calls, scenario), fault)
+        await self.sweep(
+            getattr(self._calls, scenario),
+            fault,
+            scenario in ("create", "open") or fault == "cancel",
+        )
