@@ -77,6 +77,7 @@ from dengine_sm.errors import (
     StateDivergenceError,
     StorageError,
     UnsupportedError,
+    UpgradeRequiredError,
 )
 from dengine_sm.node import Node, NodeBuilder, NodeStatus
 from dengine_sm.node._session import Once, Session, open_session
@@ -147,6 +148,7 @@ __all__ = [
     "UniqueViolation",
     "UnreadableResult",
     "UnsupportedError",
+    "UpgradeRequiredError",
     "after_commit",
     "command",
     "connect",
