@@ -23,8 +23,6 @@ _OWN_THREAD = (
     "a blocking connection cannot be used in a command or an async task: the node would wait for "
     "itself. In an async task, use connect_async"
 )
-_PROBE_S = 2.0
-"""How long a scrape or a health check waits for the node; Prometheus waits 10 s by default."""
 _DOWN = """\
 # HELP dengine_sm_up Whether the node answers.
 # TYPE dengine_sm_up gauge
@@ -37,8 +35,9 @@ logger = logging.getLogger("dengine_sm.connect")
 class BaseConnection:
     """The part of a connection that is the same for blocking and awaited calls."""
 
-    def __init__(self, opener: Opener, timeout_s: float) -> None:
+    def __init__(self, opener: Opener, timeout_s: float, probe_s: float) -> None:
         self._opener, self._timeout_s = opener, timeout_s
+        self._probe_s = min(probe_s, timeout_s)
 
     def collector(self) -> Collector:
         """Return a collector of `metrics`, for a registry of `prometheus_client`."""
@@ -55,7 +54,7 @@ class BaseConnection:
     def _scrape(self) -> str:
         self._require_node("metrics")
         dispatcher = self._dispatcher()
-        router, limit_s = dispatcher.router, min(_PROBE_S, self._timeout_s)
+        router, limit_s = dispatcher.router, self._probe_s
         try:
             return dispatcher.run(router.probe(router.local_queries.scrape, limit_s), limit_s)
         except Exception as exc:  # also the reason why this process cannot start the node
@@ -65,7 +64,7 @@ class BaseConnection:
     def _status(self) -> dict[str, Any]:
         self._require_node("status")
         dispatcher = self._dispatcher()
-        router, limit_s = dispatcher.router, min(_PROBE_S, self._timeout_s)
+        router, limit_s = dispatcher.router, self._probe_s
         return dispatcher.run(router.probe(router.client.status, limit_s), limit_s)
 
     def _dispatcher(self) -> Dispatcher:

@@ -57,6 +57,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M", bound=Machine)
 
+_PROBE_S = 2.0
+"""How long a scrape or a health check waits for the node; Prometheus waits 10 s by default."""
+
 
 class _Options(TypedDict, total=False):
     """The keywords of `connect`, for its overloads."""
@@ -148,7 +151,7 @@ def connect(
     )
     if isinstance(machine, type) and issubclass(machine, Machine):
         return Connection(machine, opener, timeout_s)
-    return CustomConnection(opener, timeout_s)
+    return CustomConnection(opener, timeout_s, _PROBE_S)
 
 
 @overload
@@ -194,7 +197,7 @@ def connect_async(
     )
     if isinstance(machine, type) and issubclass(machine, Machine):
         return AsyncConnection(machine, opener, timeout_s)
-    return AsyncCustomConnection(opener, timeout_s)
+    return AsyncCustomConnection(opener, timeout_s, _PROBE_S)
 
 
 def _opener(
@@ -318,7 +321,7 @@ class _Base(BaseConnection, Generic[M]):
     """Encodes calls and decodes results, in the caller's thread."""
 
     def __init__(self, machine: type[M], opener: Opener, timeout_s: float) -> None:
-        super().__init__(opener, timeout_s)
+        super().__init__(opener, timeout_s, _PROBE_S)
         self._machine = machine
         self._metrics = CallMetrics()
         """Counts local queries; `_local` replaces it with that of the present dispatcher."""
