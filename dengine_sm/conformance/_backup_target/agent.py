@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,6 +17,7 @@ from dengine_sm._history.source import range_of
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
 from dengine_sm.conformance._backup_target.subject import URL, Open, Retrying
 from dengine_sm.conformance._hosts.agent import Agent, config_of, digest
+from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._internal import core_of
 
@@ -41,7 +42,10 @@ class TargetAgent(Agent):
         return next((one.__name__ for one in facts if isinstance(error, one)), "broke")
 
     async def ship(self) -> None:
-        await core_of(self.node).shipper.flush()
+        await _patiently(core_of(self.node).shipper.flush)
+
+    async def purge(self) -> None:
+        await _patiently(super().purge)
 
     async def restore(self, directory: str) -> None:
         """Fill a data directory that may take the backup over."""
@@ -79,6 +83,17 @@ class TargetAgent(Agent):
             return await asyncio.to_thread(_result, self._target, method, *arguments)
         except (ObjectExistsError, ObjectMissingError) as error:
             return self.outcome_of(error)
+
+
+async def _patiently(call: Callable[[], Awaitable[None]]) -> None:
+    """Go on waiting where a node reports a slow target as an outage; the host limits the time."""
+    while True:
+        try:
+            return await call()
+        except DEngineError as error:
+            if not str(error).endswith(f"{URL} does not answer"):
+                raise
+        await asyncio.sleep(0.1)
 
 
 def _result(target: Any, method: str, *arguments: Any) -> Any:

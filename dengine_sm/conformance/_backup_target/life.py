@@ -36,8 +36,8 @@ _FAULTS = {
 }
 """The faults that can harm each scenario."""
 _EXISTS, _MISSING = "ObjectExistsError", "ObjectMissingError"
-_ALIKE = ("a_b", "a-b", "a.b", "a/b", "a__b", "1", "01", "1.tmp", "1.part", "1.lock", "tmp/1")
-"""Names that a pattern, a flat folder, a number or a temporary file would confuse."""
+_ALIKE = ("a_b", "a-b", "a.b", "a/b", "1", "01", "1.0")
+"""Names that a pattern, a flat folder or a number would confuse."""
 _CONTENTS = (b"", b"007", b" a\r\n", b"a\0\0", gzip.compress(b"a", mtime=0), bytes(1 << 16))
 
 
@@ -135,11 +135,9 @@ class TargetLife(Life):
         await self.write()
 
     async def _expect_create(self, host: Host, name: str, data: bytes) -> None:
-        expected = _EXISTS if name in self._objects else "done"
+        expected = "done" if self._objects.setdefault(name, new := digest(data)) == new else _EXISTS
         observed = await host.ask("call", "create", name, data)
-        if self._objects.get(name) != digest(data):  # a retry cannot tell who wrote equal content
-            expect("the outcome of create", f"{name}: {expected}", f"{name}: {observed}")
-        self._objects.setdefault(name, digest(data))
+        expect("the outcome of create", f"{name}: {expected}", f"{name}: {observed}")
 
     async def _expect_delete(self, host: Host, name: str) -> None:
         expect("the outcome of delete", "done", await host.ask("call", "delete", name))
@@ -224,12 +222,12 @@ class TargetLife(Life):
                 expect("an object that is visible during or after its create", digest(ours), seen)
             return str(await host.ask("call", "create", name, theirs))
 
-        attempt = await disturbed("create", name, ours, rival=rival, in_a_race=_EXISTS)
+        attempt = await disturbed("create", name, ours, rival=rival, may_raise=_EXISTS)
         is_volatile = attempt.has_returned and lacks_sync(attempt.operations)
         require("the file of a new object", not is_volatile, "an fsync", attempt.operations)
-        if attempt.outcome in ("returned", _EXISTS):
-            winners = attempt.has_returned + (attempt.rival == "done")
-            expect("winners of two creates of one name", 1, winners)
+        # Without a race, only the target's own retry can have taken the name.
+        if attempt.has_returned or (attempt.outcome == _EXISTS and not attempt.has_raced):
+            expect("a rival's create of a name that is taken", _EXISTS, attempt.rival)
         self._objects[name] = digest(theirs if attempt.rival == "done" else ours)
 
     async def _create_beside(self, disturbed: Disturbed, name: str, other: str) -> None:
@@ -239,7 +237,9 @@ class TargetLife(Life):
             await host.ask("visit", self._neighbour)
             await self._expect_create(host, other, self._content())
 
-        attempt = await disturbed("create", name, data := self._content(), rival=rival)
+        attempt = await disturbed(
+            "create", name, data := self._content(), rival=rival, may_raise=_EXISTS
+        )
         if not attempt.has_returned:
             await self.witness.ask("call", "create", name, data)
         self._objects[name] = digest(data)

@@ -43,13 +43,10 @@ class Retrying:
 
     def create(self, name: str, data: bytes) -> None:
         try:
-            self.target.create(name, data)
-        except TargetUnavailableError:
-            try:
-                self._repeat(self.target.create, name, data)
-            except ObjectExistsError:  # perhaps by an attempt whose answer was lost
-                if self.read(name) != data:
-                    raise
+            self._repeat(self.target.create, name, data)
+        except ObjectExistsError:  # perhaps by an attempt whose answer was lost
+            if self.read(name) != data:
+                raise
 
     def read(self, name: str) -> bytes:
         data: bytes = self._repeat(self.target.read, name)

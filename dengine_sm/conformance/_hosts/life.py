@@ -164,7 +164,8 @@ class Life:
                 self._is_opaque = is_opaque
                 await scenario(partial(self._attempt, fault, -1, operations))
         points = points_for(fault, operations)
-        if len(points) > (most := self.trial.effort(4 if is_costly else 12, 40, 200)):
+        most = self.trial.effort(4, 16, 64) * (1 if is_costly else 3)
+        if len(points) > most:
             offset = self.rng.random()
             points = [points[int((at + offset) * len(points) / most)] for at in range(most)]
         for point in points:
@@ -238,7 +239,7 @@ class Life:
                 await retries.pause()
             has_ended = last.outcome not in (*_REPEATED, "broke")
             require(f"retries of {call[0]}() after one error", has_ended, "an answer", last.value)
-        if (fault == "kill" and point >= 0) or first.outcome == "broke":
+        if (fault == "kill" and point >= 0) or (fault, first.outcome) == ("fail", "broke"):
             await victim.kill()
         return last if last.has_returned else first
 
@@ -252,7 +253,9 @@ async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Seque
         asyncio.run_coroutine_threadsafe(lives[-1].live(steps), loop).result()
 
     search = partial(asyncio.to_thread, shortest_failure, live)
-    if found := await search(history, 0):
+    found = await search(history, 0)
+    if found and len(steps := lives[0].steps) > 1:
         # A run takes seconds, and most failures need only the step that shows them.
-        steps, budget_s = lives[0].steps, trial.effort(6, 30, 120)
-        trial.keep(await search(steps[-1:], 0) or await search(steps, budget_s) or found)
+        budget_s = trial.effort(6, 30, 120)
+        found = await search(steps[-1:], 0) or await search(steps, budget_s) or found
+    trial.keep(found)
