@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 import attrs
 
-from dengine_sm._base.greenlets import stay_in
+from dengine_sm._base.greenlets import is_patched, stay_in
 from dengine_sm._base.threads import in_thread
 from dengine_sm.application import Rejected
 from dengine_sm.contract import (
@@ -82,7 +82,8 @@ class _Thread:
     def _serve(self) -> None:
         pid = os.getpid()
         while call := self._calls.get():
-            stay_in(pid)
+            if is_patched():  # otherwise the kit would blame `apply` for reading the pid (DET-2)
+                stay_in(pid)
             try:
                 call[0].set_result(call[1]())
             except BaseException as exc:
