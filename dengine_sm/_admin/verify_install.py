@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 
 import attrs
 
 from dengine_sm._admin.recover import scratch_for
 from dengine_sm._base.places import raised_at
 from dengine_sm.errors import ConfigError, SnapshotError
-from dengine_sm.files import storage_errors
 from dengine_sm.node._lifecycle import MachineSource
 from dengine_sm.node._trial_install import NotCheckedError, try_install
 from dengine_sm.snapshots import PublishedSnapshot
@@ -44,14 +42,8 @@ class Installer:
                     f"{readable[0]!r}; expected the --machine or --backend that wrote it"
                 )
         with scratch_for(self.source) as scratch:
-            # Faulty code may change the files that it is given.
-            copy = attrs.evolve(snapshot, directory=scratch / "snapshot")
-            with storage_errors(scratch, "copy the snapshot"):
-                copy.directory.mkdir()
-                for path in snapshot.files():
-                    shutil.copyfile(path, copy.directory / path.name)
             try:
-                asyncio.run(try_install(self.source, copy, scratch / "trial"))
+                asyncio.run(try_install(self.source, snapshot, scratch / "trial"))
             except NotCheckedError as exc:
                 raise SnapshotError(f"the install could not be tried in {scratch}: {exc}") from exc
             except SnapshotError as exc:

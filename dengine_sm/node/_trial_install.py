@@ -34,7 +34,7 @@ async def try_install(source: MachineSource, snapshot: PublishedSnapshot, direct
     try:
         machine = await _start_empty(source, snapshot, directory / "state")
         try:
-            await _install(machine, snapshot, directory / "again")
+            await _install(machine, snapshot, directory)
         except Exception as exc:
             if is_full_disk(exc) or isinstance(exc, MemoryError):
                 raise NotCheckedError(f"there is no room for a second state: {exc!r}") from exc
@@ -56,7 +56,7 @@ async def _start_empty(
 ) -> StateMachine:
     try:
         make_directory(path)
-        if shutil.disk_usage(path).free < 2 * snapshot.size_bytes + _SPARE_BYTES:
+        if shutil.disk_usage(path).free < 3 * snapshot.size_bytes + _SPARE_BYTES:
             raise NotCheckedError("the disk has no room for a second state")
         await in_thread(source.claim, path)
         machine = source.for_node(path)
@@ -77,17 +77,21 @@ async def _start_empty(
     return machine
 
 
-async def _install(machine: StateMachine, snapshot: PublishedSnapshot, again: Path) -> None:
+async def _install(machine: StateMachine, snapshot: PublishedSnapshot, scratch: Path) -> None:
     metadata, own = snapshot.metadata, format_of(machine)
     if metadata.format not in (own, *getattr(machine, "readable_formats", ())):
         raise SnapshotError(
             f"it has format {metadata.format!r}, which {own!r} does not list in readable_formats"
         )
-    await machine.apply_snapshot_from_file(metadata, snapshot.directory)
+    # The machine gets a copy: it may add or change files, as SQLite does when it opens one.
+    make_directory(copy := scratch / "snapshot")
+    for path in await in_thread(snapshot.files):
+        await in_thread(shutil.copyfile, path, copy / path.name)
+    await machine.apply_snapshot_from_file(metadata, copy)
     if (applied := machine.last_applied()) != metadata.last_included:
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
     if is_reproducible(machine) and metadata.format == own:
-        make_directory(again)
+        make_directory(again := scratch / "again")
         if (await snapshot_into(again, machine)).checksum != metadata.checksum:
             raise SnapshotError(
                 "the installed state gives another snapshot, so loading loses something (SNAP-2), "

@@ -35,6 +35,18 @@ async def test_the_log_is_kept_while_snapshots_do_not_install(tmp_path, change, 
         assert await total(node) == 3
 
 
+async def test_the_trial_leaves_no_file_in_the_snapshot(tmp_path):
+    def load(_, path):
+        path.with_name("state-shm").touch()
+        return json.loads(path.read_text())
+
+    async with node_of(wallet(1, load=load), tmp_path) as node:
+        await node.propose(b"1")
+        await node.take_snapshot()
+
+    assert {one.name for one in tmp_path.glob("snapshots/*/*")} == {"state", "SNAPSHOT"}
+
+
 def no_room(_):
     raise OSError(errno.ENOSPC, "No space left on device")
 
