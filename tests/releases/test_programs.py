@@ -6,8 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.postgres import skip_without_postgres
 
 PROGRAMS = Path(__file__).with_name("programs")
+IMPORTED = PROGRAMS, PROGRAMS.with_name("data"), PROGRAMS.parents[1]
 
 
 @pytest.mark.slow
@@ -15,8 +17,10 @@ PROGRAMS = Path(__file__).with_name("programs")
     "name", sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
 )
 def test_a_program_runs_to_its_end(name, tmp_path):
+    if "url_of" in (PROGRAMS / name).read_text():
+        skip_without_postgres()
     environ = {key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM")}
-    environ["PYTHONPATH"] = os.pathsep.join([str(PROGRAMS), environ.get("PYTHONPATH", "")])
+    environ["PYTHONPATH"] = os.pathsep.join([*map(str, IMPORTED), environ.get("PYTHONPATH", "")])
 
     done = subprocess.run(
         [sys.executable, PROGRAMS / name],

@@ -13,14 +13,18 @@ from dengine_sm import ConfigError
 from support.ports import free_port
 
 
-@pytest.fixture(scope="module")
-def postgres_dsn() -> Iterator[str]:
-    """Start a server with an empty database; yield its connection string."""
+def skip_without_postgres() -> None:
     pytest.importorskip("psycopg")
     try:
         programs()
     except ConfigError as exc:
         pytest.skip(str(exc))
+
+
+@pytest.fixture(scope="module")
+def postgres_dsn() -> Iterator[str]:
+    """Start a server with an empty database; yield its connection string."""
+    skip_without_postgres()
     # Not pytest's directory, which another user cannot enter.
     with tempfile.TemporaryDirectory(prefix="dengine-sm-postgres-") as root:
         server = LocalServer(Path(root), free_port())

@@ -1,6 +1,6 @@
-"""A log that release 0.3.0 stored on etcd opens whole, also on a node that has no files.
+"""A log that a release stored on etcd opens whole, also on a node that has no files.
 
-`tests/releases/data/write_601bf51.py` of the core wrote the logs. `etcd.json` lists their keys
+`tests/releases/data/write_RELEASE.py` of the core wrote the logs. `etcd.json` lists their keys
 without a lease, in the order of their last writes: key, version, and the value in base64.
 """
 
@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from etcd_machinery import members
+from releases import stored_117e0d6, stored_601bf51
 from releases.data.read_1602308 import unpack
-from releases.stored_601bf51 import assert_whole
 
 
 def put_back(endpoint, stored):
@@ -45,4 +45,15 @@ def test_a_log_of_601bf51_opens_whole(case, tmp_path, tmp_path_factory, monkeypa
     with members(tmp_path_factory.mktemp("etcd"), 1) as etcd:
         (endpoint,) = etcd.options()["endpoints"]
         put_back(endpoint, json.loads(Path("etcd.json").read_text()))
-        assert_whole(case, endpoint, goes_on=True)
+        stored_601bf51.assert_whole(case, endpoint, goes_on=True)
+
+
+@pytest.mark.slow
+def test_a_log_of_117e0d6_opens_whole(tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    unpack(stored_117e0d6.ARCHIVE, "sessions-memory-etcd")
+
+    with members(tmp_path_factory.mktemp("etcd"), 1) as etcd:
+        (endpoint,) = etcd.options()["endpoints"]
+        put_back(endpoint, json.loads(Path("etcd.json").read_text()))
+        stored_117e0d6.assert_whole("sessions-memory-etcd", f"etcd://{endpoint}/club")

@@ -1,0 +1,57 @@
+"""What release 0.4.0 stored opens whole. The etcd plugin tests its shared log."""
+
+import pytest
+from releases.data.read_1602308 import unpack
+from releases.programs.urls import url_of
+from releases.stored_117e0d6 import ARCHIVE, assert_whole
+from support.postgres import skip_without_postgres
+
+pytestmark = pytest.mark.slow
+
+GO_ON = [
+    "sessions-memory-stopped",
+    "sessions-memory-killed",
+    "sessions-memory-archive",
+    "sessions-memory-backup",
+    "sessions-disk-stopped",
+    "sessions-disk-killed",
+    "sessions-disk-purged-stopped",
+    "machine-file-backup",
+    "machine-sqlite-stopped",
+]
+OTHERS = [
+    "machine-file-stopped",
+    "machine-file-killed",
+    "machine-file-backup-takeover",
+    "machine-file-backup-killed",
+    "machine-sqlite-killed",
+    "machine-lmdb-stopped",
+    "machine-rocksdb-stopped",
+]
+SHARED = [
+    "sessions-memory-nats",
+    "sessions-memory-postgres",
+    "machine-connect-postgres",
+    "machine-connect-postgres-movedin",
+    "machine-connect-postgres-movedout",
+]
+
+
+@pytest.fixture(autouse=True)
+def _unpacked(case, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    unpack(ARCHIVE, case)
+
+
+@pytest.mark.parametrize("case", GO_ON + OTHERS)
+def test_data_of_117e0d6_opens_whole(case):
+    assert_whole(case, goes_on=case in GO_ON)
+
+
+@pytest.mark.parametrize("case", SHARED)
+def test_a_log_of_117e0d6_opens_whole(case):
+    if (log := case.split("-")[2]) == "postgres":
+        skip_without_postgres()
+
+    with url_of(log) as url:
+        assert_whole(case, url, goes_on="moved" not in case)
