@@ -29,10 +29,9 @@ class Database(SimpleStateMachine):
     snapshot_format = "sql/1"
 
     def __init__(self) -> None:
-        # A limit on steps ends an endless statement at the same point on every replica.
-        # A cached statement would count the steps of its earlier runs too.
-        self.db = sqlite3.connect(":memory:", cached_statements=0)
-        self.db.set_progress_handler(lambda: True, 20_000_000)
+        self.db, self.runs = sqlite3.connect(":memory:"), 0
+        # A limit on steps ends a caller's endless statement at the same point on every replica.
+        self.db.set_progress_handler(lambda: self.is_limited, 20_000_000)
         self.db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 16 << 20)
         self.db.executescript("PRAGMA foreign_keys = ON; PRAGMA temp_store = MEMORY")
         # Replacing a function also covers DEFAULT clauses, which an authorizer does not see.
@@ -41,16 +40,19 @@ class Database(SimpleStateMachine):
             self.db.create_function(name, -1, partial(self.call, name), deterministic=name in DATES)
         self.db.set_authorizer(self.authorize)
 
-    def apply(self, command: bytes, read_only: bool = False) -> bytes:
+    def apply(self, command: bytes) -> bytes:
         """Run a statement, and return its rows."""
-        self.refusal, self.written = "", set[str]()
+        self.refusal, self.written, self.is_limited = "", set[str](), False
         try:
             sql, *parameters = json.loads(command) if command[:1] == b"[" else [command.decode()]
             if not re.match(rf"(?is)(?>\s|--.*?\n|/\*.*?\*/)*({STATEMENTS})\b", sql):
                 raise Rejected(f"expected a statement that begins with {STATEMENTS}")
             with self.db:  # rolls back after an exception
-                self.db.executescript(f"PRAGMA query_only = {read_only}; BEGIN")
-                rows = self.db.execute(sql, parameters).fetchall()
+                self.db.execute("BEGIN")
+                # The number keeps sqlite3 from reusing a statement, with its count of steps.
+                self.runs, self.is_limited = self.runs + 1, True
+                rows = self.db.execute(f"/* {self.runs} */ {sql}", parameters).fetchall()
+                self.is_limited = False
                 for table in self.written:
                     largest = f'SELECT 1 FROM "{table}" WHERE _rowid_ = 9223372036854775807'
                     with suppress(sqlite3.OperationalError):  # not every table has rowids
@@ -58,11 +60,15 @@ class Database(SimpleStateMachine):
                             raise Rejected("after the largest rowid, SQLite would pick random ones")
         except (sqlite3.Error, ValueError, TypeError, OverflowError, RecursionError) as exc:
             raise Rejected(self.refusal or str(exc)) from exc
-        return json.dumps(rows, default=bytes.hex).encode()
+        return json.dumps(rows, default=bytes.hex).encode() if rows else b"[]"
 
     def query(self, query: bytes) -> bytes:
         """Run a statement that changes nothing."""
-        return self.apply(query, read_only=True)
+        self.db.executescript("PRAGMA query_only = ON")
+        try:
+            return self.apply(query)
+        finally:
+            self.db.executescript("PRAGMA query_only = OFF")
 
     def save(self, path: Path) -> None:
         """Copy the database into a file."""

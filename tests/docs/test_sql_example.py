@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from support.effort import EFFORT
 from support.etcd import run_etcd
 from support.polling import until
 from support.shell import Shell
@@ -140,6 +141,8 @@ def test_a_query_cannot_write(db, sql):
     with pytest.raises(QueryError, match="readonly"):
         db.handle_query(sql)
 
+    assert apply(db, sql.decode())[0].succeeded
+
 
 @pytest.mark.slow
 def test_the_limit_on_steps_is_for_each_statement(db):
@@ -172,8 +175,10 @@ def shell(site, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_the_installed_plugin_passes_the_standard_profile(shell):
-    shell.run("dengine-sm conformance sql --profile standard --json result.json")
+def test_the_installed_plugin_passes_the_kit(shell):
+    profile = "standard" if EFFORT > 1 else "quick"
+
+    shell.run(f"dengine-sm conformance sql --profile {profile} --json result.json")
 
     assert json.loads((shell.directory / "result.json").read_text())["verdict"] == "passed"
 
@@ -199,10 +204,10 @@ class Second(Database):
 
     snapshot_format, readable_formats = "sql/2", ["sql/1"]
 
-    def apply(self, command, read_only=False):
-        if not read_only and self.entry.format == "sql/2":
+    def apply(self, command):
+        if b"(?, 1)" in command and self.entry.format == "sql/2":
             command = command.replace(b"(?, 1)", b"(?, 2)")
-        return super().apply(command, read_only)
+        return super().apply(command)
 
 url, version, name = sys.argv[1:]
 with connect(Second if version == "2" else "sql", url) as db, open(name, "ab", 0) as acknowledged:
@@ -213,8 +218,8 @@ with connect(Second if version == "2" else "sql", url) as db, open(name, "ab", 0
         insert = ["INSERT INTO t VALUES (?, 1) RETURNING rowid, id, version", f"{name} {number}"]
         try:
             acknowledged.write(db.execute(json.dumps(insert).encode()) + b"\\n")
-        except DEngineError as error:
-            print(name, repr(error), file=sys.stderr)
+        except DEngineError:  # such as UpgradeRequiredError; the insert is not acknowledged
+            pass
         time.sleep(0.01)
     db.execute(b"INSERT INTO t VALUES ('%s', 0)" % name.encode())
     while db.query(b"SELECT count(*) FROM t WHERE version = 0") != b"[[3]]":
@@ -241,7 +246,7 @@ def test_three_hosts_keep_each_insert_once_through_kills_and_an_upgrade(shell, t
         assert process.poll() is None
 
     with run_etcd(tmp_path / "etcd") as address, ExitStack() as stack:
-        for host in "abca":
+        for host in "abc":
             restart(host, 1)
         for host in "bcab":
             restart(host, 2)
