@@ -1,15 +1,31 @@
 """Replicas that differ raise an alarm, and are told to keep their data."""
 
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 from conformance.stores import Unsynced
 from conformance.test_optional import Tally
 from support.polling import until_async
 
-from dengine_sm import NodeBuilder, NodeConfig, StateDivergenceError
+from dengine_sm import DEngineError, NodeBuilder, NodeConfig, StateDivergenceError
 from dengine_sm.config import NodeSection
 from dengine_sm.log.shared import SharedLog
+from dengine_sm.server._monitoring import Monitoring
+
+
+async def compare(nodes, logs):
+    """Tell whether all nodes took part; one that still writes an earlier snapshot does not."""
+    await until_async(lambda: not any(one._core.snapshotter._writing.locked() for one in nodes))
+    index = (await nodes[0].propose(b"a")).index
+    await logs[0].request_snapshot()
+    await until_async(lambda: all(index in log._decoder.marks for log in logs))
+    marks = [log._decoder.marks[index] for log in logs]
+
+    def have_all_told():
+        return all(len(mark.told) == len(logs) for mark in marks)
+
+    await until_async(lambda: have_all_told() or any(mark.is_skipped for mark in marks))
+    return have_all_told()
 
 
 @pytest.fixture
@@ -25,13 +41,7 @@ async def compared(tmp_path):
             builder = NodeBuilder(NodeConfig(NodeSection(name=name, data_dir=tmp_path / name)))
             builder.state_machine(type("Tally", (Tally,), declared)).commit_log(logs[-1])
             nodes.append(await stack.enter_async_context(builder.build()))
-        index = (await nodes[0].propose(b"a")).index
-        await logs[0].request_snapshot()
-
-        def has_compared(log):
-            return (mark := log._decoder.marks.get(index)) and len(mark.told) == len(steps)
-
-        await until_async(lambda: all(map(has_compared, logs)))
+        await until_async(lambda: compare(nodes, logs))
         return nodes, logs
 
     async with AsyncExitStack() as stack:
@@ -46,20 +56,29 @@ async def test_a_tie_raises_the_alarm_at_the_first_comparison(compared, steps, c
         alarm = (await node.describe_log())["divergence"]
         assert all(log.node_name in alarm for log in logs)
         assert caplog.text.count(f"{alarm}. Keep every data directory") == len(nodes)
+        assert alarm == node.status().divergence
+        assert b"dengine_sm_diverged 1.0" in (await Monitoring(node)("GET", "/metrics", {}, b""))[2]
+
+    with suppress(DEngineError):  # its node may stop before it has the answer
+        await logs[0].request_snapshot()
+
+    for node in nodes:
+        with pytest.raises(StateDivergenceError, match=r"only right copy\. No state has a majo"):
+            await node.wait_stopped()
 
 
 async def test_a_majority_has_the_alarm_until_a_comparison_agrees(compared):
-    (first, _, outvoted), logs = await compared(1, 1, 2)
-    with pytest.raises(StateDivergenceError):
+    (*majority, outvoted), logs = await compared(1, 1, 2)
+    with pytest.raises(StateDivergenceError, match=r"only right copy.*do not delete it"):
         await outvoted.wait_stopped()
     assert "have diverged" in logs[0].divergence
 
-    await first.propose(b"a")
-    await first.take_snapshot()
+    await until_async(lambda: compare(majority, logs[:2]))
 
-    await until_async(lambda: not logs[0].divergence)
+    assert not logs[0].divergence
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("formats", [("tally/1", "tally/2"), ("kv/3", "kv/4")])
 async def test_snapshots_of_different_formats_are_not_compared(compared, formats, caplog):
     nodes, _ = await compared(1, 2, formats=formats)
