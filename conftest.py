@@ -35,6 +35,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip("needs dengine-sm-rocksdb")
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Move the kit's long checks to the slow tier; a test class cannot mark what it inherits."""
+    if item.name in ("test_clause[nodes]", "test_a_restored_node_equals_its_twin"):
+        item.add_marker(pytest.mark.slow)
+
+
 def pytest_collection_finish() -> None:
     """Keep the modules and the tests out of garbage collections; each full one took 0.2 s."""
     gc.collect()

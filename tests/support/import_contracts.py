@@ -8,7 +8,7 @@ from pathlib import Path
 from importlinter import Contract, ContractCheck, output
 
 PACKAGE = Path(__file__).parents[2] / "dengine_sm"
-SHARED_FOLDERS = {"_application", "_log_store"}
+SHARED_FOLDERS = {"_application", "_backup_target", "_log_store"}
 """The command line loads parts of the kit."""
 OF_ASYNCIO = {"loop_thread.py": {"_cancelled", "_run"}}
 """The event loop of `connect` runs asyncio's handles; other packages have such names too."""

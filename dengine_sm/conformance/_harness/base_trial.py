@@ -78,7 +78,7 @@ class BaseTrial:
         self._reproduce = shlex.join(command)
         self.properties = request.node.user_properties
         self.properties += [("clause", clause), ("reproduce", self._reproduce)]
-        if limit_s := request.config.getoption("--conformance-timeout"):
+        if limit_s := request.config.getoption("--conformance-timeout", None):
             ended = threading.Event()
             watch = threading.Thread(target=self._watch, args=(request, clause, limit_s, ended))
             watch.start()
@@ -133,8 +133,8 @@ class BaseTrial:
 def profile_and_seed(request: pytest.FixtureRequest) -> tuple[str, int | str]:
     """Return what pytest's options ask for; the seed is 0 unless one was given."""
     option = request.config.getoption
-    seed = option("--hypothesis-seed", None) or option("--conformance-seed") or 0
-    return option("--conformance-profile"), seed
+    seed = option("--hypothesis-seed", None) or option("--conformance-seed", None) or 0
+    return option("--conformance-profile", "quick"), seed
 
 
 def refuse_replacing(cls: type, checks: Iterable[str]) -> None:

@@ -16,6 +16,7 @@ from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.conformance._hosts.tripwire import Action, Tripwire, fail
 from dengine_sm.kv import Range
 from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.storage._model import MismatchError
 
 
 def digest(data: bytes) -> str:
@@ -108,5 +109,7 @@ class Agent:
             return ["in doubt", None, operations]
         try:
             return ["returned", call.result(), operations]
+        except MismatchError:  # the call hangs
+            raise
         except Exception as error:
             return [self.outcome_of(error), self.hidden(describe_error(error)), operations]

@@ -17,7 +17,7 @@ import attrs
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import Backoff
 from dengine_sm.conformance._harness.base_trial import BaseTrial
-from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._harness.findings import Finding, expect, require
 from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.tripwire import NETWORK, points_for
@@ -252,7 +252,9 @@ async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Seque
         lives.append(new(note))
         asyncio.run_coroutine_threadsafe(lives[-1].live(steps), loop).result()
 
-    search = partial(asyncio.to_thread, shortest_failure, live)
+    async def search(steps: Sequence[Step], budget_s: float) -> list[Finding]:
+        return await asyncio.to_thread(shortest_failure, live, steps, budget_s)
+
     found = await search(history, 0)
     if found and len(steps := lives[0].steps) > 1:
         # A run takes seconds, and most failures need only the step that shows them.
