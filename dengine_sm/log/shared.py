@@ -636,8 +636,8 @@ class SharedLog:
         if mark is None or mark.uploader != self.node_name:
             return
         for _ in range(math.ceil(self._timeout_s)):  # a node that is gone counts for some seconds
-            if len(mark.told) > 1:
-                break
+            if len(mark.told) > 1 or not (self._decoder and index in self._decoder.marks):
+                break  # nothing more is noted of a mark that newer ones have displaced
             members = await self._call("find the other nodes", self.store.members)
             if {one.name for one in members} <= {self.node_name, *mark.skipped_by}:
                 break
