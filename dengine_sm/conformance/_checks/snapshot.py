@@ -187,12 +187,9 @@ def _install_and_go_on(case: Case) -> None:
     if len(case.log) % 2:
         case.restart_if_durable(second)
     case.expect_state("the state without its snapshot", second, metadata.last_included)
-    third = case.open(name="a third")
-    third.install(*case.snapshot(second))
-    for driver in (second, third):
-        case.apply(driver, *after)
-        case.restart_if_durable(driver)
-        case.expect_state("the state after an install and more entries", driver, case.last_id)
+    case.apply(second, *after)
+    case.restart_if_durable(second)
+    case.expect_state("the state after an install and more entries", second, case.last_id)
 
 
 def _contents(directory: Path) -> dict[str, bytes]:

@@ -23,9 +23,9 @@ from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.contract import ApplyResult, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError, UnsupportedError
+from dengine_sm.log._embedded import FileLog, FileLogOptions
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import Committed
-from dengine_sm.node._builder import checked_log
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._lifecycle import MachineSource, format_of, snapshot_into
 from dengine_sm.node._node import Node
@@ -136,7 +136,8 @@ class Host:
         config = NodeConfig(
             node=NodeSection(data_dir=self._home), snapshot=SnapshotSection(min_log_bytes=1 << 40)
         )
-        self._node = Node(self._source, checked_log("embedded", config), config, self._clock)
+        log = FileLog(self._home / "log", FileLogOptions())  # finding it by name takes longer
+        self._node = Node(self._source, log, config, self._clock)
         self._core = core_of(self._node)
         await self._node.start()
         self._core.clock.observe(*self._times)  # the log of a restored directory has no times

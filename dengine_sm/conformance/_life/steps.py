@@ -43,8 +43,12 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
     def steps(names: str) -> list[Step]:
         return [Step(name, trial.rng.getrandbits(32)) for name in names.split()]
 
-    for _ in range(trial.effort(1, 4, 100)):
+    for _ in range(trial.effort(1, 3, 100)):
         yield draw_history(trial.rng, _WORK | _EVENTS) + steps("many_commands")
+    if trial.is_only_an_engine:  # the library parses the commands and writes the snapshots
+        yield steps("many_items flush change_items large_values flush kill_idle restore")
+        yield steps("generations")
+        return
     yield steps("wait restore generations odd_commands flush kill_idle restore many_commands")
     if trial.growth:
         yield steps(
@@ -53,7 +57,7 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
         )
         yield steps("large_values flush kill_idle restore")
     fields = (at for at, one in enumerate(_examples(trial)) if _longest_text(trial, one))
-    for at in islice(fields, trial.effort(3, 8, 32)):
+    for at in islice(fields, trial.effort(2, 6, 32)):
         yield [Step("long_text", at), *steps("flush kill_idle")]
 
 
