@@ -162,7 +162,7 @@ def test_no_state_is_left_on_a_server(tmp_path, monkeypatch):
     on_server = subject_of(engines.OnAServer)
 
     with closing(ForkServer(on_server.load, "dengine_sm.conformance._suite")) as forks:
-        for clause in ("START-2", "APPLY-1", "CRASH-2", "READ-4"):
+        for clause in ("START-2", "APPLY-1", "CRASH-2", "READ-4", "DET-1"):
             CHECKS[clause](None, Trial(on_server, "quick", root, server=lambda _: forks))
 
             assert list(server.iterdir()) == [], clause
