@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from os.path import commonprefix
 from typing import NamedTuple
 
 from zlib_ng.zlib_ng import crc32
@@ -94,6 +93,12 @@ def read_page(view: View, longest_bound: int | None, key: bytes) -> Page:
     raise CorruptionError(f"the list of the keys around {key!r:.80} is damaged or lost")
 
 
+def _separator(before: bytes, key: bytes) -> bytes:
+    """Return the shortest prefix of `key` that sorts after `before`."""
+    differences = (n for n, byte in enumerate(before) if byte != key[n])
+    return key[: next(differences, len(before)) + 1]
+
+
 def pages_of(
     low: bytes, high: bytes | None, keys: list[bytes], longest_bound: int | None
 ) -> list[Page]:
@@ -102,8 +107,7 @@ def pages_of(
     pages, first = [], 0
     for part in range(1, parts):
         cut = len(keys) * part // parts
-        shared = commonprefix(keys[cut - 1 : cut + 1])  # noqa: RUF071 - no paths
-        bound = keys[cut][: len(shared) + 1]
+        bound = _separator(keys[cut - 1], keys[cut])
         if bound[:longest_bound] == bound:
             pages.append(Page.of(low, bound, keys[first:cut]))
             low, first = bound, cut
