@@ -29,6 +29,11 @@ _HAS_ROCKSDB = find_spec("dengine_sm_rocksdb") is not None
 collect_ignore = [] if _HAS_ROCKSDB else ["plugins/dengine-sm-rocksdb"]
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Ignore what Hypothesis says about its own generator on the newest Pythons."""
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip the tests that name RocksDB where its binding does not install."""
     if not _HAS_ROCKSDB and "rocksdb" in item.name:

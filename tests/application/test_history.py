@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import shutil
+from importlib.util import find_spec
 from pathlib import Path
 from textwrap import indent
 from typing import Any
@@ -27,7 +28,7 @@ from dengine_sm import (
     Rejected,
 )
 
-BACKENDS = ["file", "sqlite", "lmdb", "rocksdb"]
+BACKENDS = ["file", "sqlite", "lmdb", *(["rocksdb"] if find_spec("dengine_sm_rocksdb") else [])]
 SEEDS = range(2 * EFFORT)
 
 SOURCE = """
@@ -193,6 +194,7 @@ async def test_every_acknowledged_effect_stays(tmp_path: Path, backend: str, see
 
 VICTIM = """
 import asyncio, sys
+from importlib.util import find_spec
 from pathlib import Path
 from support.applications import node_of
 
