@@ -6,10 +6,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.effort import EFFORT
 from support.postgres import skip_without_postgres
 
 PROGRAMS = Path(__file__).with_name("programs")
 IMPORTED = PROGRAMS, PROGRAMS.with_name("data"), PROGRAMS.parents[1]
+COSTLY = {f"117e0d6/{name}.py" for name in ("backups", "commands_by_url", "monitoring", "moves")}
 
 
 @pytest.mark.slow
@@ -17,6 +19,8 @@ IMPORTED = PROGRAMS, PROGRAMS.with_name("data"), PROGRAMS.parents[1]
     "name", sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
 )
 def test_a_program_runs_to_its_end(name, tmp_path):
+    if name in COSTLY and EFFORT == 1:
+        pytest.skip("runs with DENGINE_SM_EFFORT=2")
     if "url_of" in (PROGRAMS / name).read_text():
         skip_without_postgres()
     environ = {key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM")}
@@ -31,6 +35,6 @@ def test_a_program_runs_to_its_end(name, tmp_path):
         check=False,
     )
 
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
     if name == "d706cf8/ledger.py":
         assert done.stdout.split()[-6:] == ["alice", "70", "bank", "-100", "bob", "30"]

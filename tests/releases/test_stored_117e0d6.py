@@ -4,6 +4,7 @@ import pytest
 from releases.data.read_1602308 import unpack
 from releases.programs.urls import url_of
 from releases.stored_117e0d6 import ARCHIVE, assert_whole
+from support.effort import EFFORT
 from support.postgres import skip_without_postgres
 
 pytestmark = pytest.mark.slow
@@ -35,10 +36,23 @@ SHARED = [
     "machine-connect-postgres-movedin",
     "machine-connect-postgres-movedout",
 ]
+VARIANTS = {
+    "sessions-memory-killed",
+    "sessions-disk-stopped",
+    "sessions-memory-postgres",
+    "machine-file-stopped",
+    "machine-file-killed",
+    "machine-file-backup-killed",
+    "machine-sqlite-killed",
+    "machine-connect-postgres",
+}
+"""Other cases have the same formats."""
 
 
 @pytest.fixture(autouse=True)
 def _unpacked(case, tmp_path, monkeypatch):
+    if case in VARIANTS and EFFORT == 1:
+        pytest.skip("runs with DENGINE_SM_EFFORT=2")
     monkeypatch.chdir(tmp_path)
     unpack(ARCHIVE, case)
 
