@@ -141,7 +141,9 @@ def configure(directory: Path, backend: str) -> Path:
 def run_kit(backend: str) -> None:
     """End the demonstration unless the backend keeps the contract."""
     console.print("[bold]Run the conformance kit[/]")
-    if subprocess.call(command("conformance", backend, "--profile", "quick", "--", "--no-header")):
+    if subprocess.call(
+        command("conformance", backend, "--profile", "quick", "--", "-q", "--no-header")
+    ):
         sys.exit(f"the backend {backend!r} did not pass the kit")
 
 
