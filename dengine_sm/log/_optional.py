@@ -101,11 +101,8 @@ class SupportsVersions(Protocol):
     async def newest_published(self) -> SnapshotMetadata | None:
         """Ask which snapshot a node without data would install now."""
 
-    def skip_mark(self, index: int) -> None:
-        """Tell the other nodes soon that this one takes no snapshot at a mark."""
-
-    async def wait_for_snapshot(self, index: int) -> None:
-        """Return when a published snapshot reaches a mark, or no live node takes one there."""
+    async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
+        """Return when a published snapshot reaches a version entry, or this node has to take it."""
 
 
 class SupportsDivergence(Protocol):

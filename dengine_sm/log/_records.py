@@ -9,6 +9,7 @@
               CBOR [node, "retention", [when it was set, age, bytes]]: for all nodes of a URL
               CBOR [node, "format", format]: of the snapshots, in a log that has published none
               CBOR [node, "version", format]: of a custom machine, until the first version entry
+              CBOR [node, "awaits" or "offers", index]: the state before a version entry
               CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
     barrier   of the store's own; and `fence`, which ends the first format of a NATS stream
 
@@ -44,6 +45,7 @@ SEAL = b"DSM0"
 _RETENTION = "retention"
 _SKIPPED = "skipped"
 _FORMAT, _VERSION = "format", "version"
+_AWAITS, _OFFERS = "awaits", "offers"
 _CHECKSUM_BYTES = 32
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
@@ -146,6 +148,11 @@ def pack_version(node: str, format: str) -> bytes:
     return encode([node, _VERSION, format])
 
 
+def pack_handover(node: str, index: int, *, is_offer: bool) -> bytes:
+    """Return a `state` record of a node that awaits or offers the state before a version entry."""
+    return encode([node, _OFFERS if is_offer else _AWAITS, index])
+
+
 def format_in(record: Record) -> str:
     """Return the format that a record names; nothing for any other record."""
     with suppress(ValueError):
@@ -180,6 +187,10 @@ class Mark:
     """The nodes that have said so; the uploader does not wait for their checksums."""
     precedes_version: bool = False
     """Whether a version entry follows, so that new nodes wait for the snapshot of old ones."""
+    awaited_by: set[str] = attrs.field(factory=set)
+    """The new nodes that have reached that entry."""
+    offered_by: list[str] = attrs.field(factory=list)
+    """Those that would continue from their own state, in the log's order."""
 
     def comparable(self, checksum: bytes) -> list[bytes]:
         """Return the checksums of the same kind; others differ during an upgrade."""
@@ -324,6 +335,10 @@ class RecordDecoder:
             self.format = checksum
         elif index == _VERSION:
             self.first_version = checksum if self.first_version is None else self.first_version
+        elif index in (_AWAITS, _OFFERS):
+            if mark := self.marks.get(checksum):
+                mark.awaited_by.add(node)
+                mark.offered_by += [node] * (index == _OFFERS)
         elif index == _SKIPPED:
             for skipped in self.marks.keys() & checksum:
                 self.marks[skipped].skipped_by.add(node)

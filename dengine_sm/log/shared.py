@@ -42,6 +42,7 @@ from dengine_sm.log._records import (
     Retention,
     pack_commands,
     pack_format,
+    pack_handover,
     pack_mark,
     pack_retention,
     pack_roll_call,
@@ -272,7 +273,7 @@ class SharedLog:
         return [
             index
             for index, mark in (self._decoder.marks.items() if self._decoder else ())
-            if mark.is_skipped and (len(mark.told) == 1 or mark.precedes_version)
+            if mark.is_skipped and len(mark.told) == 1
             if self.node_name not in (*mark.told, *mark.skipped_by)
         ]
 
@@ -580,23 +581,43 @@ class SharedLog:
     async def name_version(self, format: str) -> None:
         """Name the version of the first entries, unless a snapshot or another node has done so."""
         if self._decoder and self._decoder.first_version is None and not self._published:
-            named_at = await self._store_own("state", pack_version(self.node_name, format))
-            await self._until(lambda: self._position.sequence >= named_at, outlasts_apply=True)
+            await self._tell(pack_version(self.node_name, format))
 
     async def newest_published(self) -> SnapshotMetadata | None:
         """Ask which snapshot a node without data would install now."""
         published = await self._manifest.published()
         return published[0].metadata if published else None
 
-    async def wait_for_snapshot(self, index: int) -> None:
-        """Return when a published snapshot reaches a mark, or no live node takes one there."""
+    async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
+        """Return when a published snapshot reaches a version entry, or this node has to take it.
+
+        Of the new nodes, only the first live one that has offered its state continues. One that has
+        replayed old commands offers its state only when no live node has a better one.
+        """
+        own = self.node_name
         while self._decoder and (mark := self._decoder.marks.get(index)):
+            # The members come first: an old node publishes before it leaves.
             members = await self._call("find the other nodes", self.store.members)
-            if {one.name for one in members} <= {self.node_name, *mark.skipped_by}:
-                return
             if (newest := await self.newest_published()) and newest.last_included.index >= index:
                 return
-            await asyncio.sleep(PAUSE_S)
+            others = {one.name for one in members} - {own}
+            if next((one for one in mark.offered_by if one in (own, *others)), None) == own:
+                return
+            is_offer = not has_replayed or others <= mark.awaited_by
+            if own in (mark.offered_by if is_offer else mark.awaited_by):
+                await asyncio.sleep(PAUSE_S)
+            else:
+                await self._tell(pack_handover(own, index, is_offer=is_offer))
+
+    def _awaiting_handover(self) -> set[str]:
+        """Return the nodes that take no snapshot until one is published."""
+        marks, published = self._decoder.marks if self._decoder else {}, self._starts()[0].index
+        return {name for at, mark in marks.items() if at > published for name in mark.awaited_by}
+
+    async def _tell(self, state: bytes) -> None:
+        """Append a `state` record, and return when this node has read it."""
+        told_at = await self._store_own("state", state)
+        await self._until(lambda: self._position.sequence >= told_at, outlasts_apply=True)
 
     async def nodes_without_snapshots(self, count: int, after_index: int) -> list[str]:
         """Return the live nodes that have told of fewer snapshots after an index."""
@@ -609,8 +630,6 @@ class SharedLog:
         """Tell the other nodes soon that this one takes no snapshot at a mark."""
         if self._decoder and (mark := self._decoder.marks.get(index)):
             mark.is_skipped = True
-            if mark.precedes_version:  # no command is served until its snapshot is published
-                self._announce_now.set()
 
     def compare_snapshots(self, format: str) -> None:
         """Note that equal states give identical snapshots in a custom format."""
@@ -633,13 +652,15 @@ class SharedLog:
         told_at = await self._store_own("state", pack_state(self.node_name, index, checksum))
         await self._until(lambda: self._position.sequence >= told_at)
         mark = self._decoder.marks.get(index) if self._decoder else None
-        if mark is None or mark.uploader != self.node_name:
+        # Before a version entry each node uploads: all are about to stop, and some get killed.
+        if mark is None or not (mark.uploader == self.node_name or mark.precedes_version):
             return
         for _ in range(math.ceil(self._timeout_s)):  # a node that is gone counts for some seconds
             if len(mark.told) > 1 or not (self._decoder and index in self._decoder.marks):
                 break  # nothing more is noted of a mark that newer ones have displaced
             members = await self._call("find the other nodes", self.store.members)
-            if {one.name for one in members} <= {self.node_name, *mark.skipped_by}:
+            excused = {self.node_name, *mark.skipped_by, *self._awaiting_handover()}
+            if {one.name for one in members} <= excused:
                 break
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):

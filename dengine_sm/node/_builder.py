@@ -195,8 +195,9 @@ def backend_source(name: str, table: Any = None) -> MachineSource:
 
 
 def _checked(source: MachineSource) -> MachineSource:
-    check_machine(source.name, source.create, source.survives)
-    return attrs.evolve(source, destroys=destroy_method(source.sample()) is not None)
+    shares_state = check_machine(source.name, source.create, source.survives)
+    destroys = destroy_method(source.sample()) is not None
+    return attrs.evolve(source, destroys=destroys, shares_state=shares_state)
 
 
 def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:

@@ -38,6 +38,7 @@ from dengine_sm.errors import (
     PluginError,
     SnapshotError,
     StorageError,
+    StorageFormatError,
 )
 from dengine_sm.files import is_full_disk, remove_directory
 from dengine_sm.log._envelopes import Envelope
@@ -52,7 +53,7 @@ from dengine_sm.node._formats import EarlierDirectory
 from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._versions import Versions
-from dengine_sm.snapshots import SnapshotStore, sessions_in
+from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, sessions_in
 from dengine_sm.storage._checks import unseal
 from dengine_sm.storage._optional import SupportsSize
 from dengine_sm.storage._store import directory_bytes
@@ -81,6 +82,8 @@ class MachineSource:
     """Whether `create` returns the same machine each time."""
     destroys: bool = False
     """Whether its machines have `SupportsDestroy`; never for an instance, which `reset` empties."""
+    shares_state: bool = False
+    """Whether the loader has seen two of its machines affect each other, against START-2."""
 
     def sample(self) -> StateMachine:
         """Return a machine to look at; it must not be started."""
@@ -421,13 +424,16 @@ class MachineManager:
             )
         self._rebuild = _Rebuild(machine, Capabilities.of(machine, source.name), directory, until)
         self.sessions = sessions
-        if self.versions is not None and not applied.index and not self._log.is_shared:
-            self.versions.begin(await self._first_version())
+        if (versions := self.versions) is None or self._log.is_shared:
+            return
+        # No snapshot names the version, or 0.4.0 may have raised it since without an entry.
+        if not applied.index or formats.is_older(versions.current, self._directory.format):
+            versions.begin(await self._version_after(applied.index))
 
-    async def _first_version(self) -> str | None:
-        """Look ahead for the version of the first entry; None if the log has only one version."""
-        if last := self._log.last_log_id.index:
-            async with aclosing(self._log.follow(1)) as items:
+    async def _version_after(self, index: int) -> str | None:
+        """Look ahead for the version that the next version entry ends; None if there is none."""
+        if (last := self._log.last_log_id.index) > index:
+            async with aclosing(self._log.follow(index + 1)) as items:
                 async for item in items:
                     if isinstance(item, Committed):
                         if change := first_change(item.entries.payloads):
@@ -768,7 +774,7 @@ async def begin_state(
                     f"{source.name!r} reads {format_of(machine)!r}"
                 )
             await in_thread(snapshot.verify)
-            await machine.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
+            await _install(machine, snapshot, versions)
             sessions = await in_thread(sessions_in, snapshot.directory)
             break
         except BaseException as exc:
@@ -780,6 +786,23 @@ async def begin_state(
     if versions is not None:
         versions.begin(snapshot.metadata.format if snapshot else None)
     return machine, path, SessionTable(sessions)
+
+
+async def _install(
+    machine: StateMachine, snapshot: PublishedSnapshot, versions: Versions | None
+) -> None:
+    format = snapshot.metadata.format
+    try:
+        await machine.apply_snapshot_from_file(snapshot.metadata, snapshot.directory)
+    except SnapshotError as exc:
+        if versions is None or format in versions.alike:
+            raise
+        # Falling back to the log would give acknowledged commands another meaning.
+        raise StorageFormatError(
+            f"{versions.own!r} lists {format!r} in readable_formats, but cannot load its snapshot: "
+            f"{exc}. Fix that, or start {format!r} again; without the listing, the log is replayed",
+            path=snapshot.directory,
+        ) from exc
 
 
 def _check_kind(readable: list[str], source: MachineSource, path: Path, format: str) -> None:

@@ -5,9 +5,9 @@ This takes milliseconds and finds gross mistakes; the conformance kit finds the 
 
 from __future__ import annotations
 
+import inspect
 import logging
 import shutil
-import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing, suppress
@@ -16,6 +16,7 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import Any
 
+from dengine_sm._base.frames import current_frames
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.places import defined_at, raised_at, running_at
 from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
@@ -82,13 +83,16 @@ _LAST = LogId(1, 2)
 logger = logging.getLogger("dengine_sm.node")
 
 
-def check_machine(name: str, create: Callable[[Path], StateMachine], survives: Survives) -> None:
+def check_machine(name: str, create: Callable[[Path], StateMachine], survives: Survives) -> bool:
     """Check a state machine in temporary directories, and destroy the states that it made there.
 
     Args:
         name: the name that the error shows.
         create: constructs a machine on a directory.
         survives: what the machine's state is declared to survive.
+
+    Returns:
+        Whether two of its machines share their state, so that a node must run only one.
 
     Raises:
         PluginError: `findings` has everything that was found.
@@ -103,12 +107,13 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
         _refuse("state machine", name, findings, machine)
         if not (root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES):
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
-            return
+            return False
         if _engine_of(machine):
             findings = _EngineRun(create, survives, Path(root, "engine"), machine).check()
-        if not findings:
-            findings = _MachineRun(create, survives, Path(root, "machine"), machine).check()
+        run = _MachineRun(create, survives, Path(root, "machine"), machine)
+        findings = findings or run.check()
     _refuse("state machine", name, findings)
+    return run.shares_state
 
 
 def check_instance(name: str, machine: object) -> None:
@@ -268,8 +273,9 @@ class _Run:
             if not thread.is_alive():
                 return self.findings
             if progress == self._progress():
-                frame = sys._current_frames().get(thread.ident or 0)
-                place = (frame and running_at([*walk_stack(frame)][::-1])) or self._place()
+                with current_frames() as tops:
+                    calls = [*walk_stack(tops[thread.ident])] if thread.ident in tops else []
+                place = running_at(reversed(calls)) or self._place()
                 return [*self.findings, f"{self.step}: still busy after {_TIMEOUT_S:g} s{place}"]
 
     def _place(self) -> str:
@@ -446,8 +452,22 @@ def _indices(results: Any) -> list[int]:
         raise MismatchError("", expected, brief(results)) from None
 
 
+def _share_state(used: StateMachine, new: StateMachine) -> bool:
+    """Tell whether two machines have one log id, or one container that commands would fill."""
+    names = {name for owner in (new, *type(new).__mro__) for name in getattr(owner, "__dict__", ())}
+    for name in names - {"readable_formats", "same_commands_as"}:
+        one, other = (inspect.getattr_static(machine, name, None) for machine in (used, new))
+        if one is other and isinstance(one, dict | list | set) and not one and name[:2] != "__":
+            return True
+    with suppress(Exception):
+        return (used.last_applied(), new.last_applied()) != (_LAST, LogId.ZERO)
+    return True
+
+
 class _MachineRun(_Run):
     """Applies entries without data, takes a snapshot, and installs it."""
+
+    shares_state = False
 
     def _run(self) -> None:
         run_in_new_loop(self._run_and_stop())  # a standby may take over while its process exits
@@ -502,6 +522,7 @@ class _MachineRun(_Run):
         self._expect("SNAP-1", "checksum", checksum_of(snapshot).hex(), bytes(checksum).hex())
         self._begin("apply_snapshot_from_file")
         other = await self._start(self._new_machine("second"))
+        self.shares_state = _share_state(machine, other)
         await other.apply_snapshot_from_file(SnapshotMetadata(_LAST, checksum, format), snapshot)
         self._check_last(other, "a snapshot", "SNAP-2")
         await self._stop()

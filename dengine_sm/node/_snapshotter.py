@@ -359,7 +359,7 @@ class Snapshotter:
 
     async def _try(self, snapshot: PublishedSnapshot, scratch: Path) -> None:
         try:
-            if self._source.destroys:
+            if self._source.destroys or self._source.shares_state:
                 raise NotCheckedError("its state is not in its directory")
             await try_install(self._source, snapshot, scratch)
         except NotCheckedError as exc:

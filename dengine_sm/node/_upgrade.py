@@ -2,7 +2,8 @@
 
 A starting node appends the version entry, and takes a snapshot there. In a cluster, the old nodes
 have acknowledged commands until that entry. So they publish their state before they stop, and the
-new node installs it in place of what its own code has made of those commands.
+new node installs it in place of what its own code has made of those commands. If they leave
+none, one new node continues from its own state, and the others install its snapshot.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from dengine_sm.node._snapshotter import Snapshotter
 from dengine_sm.node._versions import Versions
 
 _HANDOVER_S = 300.0
-"""How long a node waits for the snapshot of old nodes that are still live."""
+"""How long a node waits for the snapshot of other nodes that are live."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -116,12 +117,10 @@ class Upgrade:
             return
         if self._superseded_at == index:
             return
-        if versions.replayed and versions.current in versions.readable:
-            log.skip_mark(index)
-            logger.info("waiting for the snapshot of any nodes with %r", versions.current)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_HANDOVER_S):
-                    await log.wait_for_snapshot(index)
+        logger.info("looking for a node that has the last state of %r", versions.current)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_HANDOVER_S):
+                await log.wait_for_handover(index, has_replayed=bool(versions.replayed))
         newest = await log.newest_published()
         # One after the entry counts even without a replay: the other nodes have continued from it.
         needed = index if versions.replayed else index + 1

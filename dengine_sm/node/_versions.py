@@ -32,7 +32,7 @@ class Versions:
     ) -> None:
         self.own: str = getattr(machine, "snapshot_format", "")
         self.readable = {self.own, *getattr(machine, "readable_formats", ())}
-        self._alike = {self.own, *getattr(machine, "same_commands_as", ())}
+        self.alike = {self.own, *getattr(machine, "same_commands_as", ())}
         self._recorded, self._named = recorded, named
         self.is_serving = False
         """Whether the node has brought the log to its own version, and takes commands."""
@@ -48,7 +48,7 @@ class Versions:
     def is_foreign(self) -> bool:
         """Whether a shared log names another machine, whose nodes this one must not disturb."""
         named = self._named()
-        if not named or named in self.readable | self._alike:
+        if not named or named in self.readable | self.alike:
             return False
         return not (is_older(named, self.own) or is_older(self.own, named))
 
@@ -63,7 +63,7 @@ class Versions:
     @property
     def is_own(self) -> bool:
         """Whether the next entry means what this code takes it for."""
-        return self.current in self._alike
+        return self.current in self.alike
 
     def accept_recorded(self) -> None:
         """Believe a data directory that has run this version, although no entry has changed to it.
@@ -76,18 +76,18 @@ class Versions:
 
     def require_supported(self) -> None:
         """Raise `UpgradeRequiredError` if the log has a later version that is not listed."""
-        if self.current not in self.readable | self._alike and is_older(self.own, self.current):
+        if self.current not in self.readable | self.alike and is_older(self.own, self.current):
             raise self.refusal(self.current)
 
     def counts(self, change: Change) -> bool:
         """Tell whether an entry changes anything; nodes that start together each append one."""
         is_overtaken = is_older(change.new, self.current) and change.old != self.current
-        is_repeated = change.new == self.current or (self.is_own and change.new in self._alike)
+        is_repeated = change.new == self.current or (self.is_own and change.new in self.alike)
         return not (is_overtaken or is_repeated)
 
     def stops_at(self, change: Change) -> bool:
         """Tell whether this code must not apply the entries after a change that counts."""
-        if change.new in self._alike:
+        if change.new in self.alike:
             return False
         if is_older(self.own, change.new):
             return True

@@ -47,6 +47,12 @@ async def test_the_trial_leaves_no_file_in_the_snapshot(tmp_path):
     assert {one.name for one in tmp_path.glob("snapshots/*/*")} == {"state", "SNAPSHOT"}
 
 
+def sharing():
+    """Return a machine whose state is a global variable, which each start resets."""
+    cell = [None]
+    return wallet(1, state=property(lambda _: cell[0], lambda _, new: cell.__setitem__(0, new)))
+
+
 def no_room(_):
     raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -55,6 +61,8 @@ def no_room(_):
     ("make", "cause"),
     [
         (wallet(1), "was given as an instance"),
+        (lambda _: sharing(), "not in its directory"),
+        (lambda _: wallet(1, items={}), "not in its directory"),
         (lambda _: loading(no_room), "no room"),
         (lambda _: wallet(1, destroy_state=lambda _: None), "not in its directory"),
         (lambda path: lambda _, one=wallet(1)(path): one, "not in its directory"),  # noqa: B008 - the one instance

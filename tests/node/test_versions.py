@@ -1,6 +1,7 @@
 """The versions of a custom machine on a node with its own log."""
 
 import asyncio
+import json
 import shutil
 from contextlib import closing
 
@@ -14,7 +15,7 @@ from dengine_sm import DataLossError, Survives
 from dengine_sm._admin import recover
 from dengine_sm.cli import main
 from dengine_sm.config import BackupSection
-from dengine_sm.errors import UpgradeRequiredError
+from dengine_sm.errors import SnapshotError, StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log._version_entries import Change, escape
 from dengine_sm.node._directory import DataDirectory
@@ -120,6 +121,20 @@ async def test_the_old_version_starts_after_an_upgrade_that_could_not_load(tmp_p
     assert len(await run(wallet(1), tmp_path)) == 3
 
 
+async def test_a_listed_snapshot_that_does_not_load_causes_no_replay(tmp_path):
+    def load(_, path):
+        if "wallet/1" in (text := path.read_text()):
+            raise SnapshotError("another layout")
+        return json.loads(text)
+
+    await run(wallet(1), tmp_path, b"5000")
+
+    with pytest.raises(StorageFormatError, match="cannot load its snapshot: another layout"):
+        await run(wallet(2, load=load), tmp_path)
+
+    assert await run(wallet(1), tmp_path) == ROWS[:1]
+
+
 async def test_a_state_of_an_unlisted_version_is_rebuilt(tmp_path, caplog):
     await run(wallet(1, Survives.KILL), tmp_path, b"5000", b"7")
 
@@ -155,13 +170,17 @@ async def test_a_version_that_lists_a_later_one_rolls_it_back(tmp_path):
 
 
 async def test_a_version_that_release_0_4_has_changed_gets_only_its_snapshot(tmp_path):
-    await run(wallet(1), tmp_path, b"7")
+    await run(wallet(1), tmp_path, b"5000")
+    async with node_of(wallet(1), tmp_path) as node:
+        await node.propose(b"7")
+        await crash(node)
     with closing(DataDirectory(tmp_path)) as directory:  # all that 0.4.0 records of an upgrade
         directory.open(require_data=True)
         directory.use_state(directory.state, "Wallet", "wallet/2")
 
     async with node_of(wallet(2), tmp_path) as node:
         assert node.status().snapshot.format == "wallet/2"
+        assert await rows(node) == ROWS
     assert "the version changes" not in await printed("history", "--from", tmp_path)
 
 
