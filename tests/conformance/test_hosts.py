@@ -101,6 +101,11 @@ class ListsOnePage(Files):
         return super().list(prefix)[:1000]
 
 
+class Walks(Files):
+    def list(self, prefix):
+        return super().list(prefix) if any(os.walk(self.name)) else []
+
+
 class CachesReads(Files):
     def read(self, name):
         return vars(self).get(name) or vars(self).setdefault(name, super().read(name))
@@ -197,7 +202,7 @@ def findings_of(plugin, directory, *steps):
         trial = StoreTrial(StoreSubject(lambda name: plugin(directory / name)), "quick", directory)
         new = partial(StoreLife, trial, True)
     else:
-        trial = BaseTrial("quick", directory)
+        trial = BaseTrial("standard" if plugin in (NeverSyncs, Walks) else "quick", directory)
         new = partial(TargetLife, trial, lambda name: plugin(f"x://{directory}/{name}"), str)
     asyncio.run(run_life(trial, new, [*map(Step, steps)]))
     return [*trial.findings.values()]
@@ -211,6 +216,7 @@ def findings_of(plugin, directory, *steps):
         (ChecksThenRenames, "disturb create pause", "a name that is taken"),
         (HasOneTemporaryFile, "disturb create_beside overlap", "FileNotFoundError"),
         (ListsOnePage, "age", "1099 sorted names"),
+        (Walks, "disturb list fail", "what list returns"),
         (CachesReads, "mix", "what read returns"),
         (CutsLongNames, "take_over", "is out of reach|the state of a node"),
         (HidesAFailedWrite, "disturb create fail", "a name that is taken"),

@@ -223,8 +223,11 @@ class TargetLife(Life):
             return str(await host.ask("call", "create", name, theirs))
 
         attempt = await disturbed("create", name, ours, rival=rival, may_raise=_EXISTS)
-        is_volatile = attempt.has_returned and lacks_sync(attempt.operations)
-        require("the file of a new object", not is_volatile, "an fsync", attempt.operations)
+        if attempt.has_returned and lacks_sync(attempt.operations):
+            is_tolerated = self.trial.profile == "quick"  # such a test class passed in 0.4.0
+            require("the file of a new object", is_tolerated, "an fsync", attempt.operations)
+            what = "durability: create syncs no file, so a power failure can lose objects"
+            self.trial.partly_tested(what, "use the profile standard")
         # Without a race, only the target's own retry can have taken the name.
         if attempt.has_returned or (attempt.outcome == _EXISTS and not attempt.has_raced):
             expect("a rival's create of a name that is taken", _EXISTS, attempt.rival)

@@ -20,7 +20,7 @@ from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, expect, require
 from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
-from dengine_sm.conformance._hosts.tripwire import NETWORK, points_for
+from dengine_sm.conformance._hosts.tripwire import NETWORK, WALK, points_for
 from dengine_sm.conformance._life.history import Note, Step, shortest_failure
 from dengine_sm.kv import Put, encode_command
 
@@ -164,6 +164,15 @@ class Life:
                 self._is_opaque = is_opaque
                 await scenario(partial(self._attempt, fault, -1, operations))
         points = points_for(fault, operations)
+        if fault == "fail" and WALK in operations and self.trial.profile == "quick":
+            # Test classes of such plugins passed in 0.4.0.
+            points = [at for at in points if operations[at] != WALK]
+            self.trial.partly_tested(
+                "errors that a glob or os.walk hides", "use the profile standard"
+            )
+        is_costly |= self._is_opaque or any(
+            one.startswith((*NETWORK, "select.")) for one in operations
+        )
         most = self.trial.effort(4, 16, 64) * (1 if is_costly else 3)
         if len(points) > most:
             offset = self.rng.random()

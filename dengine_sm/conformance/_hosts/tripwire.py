@@ -48,7 +48,9 @@ def _qualified(table: dict[str, str]) -> set[str]:
     return {f"{module}.{name}" for module, names in table.items() for name in names.split()}
 
 
-_MAY_FAIL = _qualified(_FALLIBLE)
+WALK = "walk.scandir"
+"""A `scandir` inside `os.walk` or a glob, which hide its errors."""
+_MAY_FAIL = {*_qualified(_FALLIBLE), WALK}
 _OPERATIONS = _MAY_FAIL | _qualified(_OTHERS)
 _NAMES = {one.partition(".")[2] for one in _OPERATIONS}
 
@@ -105,10 +107,12 @@ def _io_operation(frame: FrameType, event: str, function: Any) -> str:
     if (
         name not in _OPERATIONS
         or frame.f_code.co_name in _WAKEUPS
-        or frame.f_globals.get("__name__", "").startswith(_NOT_THE_PLUGIN)
+        or (caller := frame.f_globals.get("__name__", "")).startswith(_NOT_THE_PLUGIN)
         or isinstance(owner, io.BytesIO | io.StringIO)
     ):
         return ""
+    if name == "posix.scandir" and caller.partition(".")[0] in ("os", "glob", "pathlib"):
+        return WALK
     with suppress(OSError, ValueError):
         if name == "io.write" and fcntl.fcntl(owner, fcntl.F_GETFL) & (os.O_SYNC | os.O_DSYNC):
             return "posix.fdatasync"
