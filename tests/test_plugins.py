@@ -40,8 +40,10 @@ CUTTING = """
 from dengine_sm_sqlite import SQLiteEngine
 class Cutting(SQLiteEngine):
     def close(self):
-        self.write({b"large": self.get(b"large")[:65536]})
-        super().close()
+        try:
+            self.write({b"large": self.get(b"large")[:65536]})
+        finally:
+            super().close()
 """
 
 
