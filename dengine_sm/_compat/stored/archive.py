@@ -19,7 +19,7 @@ from dengine_sm.snapshots import ByteStream, _read_archive, read_exactly
 if sys.version_info >= (3, 14):
     from compression import zstd
 else:
-    from backports import zstd
+    from backports import zstd  # type: ignore[import-not-found, unused-ignore]  # not on 3.14
 
 _HEADER_BYTES = 4096
 _PREFIX = struct.Struct(">4sHH")

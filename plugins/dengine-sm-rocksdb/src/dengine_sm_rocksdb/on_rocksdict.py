@@ -58,7 +58,7 @@ class Database:
         options.set_block_based_table_factory(table)
         self._database = Rdict(str(directory), options)
         self._without_log = WriteOptions()
-        self._without_log.disable_wal = True  # type: ignore[method-assign, assignment]  # a property
+        self._without_log.disable_wal = True  # type: ignore[method-assign, assignment, unused-ignore]  # a property
         self.get = self._database.get
 
     def cursor(self) -> Cursor:

@@ -53,7 +53,7 @@ from dengine_sm_legacy.snapshot._disk import (
 if sys.version_info >= (3, 14):
     from compression import zstd
 else:
-    from backports import zstd
+    from backports import zstd  # type: ignore[import-not-found, unused-ignore]  # not on 3.14
 
 ARCHIVE_VERSION = 1
 HEADER_BYTES = 4096
