@@ -195,9 +195,9 @@ def backend_source(name: str, table: Any = None) -> MachineSource:
 
 
 def _checked(source: MachineSource) -> MachineSource:
-    shares_state = check_machine(source.name, source.create, source.survives)
+    shares_state, empty_len = check_machine(source.name, source.create, source.survives)
     destroys = destroy_method(source.sample()) is not None
-    return attrs.evolve(source, destroys=destroys, shares_state=shares_state)
+    return attrs.evolve(source, destroys=destroys, shares_state=shares_state, empty_len=empty_len)
 
 
 def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:

@@ -207,6 +207,14 @@ def engine_of(machine: object) -> Any:
     return None if owner is None else owner.storage_engine
 
 
+def length_of(machine: Any) -> int | None:
+    """Return a machine's `len()`; None if that fails, since a node can run without it."""
+    try:
+        return int(machine.len())
+    except Exception:
+        return None
+
+
 def is_reproducible(machine: object) -> bool:
     """Tell whether a machine declares that equal states give identical snapshots."""
     return attribute(machine, "has_reproducible_snapshots") is True

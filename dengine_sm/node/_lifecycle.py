@@ -62,6 +62,7 @@ _ANSWERS_BYTES = 64 << 20
 """For the large answers of one chunk: a few small commands must not exhaust the memory."""
 _BACKLOG_BYTES = 256 << 20
 """Most commands that are kept in memory for the new state of a defragmentation."""
+OVERWRITTEN = "the start of a second machine has changed it, against START-2"
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -84,6 +85,8 @@ class MachineSource:
     """Whether its machines have `SupportsDestroy`; never for an instance, which `reset` empties."""
     shares_state: bool = False
     """Whether the loader has seen two of its machines affect each other, against START-2."""
+    empty_len: int | None = None
+    """The `len()` of a new machine, if the loader has seen it."""
 
     def sample(self) -> StateMachine:
         """Return a machine to look at; it must not be started."""
@@ -202,6 +205,8 @@ class MachineManager:
         """Belongs to the machine that entries go to."""
         self.versions: Versions | None = None
         """Also belongs to that machine; only a custom one has versions."""
+        self.overwritten: StateMachine | None = None
+        """A machine that shares its state with others, and whose state one of them has changed."""
         self.applying = asyncio.Lock()
         """Held while the machine is applied to, or pins its state for a snapshot."""
         self.snapshotting = asyncio.Lock()
@@ -483,7 +488,7 @@ class MachineManager:
         old, self._rebuild = self.machine, None
         self._use(rebuild.machine)
         with suppress(Exception):  # the old state is damaged
-            if old is not None:
+            if old is not None and old is not self.overwritten:  # whose state is the new one
                 await in_thread(old.stop)
             await in_thread(self._directory.discard_others, self._source.discard)
         duration_s = time.monotonic() - rebuild.began_s
@@ -652,6 +657,8 @@ class MachineManager:
         try:
             machine, sessions, verdicts = self._target(), self.sessions, None
             if self.versions is not None:
+                if machine is self.overwritten:
+                    raise StateDamagedError(OVERWRITTEN)
                 entries = self.versions.admit(entries)
                 if entries.format != self._directory.format:
                     await self._record_version(machine)

@@ -33,7 +33,7 @@ from dengine_sm.contract import (
 from dengine_sm.errors import ContractViolationError, NotRunningError
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.store import LogStore
-from dengine_sm.node._capabilities import check_capabilities, has_other_reads
+from dengine_sm.node._capabilities import check_capabilities, has_other_reads, length_of
 from dengine_sm.node._lifecycle import format_of
 from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import checksum_of
@@ -83,7 +83,9 @@ _LAST = LogId(1, 2)
 logger = logging.getLogger("dengine_sm.node")
 
 
-def check_machine(name: str, create: Callable[[Path], StateMachine], survives: Survives) -> bool:
+def check_machine(
+    name: str, create: Callable[[Path], StateMachine], survives: Survives
+) -> tuple[bool, int | None]:
     """Check a state machine in temporary directories, and destroy the states that it made there.
 
     Args:
@@ -92,7 +94,7 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
         survives: what the machine's state is declared to survive.
 
     Returns:
-        Whether two of its machines share their state, so that a node must run only one.
+        Whether two of its machines share their state, and the `len()` of a new one if it is known.
 
     Raises:
         PluginError: `findings` has everything that was found.
@@ -107,13 +109,13 @@ def check_machine(name: str, create: Callable[[Path], StateMachine], survives: S
         _refuse("state machine", name, findings, machine)
         if not (root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES):
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
-            return False
+            return False, None
         if _engine_of(machine):
             findings = _EngineRun(create, survives, Path(root, "engine"), machine).check()
         run = _MachineRun(create, survives, Path(root, "machine"), machine)
         findings = findings or run.check()
     _refuse("state machine", name, findings)
-    return run.shares_state
+    return run.shares_state, run.empty_len
 
 
 def check_instance(name: str, machine: object) -> None:
@@ -468,6 +470,7 @@ class _MachineRun(_Run):
     """Applies entries without data, takes a snapshot, and installs it."""
 
     shares_state = False
+    empty_len: int | None = None
 
     def _run(self) -> None:
         run_in_new_loop(self._run_and_stop())  # a standby may take over while its process exits
@@ -506,6 +509,7 @@ class _MachineRun(_Run):
         self._expect("APPLY-2", "last_applied() of a new machine", LogId.ZERO, applied)
         if applied != LogId.ZERO:
             return  # it ignores its directory, and this may be real data
+        self.empty_len = length_of(machine)
         self._begin("apply_chunk")
         format, indices = format_of(machine), []
         for index in (1, _LAST.index):

@@ -33,7 +33,7 @@ from dengine_sm.log._optional import (
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
 from dengine_sm.node._retention import LEAST, covering, kept_count
-from dengine_sm.node._trial_install import NotCheckedError, try_install
+from dengine_sm.node._trial_install import Trials
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _POLL_S = 0.5
@@ -83,12 +83,10 @@ class Snapshotter:
         if (retaining := offered(log, SupportsRetention)) is not None:
             retaining.count_retained = self._count_published
         self._stored = offered(log, SupportsStoredRetention)
-        self._source, self._manager = source, manager
+        self._manager, self._trials = manager, Trials(source, manager, on_damage)
         self._required = 0
         """A snapshot is due until one reaches this index."""
         self._is_stopping = False
-        self._not_checked = ""
-        """Why a snapshot was last used without a trial; it is logged once."""
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._store = store
@@ -249,6 +247,8 @@ class Snapshotter:
         """Return why the state cannot become a snapshot now; nothing if it can."""
         if self._manager.machine is None or self._manager.is_rebuilding:
             return "the state is being rebuilt"
+        if self._manager.machine is self._manager.overwritten:
+            return "the state is about to be rebuilt"
         if (versions := self._manager.versions) is not None and not versions.is_own:
             return f"the log has version {versions.current!r}, and this code {versions.own!r}"
         return ""
@@ -352,28 +352,10 @@ class Snapshotter:
         try:
             # The trial gets it as a later start would: with its metadata, and at another path.
             moved = await in_thread(SnapshotStore(scratch).publish, directory, metadata, sessions)
-            await self._try(moved, scratch / "machine")
+            await self._trials.check(moved, scratch / "machine")
             return await in_thread(self._store.publish, moved.directory, metadata)
         finally:
             await in_thread(remove_directory, scratch)
-
-    async def _try(self, snapshot: PublishedSnapshot, scratch: Path) -> None:
-        try:
-            if self._source.destroys or self._source.shares_state:
-                raise NotCheckedError("its state is not in its directory")
-            await try_install(self._source, snapshot, scratch)
-        except NotCheckedError as exc:
-            if str(exc) != self._not_checked:
-                self._not_checked = str(exc)
-                text = "the node could not check that the snapshots of %r install, because %s"
-                logger.warning(text, self._source.name, exc)
-        except SnapshotError as exc:
-            logger.error(
-                "%s. It is discarded, and the log grows until the code is fixed",
-                exc,
-                exc_info=exc.__cause__,
-            )
-            raise
 
     async def _purge(self) -> None:
         """Keep the retained snapshots, and the log behind the oldest."""

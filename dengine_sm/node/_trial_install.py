@@ -2,27 +2,106 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import shutil
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
 from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId, StateMachine
-from dengine_sm.errors import SnapshotError
+from dengine_sm.errors import CorruptionError, SnapshotError
 from dengine_sm.files import is_full_disk, make_directory
-from dengine_sm.node._capabilities import is_reproducible
-from dengine_sm.node._lifecycle import MachineSource, format_of, snapshot_into
+from dengine_sm.node._capabilities import is_reproducible, length_of
+from dengine_sm.node._lifecycle import (
+    OVERWRITTEN,
+    MachineManager,
+    MachineSource,
+    format_of,
+    snapshot_into,
+)
 from dengine_sm.snapshots import PublishedSnapshot
 
 _SPARE_BYTES = 32 << 20
 """Stays free for the log, which may be on the same disk."""
+_ELSEWHERE = "its state is not in its directory"
+
+_Start = Callable[[StateMachine], Awaitable[None]]
+
+logger = logging.getLogger("dengine_sm.snapshots")
 
 
 class NotCheckedError(SnapshotError):
     """The trial was impossible, which says nothing about the snapshot."""
 
 
-async def try_install(source: MachineSource, snapshot: PublishedSnapshot, directory: Path) -> None:
+async def _start(machine: StateMachine) -> None:
+    try:
+        await in_thread(machine.start)
+        if machine.last_applied() != LogId.ZERO:
+            raise NotCheckedError(_ELSEWHERE)
+    except BaseException:
+        await in_thread(machine.stop)
+        raise
+
+
+class Trials:
+    """The trials of a running node, which must not harm the state in use."""
+
+    def __init__(
+        self,
+        source: MachineSource,
+        manager: MachineManager,
+        on_damage: Callable[[CorruptionError], None],
+    ) -> None:
+        self._source, self._manager, self._on_damage = source, manager, on_damage
+        self._is_separate = False if source.destroys or source.shares_state else None
+        """Whether each machine has a state of its own in its directory; None until it is seen."""
+        self._not_checked = ""
+
+    async def check(self, snapshot: PublishedSnapshot, directory: Path) -> None:
+        """Raise `SnapshotError` if a snapshot does not install; warn once if that is unknown."""
+        try:
+            if self._is_separate is False:
+                raise NotCheckedError(_ELSEWHERE)
+            start = _start if self._is_separate else self._start_and_compare
+            await try_install(self._source, snapshot, directory, start)
+        except NotCheckedError as exc:
+            if str(exc) != self._not_checked:
+                self._not_checked = str(exc)
+                text = "the node could not check that the snapshots of %r install, because %s"
+                logger.warning(text, self._source.name, exc)
+        except SnapshotError as exc:
+            text = "%s. It is discarded, and the log grows until the code is fixed"
+            logger.error(text, exc, exc_info=exc.__cause__)
+            raise
+
+    async def _start_and_compare(self, machine: StateMachine) -> None:
+        """See by `len()` whether a new machine has the items of the one in use, or deletes them."""
+        async with self._manager.applying:
+            before = await in_thread(length_of, live := self._manager.machine)
+            await _start(machine)
+            try:
+                after, new = [await in_thread(length_of, one) for one in (live, machine)]
+            except asyncio.CancelledError:
+                await in_thread(machine.stop)
+                raise
+            if None in (before, after, new):
+                return
+            if after != before:
+                self._manager.overwritten = live
+                self._on_damage(CorruptionError(OVERWRITTEN))
+            if after != before or self._source.empty_len not in (None, new):
+                self._is_separate = False
+                raise NotCheckedError(_ELSEWHERE)  # it is not stopped, which may delete them too
+            if new != before:
+                self._is_separate = True
+
+
+async def try_install(
+    source: MachineSource, snapshot: PublishedSnapshot, directory: Path, start: _Start = _start
+) -> None:
     """Fill a new machine from a verified snapshot, under a new path that is removed afterwards.
 
     Raises:
@@ -32,7 +111,7 @@ async def try_install(source: MachineSource, snapshot: PublishedSnapshot, direct
     if source.is_one_instance:
         raise NotCheckedError("the state machine was given as an instance, not as a class")
     try:
-        machine = await _start_empty(source, snapshot, directory / "state")
+        machine = await _start_empty(source, snapshot, directory / "state", start)
         try:
             await _install(machine, snapshot, directory)
         except Exception as exc:
@@ -52,7 +131,7 @@ async def try_install(source: MachineSource, snapshot: PublishedSnapshot, direct
 
 
 async def _start_empty(
-    source: MachineSource, snapshot: PublishedSnapshot, path: Path
+    source: MachineSource, snapshot: PublishedSnapshot, path: Path, start: _Start
 ) -> StateMachine:
     try:
         make_directory(path)
@@ -62,14 +141,8 @@ async def _start_empty(
         machine = source.for_node(path)
         # A factory may ignore its directory, and the trial must not touch the state in use.
         if machine.is_running():
-            raise NotCheckedError("its state is not in its directory")
-        try:
-            await in_thread(machine.start)
-            if machine.last_applied() != LogId.ZERO:
-                raise NotCheckedError("its state is not in its directory")
-        except BaseException:
-            await in_thread(machine.stop)
-            raise
+            raise NotCheckedError(_ELSEWHERE)
+        await start(machine)
     except NotCheckedError:
         raise
     except Exception as exc:

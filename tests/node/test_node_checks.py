@@ -1,5 +1,6 @@
 """What a node checks of a custom machine on real data, and what it reports."""
 
+import asyncio
 import errno
 import json
 
@@ -78,6 +79,34 @@ async def test_says_once_that_it_could_not_check(tmp_path, caplog, make, cause):
         assert await total(node) == 3
     [message] = [one for one in caplog.messages if "could not check" in one]
     assert cause in message
+
+
+@pytest.mark.parametrize("clears", ["start", "stop", "start stop"])
+async def test_the_trial_loses_nothing_of_a_state_in_a_global_variable(tmp_path, caplog, clears):
+    rows = []
+
+    class Global(wallet(1)):
+        def start(self):
+            rows[:] = [] if "start" in clears else rows
+            self.state = [0, 0, rows]
+
+        def stop(self):
+            rows[:] = [] if "stop" in clears else rows
+            self.state = None
+
+        def store(self, state):
+            rows[:] = state[2]
+            self.state = [*state[:2], rows]
+
+    async with node_of(Global, tmp_path) as node:
+        session, count = await node.open_session(), 1
+        await session.propose(b"1")
+        taking = asyncio.create_task(node.take_snapshot())
+        while not taking.done():
+            count += (await session.propose(b"1")).succeeded
+
+        assert await total(node) == count
+    assert "not in its directory" in caplog.text
 
 
 async def test_a_command_that_raises_is_logged_with_its_position(tmp_path, caplog):
