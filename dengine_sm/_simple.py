@@ -17,11 +17,12 @@ import shutil
 import sys
 import threading
 from abc import ABCMeta
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, MutableMapping, MutableSequence, MutableSet, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import attrs
 
@@ -48,6 +49,9 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import is_full_disk, storage_errors
 from dengine_sm.snapshots import checksum_of, combined_checksum
+
+if TYPE_CHECKING:
+    from sqlite3 import Connection
 
 T = TypeVar("T")
 
@@ -111,7 +115,12 @@ async def _result(future: Future[T]) -> T:
 class _InitAtStart(ABCMeta):
     """Leaves `__init__` to `start`, so that it may open files and thread-bound connections."""
 
-    def __call__(cls, directory: Path, *args: Any, **kwargs: Any) -> Any:
+    def __call__(cls, directory: Path | None = None, *args: Any, **kwargs: Any) -> Any:
+        if directory is None:
+            raise TypeError(
+                f"{cls.__name__}() needs a directory, and has no state until it is started: "
+                f"use dengine_sm.connect({cls.__name__}, directory), also in a test"
+            )
         machine: Any = object.__new__(cls)  # type: ignore[arg-type]  # cls is a class
         machine._SimpleStateMachine__construct(Path(directory), args, kwargs)
         return machine
@@ -126,7 +135,11 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
     `scan_prefix`, if a subclass has them.
 
     The state may be in memory, or in files in `self.directory`. That directory is empty at each
-    start: the node loads the newest snapshot, and replays the log after it.
+    start: the node loads the newest snapshot, and replays the log after it. Keep no state
+    elsewhere: the node tests snapshots by loading them into a second instance.
+
+    Attributes that are `sqlite3` connections are committed after `__init__`, `load` and each
+    command, and rolled back after `Rejected` and `query`.
 
     `snapshot_format` is the machine's version, and `"ClassName/1"` by default.
     """
@@ -158,10 +171,8 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
 
     def close(self) -> None:
         """Release what the state holds; by default, attributes that are `sqlite3` connections."""
-        if sqlite3 := sys.modules.get("sqlite3"):
-            for name, value in vars(self).items():
-                if isinstance(value, sqlite3.Connection) and name not in self.__constructed:
-                    value.close()
+        for db in self.__connections().values():
+            db.close()
 
     @property
     def entry(self) -> Entry:
@@ -187,7 +198,7 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         # Only this folder is ever deleted, whatever else the caller's directory holds.
         self.__root = directory / "working-state"
         BaseStateMachine.__init__(self, self.__root / "files")
-        if args or len(inspect.signature(cls.__init__).parameters) > 1:
+        if args or _takes_directory(cls.__init__):
             args = (self.directory, *args)
         self.__init = functools.partial(cls.__init__, self, *args, **kwargs)
         self.__lock = threading.Lock()
@@ -196,6 +207,7 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         self.__entry: Entry | None = None
         self.__last = LogId.ZERO
         self.__constructed: set[str] = set()
+        self.__slots = [name for name, _ in inspect.getmembers(cls, inspect.ismemberdescriptor)]
         for name in _READS:
             method = getattr(cls, name, None)
             if callable(method) and method is not getattr(SimpleStateMachine, name, None):
@@ -252,10 +264,49 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
             with suppress(FileNotFoundError):
                 shutil.rmtree(self.__root)
             (self.__root / "files").mkdir(parents=True)
+        # A container in the class body would be one state for all machines, and outlast a stop.
+        for name, value in inspect.getmembers_static(type(self)):
+            is_reserved = name.startswith("__") or name in _DECLARATIONS or name in vars(self)
+            if isinstance(value, MutableMapping | MutableSequence | MutableSet) and not is_reserved:
+                setattr(self, name, deepcopy(value))
         self.__init()
         # The node reads these before a start, and would miss them.
         if late := sorted(_DECLARATIONS & vars(self).keys() - self.__constructed):
             raise self.__violation(*(f"{name}: expected a class attribute" for name in late))
+        self.__adopt_connections()
+
+    def __connections(self) -> dict[str, Connection]:
+        if not (kind := getattr(sys.modules.get("sqlite3"), "Connection", None)):
+            return {}
+        names = [*vars(self), *self.__slots]
+        return {
+            name: db
+            for name in names
+            if name not in self.__constructed and isinstance(db := getattr(self, name, None), kind)
+        }
+
+    def __adopt_connections(self) -> None:
+        for name, db in self.__connections().items():
+            for file in _files_of(db):
+                if not file.resolve().is_relative_to(self.__root.resolve()):
+                    raise self.__violation(
+                        f"{name}: has opened {file}, expected ':memory:' or a file in "
+                        "self.directory, because two instances run at once"
+                    )
+        self.__end_transactions("commit")
+
+    def __end_transactions(self, verb: str) -> None:
+        """Leave no transaction open: `save` would wait for it, or miss its changes."""
+        for db in self.__connections().values():
+            try:
+                if not db.in_transaction:
+                    continue
+            except db.ProgrammingError:  # it is closed
+                continue
+            if getattr(db, "autocommit", None) is True:  # then the two methods do nothing
+                db.execute(verb)
+            else:
+                getattr(db, verb)()
 
     def stop(self) -> None:
         """Discard the state."""
@@ -312,8 +363,10 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         try:
             answer: object = self.apply(entry.data) if entry.data else None
         except Rejected as exc:
+            self.__end_transactions("rollback")
             reason = str(exc).encode(errors="backslashreplace")
             return ApplyResult(entry.index, Outcome.REJECTED, reason)
+        self.__end_transactions("commit")
         if answer is None:
             return ApplyResult(entry.index, Outcome.APPLIED)
         if not isinstance(answer, _BYTES):
@@ -333,6 +386,8 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         except Exception as exc:
             kind = "" if isinstance(exc, Rejected) else f"{type(exc).__name__}: "
             raise QueryError(f"{kind}{exc}") from exc
+        finally:
+            self.__end_transactions("rollback")
         if not isinstance(answer, _BYTES):
             raise self.__violation(f"query: returned {type(answer).__name__}, expected bytes")
         return bytes(answer)
@@ -378,7 +433,11 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
             shutil.copyfile(_saved_file(snapshot, metadata.checksum), copy)
         self.loaded_format = metadata.format or self.snapshot_format
         try:
-            self.load(copy)
+            load: Callable[[Path], object] = self.load
+            if (result := load(copy)) is not None:
+                observed = f"load: returned {type(result).__name__}"
+                raise self.__violation(f"{observed}, expected None, and the state stored in self")
+            self.__adopt_connections()
         except Exception as exc:
             self.__discard_state()
             self.__create_state()
@@ -388,8 +447,31 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         self.__last = metadata.last_included
 
     def __snapshot_error(self, method: str, path: Path, cause: Exception) -> SnapshotError:
+        if isinstance(cause, ContractViolationError):
+            return SnapshotError(f"{path}: {cause}", path=path)
         text = f"{path}: {type(self).__name__}.{method} raised {type(cause).__name__}: {cause}"
         return SnapshotError(text, path=path)
+
+
+def _takes_directory(init: Callable[..., None]) -> bool:
+    """Tell whether the first parameter is for the directory, and not, say, a dataclass's field."""
+    return any(
+        first.kind in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD)
+        and (first.default is first.empty or first.name == "directory")
+        for first in [*inspect.signature(init).parameters.values()][1:2]
+    )
+
+
+def _files_of(db: Connection) -> list[Path]:
+    """Return the files that a connection has opened, as far as it tells."""
+    try:
+        cursor = db.cursor()
+        cursor.row_factory = None
+        files = [Path(os.fsdecode(row[2])) for row in cursor.execute("PRAGMA database_list")]
+    except db.Error:  # it is closed, or has an authorizer, which could not be put back
+        return []
+    # A database in memory can have a name too.
+    return [file for file in files if file.is_absolute() and file.exists()]
 
 
 def _saved_file(snapshot: Path, checksum: bytes) -> Path:

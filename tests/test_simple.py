@@ -1,6 +1,7 @@
 """`SimpleStateMachine`. The kit also tests it, through the template and the SQL example."""
 
 import asyncio
+import dataclasses
 import re
 import shutil
 import sqlite3
@@ -75,6 +76,21 @@ class InFile(SimpleStateMachine):
     def load(self, path):
         self.db.close()
         self.path, self.db = path, sqlite3.connect(path, isolation_level=None)
+
+
+class Uncommitted(InFile):
+    __slots__ = ("db",)
+
+    def __init__(self):
+        self.path = self.directory / "db"
+        self.db = sqlite3.connect(self.path)
+        self.db.execute("CREATE TABLE t (x)")
+        super().apply(b"first ")
+
+    def apply(self, command):
+        super().apply(command)
+        if command == b"no":
+            raise Rejected("too late")
 
 
 @pytest.fixture
@@ -189,6 +205,81 @@ async def test_a_failed_load_leaves_the_empty_state(start, tmp_path):
         await machine.apply_snapshot_from_file(await snapshot_into(tmp_path, source), tmp_path)
 
     assert (machine.last_applied(), machine.handle_query(b"")) == (LogId.ZERO, b"0")
+
+
+async def test_a_load_that_returns_the_state_is_refused(start, tmp_path):
+    machine = start(load=lambda self, path: int(path.read_text()))
+
+    with pytest.raises(SnapshotError, match="load: returned int, expected None"):
+        await machine.apply_snapshot_from_file(await snapshot_into(tmp_path, start()), tmp_path)
+
+
+async def test_a_container_of_the_class_is_copied_at_each_start(start):
+    class Seen(Sum):
+        def apply(self, command):
+            self.seen["all"].append(command)
+
+    machine = start(Seen, seen={"all": []})
+
+    await apply(machine, b"a")
+    await machine.reset()
+    await apply(machine, b"b")
+
+    assert (machine.seen, type(machine).seen) == ({"all": [b"b"]}, {"all": []})
+
+
+def test_init_gets_the_directory_only_if_it_asks(start):
+    fields = dataclasses.make_dataclass("Fields", [("total", int, 7)], bases=(Sum,))
+    required = start(__init__=lambda self, path: setattr(self, "got", path))
+    named = start(__init__=lambda self, directory=None: setattr(self, "got", directory))
+
+    assert (start(fields).total, required.got, named.got) == (
+        7,
+        required.directory,
+        named.directory,
+    )
+
+
+def test_a_call_without_a_directory_points_to_connect():
+    with pytest.raises(TypeError, match=r"needs a directory.*connect\(Sum, directory\)"):
+        Sum()
+
+
+@pytest.mark.parametrize("method", ["__init__", "load"])
+async def test_a_database_outside_the_directory_is_refused(start, tmp_path, method):
+    def open_fixed(self, path):
+        self.db = sqlite3.connect(tmp_path / "fixed")
+        self.db.row_factory, self.db.text_factory = lambda cursor, row: {}, bytes
+
+    metadata = await snapshot_into(tmp_path, start())
+
+    with pytest.raises((PluginError, SnapshotError), match=r"Mine\.db: has opened .*fixed"):
+        await start(**{method: open_fixed}).apply_snapshot_from_file(metadata, tmp_path)
+
+
+async def test_a_connection_may_be_closed_or_have_an_authorizer(start):
+    def init(self):
+        self.closed, self.db = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
+        self.closed.close()
+        self.db.set_authorizer(lambda *_: sqlite3.SQLITE_DENY)
+
+    machine = start(__init__=init, query=lambda self, query: self.db.execute("SELECT 1"))
+
+    assert (await apply(machine, b"5"))[0].succeeded
+    with pytest.raises(QueryError, match="not authorized"):
+        machine.handle_query(b"")
+
+
+async def test_each_command_is_a_transaction(start, tmp_path):
+    source = start(Uncommitted, query=lambda self, query: self.apply(query) or b"")
+    await apply(source, b"no", b"a", b"no")
+    source.handle_query(b"stray")
+    await apply(source, b"b")
+
+    metadata = await snapshot_into(tmp_path, source)
+    await (machine := start(InFile)).apply_snapshot_from_file(metadata, tmp_path)
+
+    assert machine.handle_query(b"") == b"first ab"
 
 
 async def test_only_the_file_with_the_checksum_is_loaded(start, tmp_path):
