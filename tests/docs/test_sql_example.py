@@ -37,6 +37,7 @@ VOLATILE = [
     *("time('NOW')", "julianday('n' || 'ow')", "date(x'6e6f77')", "strftime('%s')"),
     *("unixepoch('subsec')", "datetime(0, 'localtime')", "datetime(0, 'utc')"),
     *("timediff(0, 'now')", "(SELECT date(x) FROM t)", "(SELECT x FROM dice)"),
+    *("date('now' || char(0) || 'x')", "unixepoch('subsecond')"),
 ]
 REFUSED = {
     "not deterministic": [
@@ -59,6 +60,14 @@ REFUSED = {
         "CREATE VIRTUAL TABLE u USING dbstat",
         "INSERT INTO t SELECT * FROM pragma_schema_version",
         "INSERT INTO t SELECT count(*) FROM SQLITE_STMT",
+        "SELECT count(*) FROM (SELECT 1 schema_version) NATURAL JOIN pragma_schema_version",
+        "CREATE VIEW u AS SELECT name FROM (SELECT 't' name) JOIN 'dbstat' USING (name)",
+    ],
+    "not deterministic|no such function": ['["SELECT fts3_tokenizer(?)", "simple"]'],
+    "built-in table": [
+        "CREATE TABLE json_each (x)",
+        "CREATE VIEW JSON_TREE AS SELECT 1",
+        "ALTER TABLE child RENAME TO json_each",
     ],
     "largest rowid": [
         f"INSERT INTO t (rowid) VALUES ({LARGEST}), (NULL)",
@@ -121,6 +130,8 @@ def test_deterministic_statements_run(db):
         '["INSERT INTO t VALUES (?) RETURNING rowid, x", "random()"]': [[2, "random()"]],
         "-- leap\nselect date('2024-02-28', '+1 day'), x'ff'": [["2024-02-29", "ff"]],
         "SELECT strftime('%Y UTC', 0, 'unixepoch')": [["1970 UTC"]],
+        "SELECT date('unknown')": [[None]],
+        '["SELECT ?", "dbstat"]': [["dbstat"]],
         "SELECT sum(value) FROM json_each('[1, 2]')": [[3]],
         'CREATE TABLE "a""b" (x PRIMARY KEY) WITHOUT ROWID': [],
         'INSERT INTO "a""b" VALUES (1)': [],
