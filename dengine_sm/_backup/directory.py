@@ -84,7 +84,8 @@ class DirectoryTarget:
 
     def _remove_leftovers(self) -> None:
         """Delete what killed writers have left, since it may hold data that is being purged."""
-        for path in self._incoming.glob("*"):
+        for name in os.listdir(self._incoming) if self._has_existed else ():  # a glob hides errors
+            path = self._incoming / name
             with suppress(BlockingIOError, FileNotFoundError), path.open("r+b") as file:
                 if file.read(1):  # a live writer locks its file before it writes
                     lock(file.fileno(), is_shared=False)
