@@ -51,6 +51,11 @@ def sync_data(fd: int) -> None:
     (sync if _IS_MACOS else getattr(os, "fdatasync", sync))(fd)
 
 
+def syncs_each_write(fd: int) -> bool:
+    """Tell whether a file was opened so that its writes need no sync."""
+    return bool(fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_SYNC | os.O_DSYNC))
+
+
 def lock(fd: int, *, is_shared: bool) -> None:
     """Lock a file until it is closed.
 

@@ -7,7 +7,6 @@ a kill, a rival or an error matters. Counting them, unlike a timer, works alike 
 from __future__ import annotations
 
 import errno
-import fcntl
 import io
 import os
 import socket
@@ -18,6 +17,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import FrameType
 from typing import Any
+
+from dengine_sm._base.platform import syncs_each_write
 
 _FALLIBLE = {
     "posix": "open read write pwrite fsync fdatasync link rename replace unlink remove scandir "
@@ -114,7 +115,7 @@ def _io_operation(frame: FrameType, event: str, function: Any) -> str:
     if name == "posix.scandir" and caller.partition(".")[0] in ("os", "glob", "pathlib"):
         return WALK
     with suppress(OSError, ValueError):
-        if name == "io.write" and fcntl.fcntl(owner, fcntl.F_GETFL) & (os.O_SYNC | os.O_DSYNC):
+        if name == "io.write" and syncs_each_write(owner.fileno()):
             return "posix.fdatasync"
     return name
 
