@@ -331,7 +331,7 @@ async def test_the_backup_obeys_the_retention(data, target, history, count):
         for _ in range(5):
             await node.propose(bytes(30_000))
             taken.append(await snapshot_shipped(node, target))
-    found = listing(target)
+        found = listing(target)  # the stop takes another snapshot
     assert found.snapshots == [index for index, _ in found.parts] == taken[-count:]
     assert found.ranges[0] == 1 if count == 5 else found.ranges[0] <= taken[-count] + 1
     assert count == 5 or found.ranges[1] > taken[-count] + 1

@@ -201,8 +201,12 @@ def node_of(tmp_path, records):
     return node_of
 
 
+def checksums_in(records):
+    return [one for one in records if one.kind == "state" and type(decode(one.data)[1]) is int]
+
+
 async def told(records, count):
-    while sum(record.kind == "state" for record in records) < count:
+    while len(checksums_in(records)) < count:
         await asyncio.sleep(0.01)
 
 
@@ -216,6 +220,7 @@ class Undeclared(Tally):
 
 class Upgraded(InOrderOfArrival):
     snapshot_format = "tally/2"
+    same_commands_as = ("tally/1",)
 
 
 @pytest.mark.parametrize(
@@ -245,7 +250,7 @@ async def test_a_snapshot_of_a_node_that_declares_nothing_is_no_divergence(node_
     async with node_of("old", Earlier) as old:
         await old.propose_many([b"h", b"a"])
         await old.take_snapshot()
-        mark = next(one for one in records if one.kind == "state")
+        mark = checksums_in(records)[0]
         declared = pack_state("other", decode(mark.data)[1], bytes(32) + b"tally/1.")
         records.append(mark._replace(position=len(records) + 1, data=declared))
 
