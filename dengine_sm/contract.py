@@ -72,7 +72,8 @@ Reading:
         give equal answers. A bad query raises `QueryError`, and is never reported as damage.
 
 Determinism:
-    DET-1: equal logs give equal states and results, on every host, Python and hash seed.
+    DET-1: equal logs give equal states and results, on every host, Python and hash seed, whatever
+        reads, snapshots, restarts and restores have come between the entries.
     DET-2: applying looks at the entry and the state only: no clock, randomness, environment, files
         or network.
     DET-3: expiry follows the time of the log; every command and read agrees on what has expired.

@@ -60,6 +60,7 @@ def _import_class(place: str) -> type:
     if not isinstance(found, type) or not issubclass(found, bases) or found in bases:
         raise ConfigError(
             f"--machine {place}: expected a subclass of Machine or MachineTests, "
-            f"observed {found!r:.80}"
+            f"observed {found!r:.80}. Test a custom state machine with a StateMachineTests class, "
+            "or by the name of a Backend that has a workload"
         )
     return found

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -60,6 +60,12 @@ class TargetLife(Life):
         self._open, self._hide, self._name = open_backup, hide, f"shop{random_name()[-6:]}"
         self._neighbour = f"{self._name}2"
         self._objects: dict[str, str] = {}
+
+    async def live(self, history: Sequence[Step]) -> None:
+        # A fixture may choose a backup's place at its first use, and all forks need the same one.
+        for name in self._name, self._neighbour:
+            (await asyncio.to_thread(self._open, name)).close()
+        await super().live(history)
 
     def agent(self) -> TargetAgent:
         return TargetAgent(self._open, self._name, self._hide)

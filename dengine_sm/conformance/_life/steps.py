@@ -228,13 +228,15 @@ class Script:
 
     def large_values(self, step: Step) -> Iterator[Action]:
         rng = step.rng()
-        trial, commands = self._trial, []
+        trial, commands, shorter = self._trial, [], []
         sizes = (*_SIZES, trial.effort(4, 17, 65) << 20)  # a server takes commands of 4 MiB
         if trial.is_key_value:
             for size in sizes:
                 key = rng.randbytes(min(size, trial.limits.max_key_bytes))
                 value = rng.randbytes(min(size, trial.limits.max_value_bytes))
                 commands.append(encode_command(Put(key, value)))
+                if size in _SIZES[::2]:
+                    shorter.append(encode_command(Put(key, value[::3])))
         elif growth := trial.growth:
             commands += growth.earlier
             for number, text in enumerate(["a" * _SIZES[-1], *(_text(rng, one) for one in sizes)]):
@@ -242,6 +244,8 @@ class Script:
                     commands.append(growth.command(number, text))
                     self._ask_for(growth, number)
         yield self._propose(commands, 500, f"values of up to {sizes[-1]:,} bytes")
+        if shorter:
+            yield self._propose(shorter, 500, "shorter values for some of these keys")
 
     def long_text(self, step: Step) -> Iterator[Action]:
         """Fill a field of the example that the step's seed numbers."""

@@ -37,7 +37,7 @@ async def nodes(trial: StoreTrial) -> None:
         counts["kill"] = rounds
         counts |= {f"disturb {call} {one}": 1 for call in FAULTS for one in FAULTS[call].split()}
     else:
-        remedy = "let create_store reach the same logs in a forked process"
+        remedy = "let create_store reach the same logs in a fork, without the parent's threads"
         trial.partly_tested("kills and rival processes", remedy)
     history = [*draw_history(trial.rng, counts), *map(Step, ["purge", "write", "join", "reboot"])]
     await run_life(trial, partial(StoreLife, trial, can_fork), history)
