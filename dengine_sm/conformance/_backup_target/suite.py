@@ -45,6 +45,9 @@ def _expect(rule: str, expected: object, observed: object) -> None:
 class _LifeTests:
     """The part of the class that needs a profile and a seed."""
 
+    _is_own_check = False
+    """Whether the running test is the kit's, and not one that a subclass adds."""
+
     @pytest.fixture(autouse=True)
     def _trial(
         self, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
@@ -53,6 +56,7 @@ class _LifeTests:
         # Not in `tmp_path`, where the target's own files may be.
         trial = BaseTrial(profile, tmp_path_factory.mktemp("nodes"), seed)
         if clause := _CLAUSES.get(request.node.originalname):
+            self._is_own_check = True
             url = request.config.getoption("--backup-target", "")
             trial.report_to(request, clause, ["--backup", without_secrets(url, url)] if url else [])
         return trial
@@ -83,7 +87,7 @@ class BackupTargetTests(_LifeTests):
         pytest.fail(text, pytrace=False)
 
     @pytest.fixture
-    def opened(self, open_backup_target: Open, request: pytest.FixtureRequest) -> Iterator[Open]:
+    def opened(self, open_backup_target: Open) -> Iterator[Open]:
         """Return that function, and close its targets after the test.
 
         In the kit's own checks, the targets repeat a call that raises `TargetUnavailableError`.
@@ -91,7 +95,7 @@ class BackupTargetTests(_LifeTests):
 
         def open_one(name: str) -> BackupTarget:
             target = open_backup_target(name)
-            if request.node.originalname in _CLAUSES:
+            if self._is_own_check:
                 target = Retrying(checked(type(target).__name__, target))
             return stack.enter_context(closing(target))
 
