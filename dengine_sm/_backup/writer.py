@@ -223,7 +223,7 @@ class BranchWriter:
         """Delete all that is older than the retained snapshots, in this branch and before it.
 
         Args:
-            kept_count: is given the age and the size of each start, as `node._retention` has them.
+            kept_count: is given the age and the size of each start, as `_retention` has them.
             request: makes each request.
         """
         listed = request(partial(layout.list_branches, self._target, "snapshots/"))

@@ -133,10 +133,11 @@ _MOVES = {
         "files>_embedded"
     ),
     ("log.", "log._embedded."): "tail>reader",
+    ("node.", ""): "retention _retention",
     ("node.", "_admin."): "backup recover _converting>etcd_import _bolt",
     ("node.", "node."): (
         "builder capabilities committer directory follower>_applier formats host>_lifecycle node "
-        "preflight proposer reads retention serving>_internal session snapshotter status timer"
+        "preflight proposer reads serving>_internal session snapshotter status timer"
     ),
     ("rpc.", "rpc."): (
         "call client connection frames limits listener messages server stream unix web"

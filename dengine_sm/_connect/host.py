@@ -47,6 +47,7 @@ from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.target import Directory
+from dengine_sm._retention import covering
 from dengine_sm._urls import is_cache
 from dengine_sm.application import Rejected
 from dengine_sm.config import HistorySection, ServerSection, StateMachineSection
@@ -69,7 +70,6 @@ from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.node._log_identity import replaced_log
-from dengine_sm.node._retention import covering
 from dengine_sm.rpc import _unix
 from dengine_sm.rpc._listener import Listener
 from dengine_sm.server import Access, NodeServer

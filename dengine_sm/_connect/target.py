@@ -20,6 +20,7 @@ from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import masked
+from dengine_sm._retention import covering
 from dengine_sm._urls import is_cache, is_url, with_url
 from dengine_sm.config import (
     HistorySection,
@@ -31,7 +32,6 @@ from dengine_sm.config import (
 )
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import read_file, write_file
-from dengine_sm.node._retention import covering
 from dengine_sm.node._shipper import checked_target
 
 _REPLAYED_BYTES = 16 << 20
