@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import selectors
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
@@ -22,42 +22,28 @@ T = TypeVar("T")
 
 _GRACE_S = 0.5
 """A coroutine has so long after the timeout to say why; a command may also block its thread."""
-_TURNS_PER_POLL = 6
-"""A command takes so many turns of the loop from its arrival to its answer."""
-_POLL_S = 0.01
-"""After turns that took so long, sockets and timers come first."""
+
+
+def _selector_of_this_process() -> selectors.BaseSelector:
+    """Return a selector that never wakes its loop in a forked child."""
+    pid = os.getpid()
+
+    # Defined here, because gevent may replace the base class after this module is imported.
+    class Selector(selectors.DefaultSelector):
+        def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+            events = super().select(timeout)
+            stay_in(pid)
+            return events
+
+    return Selector()
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
     """Does without Python's thread pool, which refuses work once the main thread has ended."""
 
-    _ready: deque[asyncio.Handle]
-    _stopping: bool
-
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(_selector_of_this_process())
         self.pool = Worker("dengine_sm pool", most_threads=32)
-        self._pid, self._polled_s = os.getpid(), 0.0
-
-    def _process_events(self, events: Any) -> None:
-        stay_in(self._pid)  # asyncio calls this after each wait, before any callback
-        self._polled_s = time.monotonic()
-        super()._process_events(events)  # type: ignore[misc]  # the stubs lack it
-
-    def _run_once(self) -> None:
-        """Take a turn, and the turns that it causes without polling sockets and timers again.
-
-        Each poll is a system call, which also hands the GIL to any thread that waits for it.
-        """
-        super()._run_once()  # type: ignore[misc]  # missing from the stubs
-        ready, end_s = self._ready, self._polled_s + _POLL_S
-        for _ in range(_TURNS_PER_POLL - 1):
-            if not ready or self._stopping or time.monotonic() > end_s:
-                return
-            stay_in(self._pid)
-            for _ in range(len(ready)):
-                if not (handle := ready.popleft())._cancelled:
-                    handle._run()
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]  # passes all on
         if executor is None:

@@ -111,32 +111,3 @@ def test_interrupts_of_the_caller_never_make_the_thread_count_as_ended(thread):
             finally:
                 sys.setprofile(None)
         assert thread.run(asyncio.sleep(0, point)) == point
-
-
-@pytest.mark.parametrize(("poll_s", "expected"), [(3600, 10), (-1, 60)])
-def test_brief_turns_share_a_poll_and_long_ones_do_not(thread, monkeypatch, poll_s, expected):
-    monkeypatch.setattr(loop_thread, "_POLL_S", poll_s)
-
-    async def count_polls():
-        loop, polls = asyncio.get_running_loop(), []
-        process = loop._process_events
-        loop._process_events = lambda events: polls.append(process(events))
-        for _ in range(60):
-            loop.call_soon(polls.clear).cancel()
-            await asyncio.sleep(0)
-        return len(polls)
-
-    assert thread.run(count_polls()) == expected
-
-
-def test_a_stopped_loop_takes_no_further_turn(monkeypatch):
-    monkeypatch.setattr(loop_thread, "_POLL_S", 3600)
-    loop, ran = loop_thread._EventLoop(), []
-    loop.call_soon(loop.stop)
-    loop.call_soon(loop.call_soon, ran.append, "the next turn")
-
-    loop.run_forever()
-
-    loop.close()
-    loop.pool.close()
-    assert ran == []

@@ -10,8 +10,6 @@ from importlinter import Contract, ContractCheck, output
 PACKAGE = Path(__file__).parents[2] / "dengine_sm"
 SHARED_FOLDERS = {"_application", "_backup_target", "_log_store"}
 """The command line loads parts of the kit."""
-OF_ASYNCIO = {"loop_thread.py": {"_cancelled", "_run"}}
-"""The event loop of `connect` runs asyncio's handles; other packages have such names too."""
 
 
 class _Listing(Contract):
@@ -74,6 +72,5 @@ def private_uses(package):
             used = [*folders, *names] if owner != part else []
         elif isinstance(node, ast.Attribute) and owners[node.attr] - {part}:
             used = [node.attr] if part not in owners[node.attr] else []
-        used = [name for name in used if name not in OF_ASYNCIO.get(path.name, ())]
         for name in filter(_is_private, used):
             yield f"{path.relative_to(package.parent)}:{node.lineno}: {name}"
