@@ -22,16 +22,7 @@ from dengine_sm.application.failures import Rejected
 
 _SYSTEM = "dengine_sm"
 _KINDS = {"caller": "CLIENT", "node": "SERVER", "timer": "INTERNAL"}
-
-
-class _NoSpan:
-    """A `nullcontext` that calls no Python function: `"".format` takes anything, and returns ""."""
-
-    __enter__: Any = "".format
-    __exit__: Any = "".format
-
-
-_NO_SPAN: Any = _NoSpan()
+_NO_SPAN = nullcontext()
 
 
 def suffix() -> bytes:
@@ -54,7 +45,7 @@ def of_call(
     """Return the span of a command or query, under `parent` or else under the current span."""
     api = sys.modules.get(API)  # `tracing.is_on`, inlined because every local query comes here
     if api is None or getattr(api, PROVIDER, api) is None or not hasattr(call, "data_name"):
-        return _NO_SPAN  # type: ignore[no-any-return]  # it has the methods
+        return _NO_SPAN
     kind = "timer" if role == "timer" else "query" if call.is_read_only else "command"
     attributes = {
         "db.system.name": _SYSTEM,
@@ -68,7 +59,7 @@ def of_call(
 def of_task(name: str, id: str, attempt: int, parent: Carrier) -> AbstractContextManager[None]:
     """Return the span of one attempt at a task."""
     if not tracing.is_on():
-        return nullcontext()
+        return _NO_SPAN
     attributes = {
         "messaging.system": _SYSTEM,
         "messaging.operation.name": "process",
