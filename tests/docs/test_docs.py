@@ -19,11 +19,11 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += sorted(ROOT.glob("plugins/*/README.md"))
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
-KEEPS_DATA = {
-    ROOT / "README.md": {"data"},
+KEEPS_DATA = {    ROOT / "README.md": {"data"},
+    ROOT / "docs/index.md": {"data"},
     ROOT / "docs/howto/export-to-sql.md": {"data"},
 }
-"""The README shows that data outlasts a run, and the guide's shell commands export its data."""
+"""The front pages show that data outlasts a run, and the guide's shell commands export its data."""
 TOOL_CACHES = {"__pycache__", ".hypothesis", ".pytest_cache"}
 BANNED_WORDS = {
     r"behind|go(es)? on from": "before or after; in a log, this reads in either direction",
@@ -102,6 +102,16 @@ def test_an_example_runs(example: str, tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-W", "error", program], cwd=tmp_path, check=True)
 
     assert left_in(tmp_path) == set()
+
+
+def test_the_home_page_has_the_commands_of_the_readme() -> None:
+    """`tests/test_install.py` runs the README's commands."""
+    readme, home = (
+        re.findall(r"^```sh\n(pip install .*?)^```", (ROOT / page).read_text(), re.S | re.M)
+        for page in ("README.md", "docs/index.md")
+    )
+
+    assert home == readme != []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
