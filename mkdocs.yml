@@ -67,6 +67,7 @@ nav:
       - howto/split-a-machine.md
       - howto/test-an-application.md
       - howto/deploy.md
+      - howto/old-and-new-code.md
       - howto/go-to-production.md
   - Call a server:
       - howto/inspect-an-application.md
