@@ -19,7 +19,8 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += sorted(ROOT.glob("plugins/*/README.md"))
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
-KEEPS_DATA = {    ROOT / "README.md": {"data"},
+KEEPS_DATA = {
+    ROOT / "README.md": {"data"},
     ROOT / "docs/index.md": {"data"},
     ROOT / "docs/howto/export-to-sql.md": {"data"},
 }
