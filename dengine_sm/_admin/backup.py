@@ -21,6 +21,7 @@ from dengine_sm._backup.note import NOTE_FILE
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
+from dengine_sm._format_names import check_known
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, SnapshotError, StorageError
@@ -101,7 +102,7 @@ def check_backup(backup: ByteStream, installer: Installer | None = None) -> Snap
         with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
             return attrs.evolve(_convert_etcd(stream, Path(scratch))[0], format="etcd")
     metadata = verify_archive(stream)
-    _formats.check_known(metadata.format)
+    check_known(metadata.format)
     return metadata
 
 
@@ -171,7 +172,7 @@ def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
     else:
         receive_files(backup, written)
         metadata, losses = describe(written).metadata, []
-        _formats.check_known(metadata.format)
+        check_known(metadata.format)
     for loss in losses:
         logger.warning("%s", loss)
     return store.publish(written, metadata)
@@ -324,7 +325,7 @@ def _find_unknown(data_dir: Path) -> Finding | None:
         return Finding(exc.path or data_dir, None, str(exc))
     for path, name in stored.items():
         try:
-            _formats.check_known(name)
+            check_known(name)
         except SnapshotError as exc:
             return Finding(path, None, f"{path}: {exc}")
     return None

@@ -19,13 +19,14 @@ import attrs
 from dengine_sm._admin.backup import open_backup, unpack_backup
 from dengine_sm._backup.detect import why_no_data
 from dengine_sm._base.points_in_time import Moment, shown
+from dengine_sm._format_names import is_built_in
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._formats import is_built_in, stored_formats
+from dengine_sm.node._formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 OLDEST = Moment(-1)

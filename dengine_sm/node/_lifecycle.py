@@ -18,6 +18,7 @@ from dengine_sm._base.places import defined_at
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._format_names import check_readable, is_older
 from dengine_sm._identity import create_identity, identity_of, states_under
 from dengine_sm.contract import (
     ApplyResult,
@@ -348,7 +349,7 @@ class MachineManager:
             ends = [one.last_included.index for one in listed if one.format in versions.readable]
             if max(ends, default=0) + 1 >= self._log.first_index:
                 return reason
-        formats.check_readable(self._directory.path, stored, self._source.formats())
+        check_readable(self._directory.path, stored, self._source.formats())
         logger.warning(
             "the node starts on the stored state, because no snapshot and log can rebuild it, "
             "although %s. If the code reads that format, list it in readable_formats",
@@ -432,7 +433,7 @@ class MachineManager:
         if (versions := self.versions) is None or self._log.is_shared:
             return
         # No snapshot names the version, or 0.4.0 may have raised it since without an entry.
-        if not applied.index or formats.is_older(versions.current, self._directory.format):
+        if not applied.index or is_older(versions.current, self._directory.format):
             versions.begin(await self._version_after(applied.index))
 
     async def _version_after(self, index: int) -> str | None:
@@ -461,7 +462,7 @@ class MachineManager:
         if metadata is None:
             await in_thread(remove_directory, directory)
             return
-        formats.check_readable(directory, metadata.format, self._source.formats())
+        check_readable(directory, metadata.format, self._source.formats())
         await in_thread(self._snapshots.publish, directory, metadata)
 
     async def finish_rebuild(self) -> bool:
@@ -746,7 +747,7 @@ def check_formats(source: MachineSource, data_dir: Path) -> None:
         return
     readable = source.formats()
     for path, name in stored.items():
-        formats.check_readable(path, name, readable)
+        check_readable(path, name, readable)
     if source.survives is Survives.NOTHING or stored_by(data_dir) != source.name:
         _check_kind(readable, source, data_dir, stored.get(data_dir / "STATE", ""))
 

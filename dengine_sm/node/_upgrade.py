@@ -15,13 +15,13 @@ from contextlib import suppress
 import attrs
 
 from dengine_sm._base.signatures import offered
+from dengine_sm._format_names import is_older
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.log._optional import SupportsVersions
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._applier import Applier, SupersededError
-from dengine_sm.node._formats import is_older
 from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._snapshotter import Snapshotter

@@ -10,10 +10,10 @@ import logging
 from collections.abc import Callable
 from itertools import pairwise
 
+from dengine_sm._format_names import is_older
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import UpgradeRequiredError
 from dengine_sm.log._version_entries import Change, change_in, reserved_in, unescape
-from dengine_sm.node._formats import is_older
 
 logger = logging.getLogger("dengine_sm.node")
 
