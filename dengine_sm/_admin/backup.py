@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
 import tempfile
-import time
-from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
-from io import FileIO
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import attrs
 
-from dengine_sm._admin import bolt, etcd_import
 from dengine_sm._admin.recover import copy_files, scratch_for
 from dengine_sm._admin.verify_install import Installer
 from dengine_sm._backup.note import NOTE_FILE
@@ -22,67 +18,25 @@ from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
 from dengine_sm._format_names import check_known
+from dengine_sm._history import etcd_import
+from dengine_sm._history.archive import check_archive, unpack_backup
+from dengine_sm._history.shared_log import unopened_log
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, is_clutter, remove_directory, storage_errors
 from dengine_sm.log._embedded import check_log, create_log, segment_paths
-from dengine_sm.log.contract import CommitLog
 from dengine_sm.node import _formats
 from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import DataDirectory, hand_to_owner, reached_in
 from dengine_sm.node._formats import EarlierDirectory, Finding
 from dengine_sm.node._internal import core_of
-from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import (
     ByteStream,
     PublishedSnapshot,
     SnapshotStore,
     describe,
-    read_exactly,
-    receive_files,
-    verify_archive,
 )
-
-logger = logging.getLogger("dengine_sm.snapshots")
-
-
-class EarlierBackup(Protocol):
-    """Reads the `.dsnap` files of release d706cf8."""
-
-    def check_backup(self, stream: ByteStream) -> SnapshotMetadata:
-        """Compare one with its checksums."""
-
-    def convert_backup(
-        self, stream: ByteStream, store: SnapshotStore, now_ms: int
-    ) -> PublishedSnapshot:
-        """Publish one in a store; the remaining TTLs count from `now_ms`."""
-
-
-class _Backup:
-    """A stream whose first bytes have been looked at."""
-
-    def __init__(self, stream: ByteStream) -> None:
-        self._stream = stream
-        self._head = read_exactly(stream, bolt.MAGIC_AT + len(bolt.MAGIC))
-        self.is_dsnap = self._head.startswith(b"DSNP\0")
-        self.is_etcd = self._head[bolt.MAGIC_AT :] == bolt.MAGIC
-
-    def read(self, size: int) -> bytes:
-        head, self._head = self._head[:size], self._head[size:]
-        return head + self._stream.read(size - len(head))
-
-
-@contextmanager
-def open_backup(
-    file: Path, opener: Callable[[Path], AbstractContextManager[ByteStream]] = FileIO
-) -> Iterator[ByteStream]:
-    """Open a backup; errors in the block name the file."""
-    with storage_errors(file, "read"), opener(file) as stream:
-        try:
-            yield stream
-        except SnapshotError as exc:
-            raise SnapshotError(f"{file}: {exc}", path=file) from exc
 
 
 def check_backup(backup: ByteStream, installer: Installer | None = None) -> SnapshotMetadata:
@@ -95,15 +49,7 @@ def check_backup(backup: ByteStream, installer: Installer | None = None) -> Snap
         with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
             installer.install(snapshot := unpack_backup(backup, Path(scratch)))
             return snapshot.metadata
-    stream = _Backup(backup)
-    if stream.is_dsnap:
-        return adapter(EarlierBackup).check_backup(stream)
-    if stream.is_etcd:
-        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
-            return attrs.evolve(_convert_etcd(stream, Path(scratch))[0], format="etcd")
-    metadata = verify_archive(stream)
-    check_known(metadata.format)
-    return metadata
+    return check_archive(backup)
 
 
 def restore(backup: ByteStream, data_dir: Path, *, bump_revision: int = 0) -> SnapshotMetadata:
@@ -160,24 +106,6 @@ def filling(data_dir: Path) -> Iterator[tuple[DataDirectory, SnapshotStore]]:
             hand_to_owner(data_dir)
 
 
-def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
-    """Publish whatever `restore` reads in a new store; warn of what could not be taken over."""
-    backup, store = _Backup(stream), SnapshotStore(directory)
-    store.open()
-    if backup.is_dsnap:
-        return adapter(EarlierBackup).convert_backup(backup, store, time.time_ns() // 10**6)
-    written = store.new_directory("restored")
-    if backup.is_etcd:
-        metadata, losses = _convert_etcd(backup, written)
-    else:
-        receive_files(backup, written)
-        metadata, losses = describe(written).metadata, []
-        check_known(metadata.format)
-    for loss in losses:
-        logger.warning("%s", loss)
-    return store.publish(written, metadata)
-
-
 def with_bumped_revision(
     snapshot: PublishedSnapshot, amount: int, directory: Path, *, is_entry: bool = True
 ) -> PublishedSnapshot:
@@ -187,13 +115,6 @@ def with_bumped_revision(
     written, format = store.new_directory("converted"), snapshot.metadata.format
     metadata = etcd_import.bump(snapshot.directory, format, amount, written, is_entry=is_entry)
     return store.publish(written, metadata)
-
-
-def unopened_log(config: NodeConfig, directory: Path) -> tuple[CommitLog, Any]:
-    """Return the configured log and its options."""
-    backend = find(LogBackend, config.log.engine)
-    options = structure_options(backend, config.log.options)
-    return backend.factory(directory, options), options
 
 
 async def seed_log(log: Any, snapshot: PublishedSnapshot) -> int:
@@ -211,18 +132,6 @@ async def seed_log(log: Any, snapshot: PublishedSnapshot) -> int:
         return term
     finally:
         await log.close()
-
-
-def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:
-    """Convert a snapshot of etcd by way of a file: a pipe allows no random access."""
-    path = directory / "etcd.db"
-    with storage_errors(path, "write"):
-        with open(path, "xb") as file:
-            while chunk := backup.read(1 << 20):
-                file.write(chunk)
-        converted = etcd_import.from_etcd(path, directory)
-        path.unlink()
-    return converted
 
 
 async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[bytes]:

@@ -15,11 +15,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._admin.backup import seed_log, unopened_log, verify_directory
+from dengine_sm._admin.backup import seed_log, verify_directory
 from dengine_sm._admin.point_in_time import restore_range
 from dengine_sm._admin.visit import VISITOR
 from dengine_sm._base.loop_thread import run_in_new_loop
-from dengine_sm._history.shared_log import OnServers, on_servers
+from dengine_sm._history.shared_log import OnServers, on_servers, unopened_log
 from dengine_sm._history.source import OLDEST, InDirectory, LogRange, range_of
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId

@@ -21,8 +21,11 @@ _MOVES = {
         "_forks _loops>loop_guard _processes _signatures _input>inputs"
     ),
     ("", "node."): "session preflight _capabilities",
-    ("_admin.", "_admin."): "rewinding>point_in_time erasing>purge converting>etcd_import",
-    ("_admin.", "_history."): "past>source past_rows>replay past_sent>wire past_shared>shared_log",
+    ("_admin.", "_admin."): "rewinding>point_in_time erasing>purge",
+    ("_admin.", "_history."): (
+        "past>source past_rows>replay past_sent>wire past_shared>shared_log bolt etcd_import "
+        "converting>etcd_import"
+    ),
     ("_base.", "_base."): (
         "bridge>loop_thread moments>points_in_time durations>histogram garbage>gc_freeze "
         "loops>loop_guard settings>retired_settings"
@@ -119,7 +122,7 @@ _MOVES = {
     ("conformance.stores.", "conformance._log_store."): (
         "installed neighbours>isolation records rest>blobs size subject suite trial waiting"
     ),
-    ("etcd.", "_admin."): "bolt",
+    ("etcd.", "_history."): "bolt",
     ("etcd.", "etcd."): (
         "_long>_large_responses access auth errors feed gateway kv recipes services snapshot "
         "space store watch"
@@ -134,7 +137,8 @@ _MOVES = {
     ),
     ("log.", "log._embedded."): "tail>reader",
     ("node.", ""): "retention _retention",
-    ("node.", "_admin."): "backup recover _converting>etcd_import _bolt",
+    ("node.", "_admin."): "backup recover",
+    ("node.", "_history."): "_converting>etcd_import _bolt",
     ("node.", "node."): (
         "builder capabilities committer directory follower>_applier formats host>_lifecycle node "
         "preflight proposer reads serving>_internal session snapshotter status timer"

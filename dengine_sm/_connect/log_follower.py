@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from dengine_sm._admin.backup import unopened_log
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.replica import replayed
+from dengine_sm._history.shared_log import unopened_log
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.config import NodeConfig

@@ -11,7 +11,6 @@ from itertools import chain, takewhile
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._admin.backup import unopened_log
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.source import NoHistoryError, Source, source_at
@@ -25,9 +24,10 @@ from dengine_sm.log._optional import SupportsIdentity, SupportsLogStore
 from dengine_sm.log._records import SEAL, Position, RecordDecoder, format_in
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
-from dengine_sm.log.contract import Committed, PurgedError
+from dengine_sm.log.contract import CommitLog, Committed, PurgedError
 from dengine_sm.log.store import LogStore, Member, Place, Record
 from dengine_sm.node._formats import stored_formats
+from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0
@@ -187,3 +187,10 @@ class OnServers:
                 yield (before := [*takewhile(lambda one: one.data != SEAL, records)])
                 if len(before) < len(records):
                     return
+
+
+def unopened_log(config: NodeConfig, directory: Path) -> tuple[CommitLog, Any]:
+    """Return the configured log and its options."""
+    backend = find(LogBackend, config.log.engine)
+    options = structure_options(backend, config.log.options)
+    return backend.factory(directory, options), options

@@ -16,10 +16,10 @@ from typing import Protocol
 
 import attrs
 
-from dengine_sm._admin.backup import open_backup, unpack_backup
 from dengine_sm._backup.detect import why_no_data
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._format_names import is_built_in
+from dengine_sm._history.archive import open_backup, unpack_backup
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError

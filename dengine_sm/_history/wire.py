@@ -18,8 +18,8 @@ from typing import Any, BinaryIO
 
 import attrs
 
-from dengine_sm._admin.backup import unpack_backup
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._history.archive import unpack_backup
 from dengine_sm._history.source import LogPosition, LogRange
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError

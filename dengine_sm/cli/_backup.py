@@ -105,7 +105,8 @@ def verify_backup(file: Path, installer: Installer | None = None) -> SnapshotMet
     Raises:
         SnapshotError: it is damaged.
     """
-    from dengine_sm._admin.backup import check_backup, open_backup
+    from dengine_sm._admin.backup import check_backup
+    from dengine_sm._history.archive import open_backup
 
     with open_backup(file, open_with_progress) as stream:
         return check_backup(stream, installer)
@@ -295,8 +296,8 @@ def restore(
     continuous backup, by its path or URL, is restored with its history. The new directory is for a
     single node; `dengine-sm cluster seed` restores a cluster.
     """
-    from dengine_sm._admin.backup import open_backup
     from dengine_sm._admin.backup import restore as restore_from
+    from dengine_sm._history.archive import open_backup
 
     if isinstance(file, Path) and (no_data := why_no_data(file)):
         raise ConfigError(no_data)
@@ -337,7 +338,7 @@ def _destination(
     file: Path | LogUrl, data_dir: Path | None, config_file: Path | None, bump_revision: int | None
 ) -> Path:
     """Return the directory to fill; for a shared log, name the command that restores one."""
-    from dengine_sm._admin.backup import unopened_log
+    from dengine_sm._history.shared_log import unopened_log
 
     seed = ["dengine-sm", "cluster", "seed", "--archive"]
     seed += ["BACKUP" if isinstance(file, LogUrl) else as_typed(file)]

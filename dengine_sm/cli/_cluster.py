@@ -181,7 +181,8 @@ def seed(
     as_json: bool,
 ) -> None:
     """Seed a new shared log with a backup, or with the data of a stopped node."""
-    from dengine_sm._admin.backup import seed_log, unopened_log, with_bumped_revision
+    from dengine_sm._admin.backup import seed_log, with_bumped_revision
+    from dengine_sm._history.shared_log import unopened_log
 
     origin = source or archive
     if origin is None or (source and archive):
@@ -216,7 +217,7 @@ def seed(
 
 
 def unpack_backup(archive: Path, work: Path) -> PublishedSnapshot:
-    from dengine_sm._admin.backup import open_backup, unpack_backup
+    from dengine_sm._history.archive import open_backup, unpack_backup
 
     with open_backup(archive, open_with_progress) as stream:
         return unpack_backup(stream, work / "unpacked")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from struct import Struct
 
-from dengine_sm._admin.bolt import Pair, database
+from dengine_sm._history.bolt import Pair, database
 from dengine_sm.etcd._kv import key_value
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import KeyValue, Lease

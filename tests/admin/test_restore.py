@@ -22,8 +22,8 @@ from support.etcd import run_etcd
 from support.nodes import node_on
 
 from dengine_sm._admin.backup import check_backup, restore
-from dengine_sm._admin.bolt import database
 from dengine_sm._base.clock import ManualClock
+from dengine_sm._history.bolt import database
 from dengine_sm.cli import main
 from dengine_sm.errors import RevisionError, SnapshotError
 from dengine_sm.etcd._kv import key_value

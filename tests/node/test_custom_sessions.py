@@ -36,6 +36,7 @@ from dengine_sm import (
 )
 from dengine_sm._admin import backup, purge, recover
 from dengine_sm._base.clock import ManualClock
+from dengine_sm._history.archive import unpack_backup
 from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import LogSection, NodeSection
@@ -187,7 +188,7 @@ async def test_sessions_travel_with_the_data(tmp_path, way):
         assert result.exit_code == 0, result.output
     elif way == "seed":
         store = tmp_path / "log.db"
-        snapshot = backup.unpack_backup(archive, tmp_path / "unpacked")
+        snapshot = unpack_backup(archive, tmp_path / "unpacked")
         await backup.seed_log(SharedLog(tmp_path / "seed", Unsynced(store)), snapshot)
     else:
         await recover.go_on(config_of(new := old), OnDisk, from_state=way == "from state")

@@ -9,8 +9,8 @@ import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from dengine_sm._admin.bolt import Database, Message
 from dengine_sm._base.codec import encode
+from dengine_sm._history.bolt import Database, Message
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.kv._state import (

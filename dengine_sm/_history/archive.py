@@ -1,0 +1,113 @@
+"""Reads backup files: archives, the `.dsnap` files of release d706cf8, and snapshots of etcd."""
+
+from __future__ import annotations
+
+import logging
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from io import FileIO
+from pathlib import Path
+from typing import Protocol
+
+import attrs
+
+from dengine_sm._base.deprecation import adapter
+from dengine_sm._format_names import check_known
+from dengine_sm._history import bolt, etcd_import
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.errors import SnapshotError
+from dengine_sm.files import storage_errors
+from dengine_sm.snapshots import (
+    ByteStream,
+    PublishedSnapshot,
+    SnapshotStore,
+    describe,
+    read_exactly,
+    receive_files,
+    verify_archive,
+)
+
+logger = logging.getLogger("dengine_sm.snapshots")
+
+
+class EarlierBackup(Protocol):
+    """Reads the `.dsnap` files of release d706cf8."""
+
+    def check_backup(self, stream: ByteStream) -> SnapshotMetadata:
+        """Compare one with its checksums."""
+
+    def convert_backup(
+        self, stream: ByteStream, store: SnapshotStore, now_ms: int
+    ) -> PublishedSnapshot:
+        """Publish one in a store; the remaining TTLs count from `now_ms`."""
+
+
+class _Backup:
+    """A stream whose first bytes have been looked at."""
+
+    def __init__(self, stream: ByteStream) -> None:
+        self._stream = stream
+        self._head = read_exactly(stream, bolt.MAGIC_AT + len(bolt.MAGIC))
+        self.is_dsnap = self._head.startswith(b"DSNP\0")
+        self.is_etcd = self._head[bolt.MAGIC_AT :] == bolt.MAGIC
+
+    def read(self, size: int) -> bytes:
+        head, self._head = self._head[:size], self._head[size:]
+        return head + self._stream.read(size - len(head))
+
+
+@contextmanager
+def open_backup(
+    file: Path, opener: Callable[[Path], AbstractContextManager[ByteStream]] = FileIO
+) -> Iterator[ByteStream]:
+    """Open a backup; errors in the block name the file."""
+    with storage_errors(file, "read"), opener(file) as stream:
+        try:
+            yield stream
+        except SnapshotError as exc:
+            raise SnapshotError(f"{file}: {exc}", path=file) from exc
+
+
+def check_archive(backup: ByteStream) -> SnapshotMetadata:
+    """Compare a backup with its checksums, or raise `SnapshotError`."""
+    stream = _Backup(backup)
+    if stream.is_dsnap:
+        return adapter(EarlierBackup).check_backup(stream)
+    if stream.is_etcd:
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+            return attrs.evolve(_convert_etcd(stream, Path(scratch))[0], format="etcd")
+    metadata = verify_archive(stream)
+    check_known(metadata.format)
+    return metadata
+
+
+def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
+    """Publish whatever `restore` reads in a new store; warn of what could not be taken over."""
+    backup, store = _Backup(stream), SnapshotStore(directory)
+    store.open()
+    if backup.is_dsnap:
+        return adapter(EarlierBackup).convert_backup(backup, store, time.time_ns() // 10**6)
+    written = store.new_directory("restored")
+    if backup.is_etcd:
+        metadata, losses = _convert_etcd(backup, written)
+    else:
+        receive_files(backup, written)
+        metadata, losses = describe(written).metadata, []
+        check_known(metadata.format)
+    for loss in losses:
+        logger.warning("%s", loss)
+    return store.publish(written, metadata)
+
+
+def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:
+    """Convert a snapshot of etcd by way of a file: a pipe allows no random access."""
+    path = directory / "etcd.db"
+    with storage_errors(path, "write"):
+        with open(path, "xb") as file:
+            while chunk := backup.read(1 << 20):
+                file.write(chunk)
+        converted = etcd_import.from_etcd(path, directory)
+        path.unlink()
+    return converted
