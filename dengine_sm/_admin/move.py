@@ -15,8 +15,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._admin.backup import seed_log, verify_directory
-from dengine_sm._admin.point_in_time import restore_range
+from dengine_sm._admin.restore import restore_range, seed_log
+from dengine_sm._admin.verify import verify_directory
 from dengine_sm._admin.visit import VISITOR
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._history.shared_log import OnServers, on_servers, unopened_log

@@ -21,7 +21,9 @@ _MOVES = {
         "_forks _loops>loop_guard _processes _signatures _input>inputs"
     ),
     ("", "node."): "session preflight _capabilities",
-    ("_admin.", "_admin."): "rewinding>point_in_time erasing>purge",
+    ("_admin.", "_admin."): (
+        "rewinding>restore point_in_time>restore verify_continuous>verify erasing>purge"
+    ),
     ("_admin.", "_history."): (
         "past>source past_rows>replay past_sent>wire past_shared>shared_log bolt etcd_import "
         "converting>etcd_import"

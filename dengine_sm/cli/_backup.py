@@ -39,7 +39,7 @@ from dengine_sm.node import NodeBuilder
 from dengine_sm.node._formats import Finding
 
 if TYPE_CHECKING:
-    from dengine_sm._admin.verify_install import Installer
+    from dengine_sm._admin.verify import Installer
 
 
 @command("dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml")
@@ -105,7 +105,7 @@ def verify_backup(file: Path, installer: Installer | None = None) -> SnapshotMet
     Raises:
         SnapshotError: it is damaged.
     """
-    from dengine_sm._admin.backup import check_backup
+    from dengine_sm._admin.verify import check_backup
     from dengine_sm._history.archive import open_backup
 
     with open_backup(file, open_with_progress) as stream:
@@ -140,7 +140,7 @@ def verify(path: Path | LogUrl, branch: int | None, as_json: bool, **code: Any) 
     a temporary directory. Changes nothing. Exit code 4 if something is missing, damaged, of an
     unknown format, or does not install.
     """
-    from dengine_sm._admin.backup import verify_directory
+    from dengine_sm._admin.verify import verify_directory
 
     installer = _installer(**code)
     if where := Past(path).continuous:
@@ -177,7 +177,7 @@ def verify(path: Path | LogUrl, branch: int | None, as_json: bool, **code: Any) 
 def _installer(
     machine: str | None, backend: str | None, config_file: Path | None
 ) -> Installer | None:
-    from dengine_sm._admin.verify_install import Installer
+    from dengine_sm._admin.verify import Installer
 
     if (machine, backend, config_file) == (None, None, None):
         return None
@@ -205,7 +205,7 @@ def _print_extent(installer: Installer | None, as_json: bool) -> None:
 def _verify_continuous(
     where: str | Path, branch: int | None, as_json: bool, installer: Installer | None
 ) -> None:
-    from dengine_sm._admin.verify_continuous import verify_continuous
+    from dengine_sm._admin.verify import verify_continuous
 
     with progress_bar("verifying") as advance:
         found = verify_continuous(where, branch, advance, installer)
@@ -296,7 +296,7 @@ def restore(
     continuous backup, by its path or URL, is restored with its history. The new directory is for a
     single node; `dengine-sm cluster seed` restores a cluster.
     """
-    from dengine_sm._admin.backup import restore as restore_from
+    from dengine_sm._admin.restore import restore as restore_from
     from dengine_sm._history.archive import open_backup
 
     if isinstance(file, Path) and (no_data := why_no_data(file)):

@@ -181,7 +181,7 @@ def seed(
     as_json: bool,
 ) -> None:
     """Seed a new shared log with a backup, or with the data of a stopped node."""
-    from dengine_sm._admin.backup import seed_log, with_bumped_revision
+    from dengine_sm._admin.restore import seed_log, with_bumped_revision
     from dengine_sm._history.shared_log import unopened_log
 
     origin = source or archive

@@ -10,7 +10,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._admin.point_in_time import restore_range
+from dengine_sm._admin.restore import restore_range
 from dengine_sm._backup.note import Note
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
@@ -109,7 +109,7 @@ def _pending_after(
 
 
 def _bumped(log_range: past.LogRange, amount: int, scratch: Path) -> past.LogRange:
-    from dengine_sm._admin.backup import with_bumped_revision
+    from dengine_sm._admin.restore import with_bumped_revision
 
     if not log_range.is_key_value:
         text = f"--bump-revision: expected keys and values, observed {log_range.format!r}"

@@ -13,7 +13,8 @@ from click.testing import CliRunner, Result
 from support.damage import damages, lay_out, read_tree
 from support.nodes import node_on
 
-from dengine_sm._admin.backup import restore, verify_directory
+from dengine_sm._admin.restore import restore
+from dengine_sm._admin.verify import verify_directory
 from dengine_sm.cli import _exit_codes, main
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.kv import Put, encode_command

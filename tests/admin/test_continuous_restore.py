@@ -258,7 +258,7 @@ def test_a_second_writer_overwrites_nothing(backup, tmp_path):
 _KILLED = """
 import os, signal, sys
 from dengine_sm.cli import main
-from dengine_sm._admin import point_in_time as module
+from dengine_sm._admin import restore as module
 write = module.create_log
 def some(blocks):
     yield next(blocks)

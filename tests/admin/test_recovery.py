@@ -18,8 +18,8 @@ from support.damage import damages, lay_out, read_tree, sampled
 from support.disk import Disk, newest, oldest, torn
 from support.nodes import node_on
 
-from dengine_sm._admin.backup import verify_directory
 from dengine_sm._admin.recover import go_on
+from dengine_sm._admin.verify import verify_directory
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.errors import (

@@ -21,7 +21,8 @@ from click.testing import CliRunner
 from support.etcd import run_etcd
 from support.nodes import node_on
 
-from dengine_sm._admin.backup import check_backup, restore
+from dengine_sm._admin.restore import restore
+from dengine_sm._admin.verify import check_backup
 from dengine_sm._base.clock import ManualClock
 from dengine_sm._history.bolt import database
 from dengine_sm.cli import main

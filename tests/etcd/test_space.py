@@ -15,7 +15,7 @@ from support.applications import Inventory, node_of
 from support.nodes import BACKENDS, JournalEngine, node_on
 
 from dengine_sm import snapshots
-from dengine_sm._admin.backup import check_backup
+from dengine_sm._admin.verify import check_backup
 from dengine_sm.errors import NotRunningError, SnapshotError, StorageError
 from dengine_sm.kv import Compact, CompareAndSwap, Delete, Put, encode_command
 from dengine_sm.node import Node

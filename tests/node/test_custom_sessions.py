@@ -34,7 +34,8 @@ from dengine_sm import (
     UnsupportedError,
     kv,
 )
-from dengine_sm._admin import backup, purge, recover
+from dengine_sm._admin import purge, recover
+from dengine_sm._admin.restore import restore, seed_log
 from dengine_sm._base.clock import ManualClock
 from dengine_sm._history.archive import unpack_backup
 from dengine_sm.cli import main
@@ -181,7 +182,7 @@ async def test_sessions_travel_with_the_data(tmp_path, way):
         last = node.last_applied.index
         await crash(node)
     if way == "backup":
-        backup.restore(archive, new)
+        restore(archive, new)
     elif way == "until":
         arguments = ["restore", str(old), "--until", str(last), "--data-dir", str(new)]
         result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
@@ -189,7 +190,7 @@ async def test_sessions_travel_with_the_data(tmp_path, way):
     elif way == "seed":
         store = tmp_path / "log.db"
         snapshot = unpack_backup(archive, tmp_path / "unpacked")
-        await backup.seed_log(SharedLog(tmp_path / "seed", Unsynced(store)), snapshot)
+        await seed_log(SharedLog(tmp_path / "seed", Unsynced(store)), snapshot)
     else:
         await recover.go_on(config_of(new := old), OnDisk, from_state=way == "from state")
     async with node_at(new, store=store) as node:

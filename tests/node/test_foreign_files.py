@@ -13,7 +13,8 @@ from admin.test_backup import dengine_sm, put
 from support.damage import lay_out
 from support.nodes import node_on
 
-from dengine_sm._admin.backup import restore, verify_directory
+from dengine_sm._admin.restore import restore
+from dengine_sm._admin.verify import verify_directory
 from dengine_sm.cli import _exit_codes
 from dengine_sm.errors import DataLossError
 from dengine_sm.files import remove_directory

@@ -20,8 +20,9 @@ from releases.data.raffle import NewRaffle
 from support import damage, disk
 
 from dengine_sm import ManualClock, NodeBuilder, NodeConfig
-from dengine_sm._admin.backup import check_backup, restore, verify_directory
 from dengine_sm._admin.recover import go_on, survey
+from dengine_sm._admin.restore import restore
+from dengine_sm._admin.verify import check_backup, verify_directory
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._compat.stored import directory
 from dengine_sm._compat.stored.convert import convert

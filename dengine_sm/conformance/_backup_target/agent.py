@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from dengine_sm._admin.point_in_time import restore_range
+from dengine_sm._admin.restore import restore_range
 from dengine_sm._backup.note import Note
 from dengine_sm._backup.targets import SUPPLIED
 from dengine_sm._history.continuous import InContinuousBackup, despite_expiry

@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._admin.backup import restore
+from dengine_sm._admin.restore import restore
 from dengine_sm._base.clock import ManualClock
 from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
 from dengine_sm.conformance._harness.driver import Reads

@@ -1,0 +1,227 @@
+"""Verifies a backup file, the directory of a stopped node, or a continuous backup."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import attrs
+
+from dengine_sm._admin.recover import scratch_for
+from dengine_sm._base.deprecation import adapter
+from dengine_sm._base.places import raised_at
+from dengine_sm._format_names import check_known
+from dengine_sm._history.archive import check_archive, unpack_backup
+from dengine_sm._history.continuous import DAMAGE, InContinuousBackup, despite_expiry, in_target
+from dengine_sm._history.source import LogPosition
+from dengine_sm.contract import LogId, SnapshotMetadata
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageFormatError
+from dengine_sm.files import DirectoryLock, is_clutter, remove_directory, storage_errors
+from dengine_sm.log._embedded import check_log, segment_paths
+from dengine_sm.node import _formats
+from dengine_sm.node._directory import reached_in
+from dengine_sm.node._formats import EarlierDirectory, Finding
+from dengine_sm.node._lifecycle import MachineSource
+from dengine_sm.node._trial_install import NotCheckedError, try_install
+from dengine_sm.snapshots import (
+    ByteStream,
+    PublishedSnapshot,
+    SnapshotStore,
+    describe,
+)
+
+
+@attrs.define
+class Installer:
+    """Tries snapshots in temporary directories, and records what it has done."""
+
+    source: MachineSource
+    installed: set[int] = attrs.field(factory=set)
+    """The indexes that the installed snapshots end with."""
+    skipped: dict[int, str] = attrs.field(factory=dict)
+    """The formats of older snapshots that this code does not claim to read, by index."""
+
+    def install(self, snapshot: PublishedSnapshot, *, is_newest: bool = True) -> None:
+        """Install a verified snapshot, unless it is history from before a change of format.
+
+        Raises:
+            SnapshotError: it does not install, or that could not be tried.
+            ConfigError: it belongs to another state machine.
+        """
+        index, format = snapshot.metadata.last_included.index, snapshot.metadata.format
+        if format not in (readable := self.source.formats()):
+            if not is_newest:
+                self.skipped[index] = format
+                return
+            if format.partition("/")[0] != readable[0].partition("/")[0]:
+                raise ConfigError(
+                    f"the snapshot has the format {format!r}, but {self.source.name!r} writes "
+                    f"{readable[0]!r}; expected the --machine or --backend that wrote it"
+                )
+        with scratch_for(self.source) as scratch:
+            try:
+                asyncio.run(try_install(self.source, snapshot, scratch / "trial"))
+            except NotCheckedError as exc:
+                raise SnapshotError(f"the install could not be tried in {scratch}: {exc}") from exc
+            except SnapshotError as exc:
+                place = raised_at(exc.__cause__ or exc)
+                raise SnapshotError(str(exc).removesuffix(place) + place) from exc
+        self.installed.add(index)
+
+
+def check_backup(backup: ByteStream, installer: Installer | None = None) -> SnapshotMetadata:
+    """Read a backup of any release or a snapshot of etcd, and compare it with its checksums.
+
+    Raises:
+        SnapshotError: it is damaged, of an unknown format, or the installer fails on it.
+    """
+    if installer:
+        with tempfile.TemporaryDirectory(prefix="dengine-sm-") as scratch:
+            installer.install(snapshot := unpack_backup(backup, Path(scratch)))
+            return snapshot.metadata
+    return check_archive(backup)
+
+
+def verify_directory(data_dir: Path, installer: Installer | None = None) -> Iterator[Finding]:
+    """Read all snapshots and the log of a stopped node; change nothing.
+
+    Raises:
+        StorageError: a node is running in the directory, or it cannot be read.
+    """
+    with DirectoryLock(data_dir).held(is_reader=True):
+        is_old = _formats.is_first_release(data_dir)
+        findings = (
+            adapter(EarlierDirectory).verify(data_dir) if is_old else _verify(data_dir, installer)
+        )
+        text = "nothing was verified: it has no snapshot, and its log is stored elsewhere"
+        yield next(findings, Finding(data_dir, None, f"{data_dir}: {text}"))
+        yield from findings
+
+
+def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
+    if unknown := _find_unknown(data_dir):
+        yield unknown
+        return
+    newest = LogId.ZERO
+    with storage_errors(data_dir / "snapshots", "read"):
+        paths = sorted(SnapshotStore(data_dir / "snapshots").paths())
+    for path in paths:
+        try:
+            snapshot = describe(path)
+            snapshot.verify()
+            if installer:
+                installer.install(snapshot, is_newest=path == paths[-1])
+            newest = snapshot.metadata.last_included
+            yield Finding(path, newest)
+        except (SnapshotError, StorageError) as exc:
+            yield Finding(path, None, str(exc))
+    log = data_dir / "log"
+    names = {path.name for path in log.glob("*") if not is_clutter(path.name)}
+    if not names or "SYNCED" in names or segment_paths(log):
+        yield _verify_log(log, newest)
+    elif "NODE" not in names:  # with it, the entries are on the servers of a shared log
+        yield Finding(
+            log, None, f"{log}: not verified: an unknown kind of log, with {min(names)!r}"
+        )
+
+
+def _find_unknown(data_dir: Path) -> Finding | None:
+    try:
+        _formats.refuse_foreign(data_dir)
+        stored = _formats.stored_formats(data_dir)
+    except (SnapshotError, StorageError) as exc:
+        return Finding(exc.path or data_dir, None, str(exc))
+    for path, name in stored.items():
+        try:
+            check_known(name)
+        except SnapshotError as exc:
+            return Finding(path, None, f"{path}: {exc}")
+    return None
+
+
+def _verify_log(path: Path, snapshot: LogId) -> Finding:
+    """Check the log, and that it continues where the newest sound snapshot ends."""
+    try:
+        segments, _ = check_log(path)
+    except StorageError as exc:
+        return Finding(path, None, str(exc))
+    before, last = segments[0].before, segments[-1].last_id
+    if not before <= snapshot <= last:
+        return Finding(
+            path,
+            None,
+            f"{path}: follows {before} and ends at {last}, but the newest sound "
+            f"snapshot ends at {snapshot}",
+        )
+    if last < (reached := reached_in(path.parent)):
+        return Finding(path, None, f"{path}: ends at {last}, but the node had applied {reached}")
+    return Finding(path, last)
+
+
+@attrs.define
+class Verified:
+    """The result of a check."""
+
+    name: str
+    branch: int
+    oldest: LogPosition | None = None
+    last: LogPosition | None = None
+    """The end of the sound log after the newest snapshot."""
+    problems: list[str] = attrs.field(factory=list)
+    notes: list[str] = attrs.field(factory=list)
+
+
+def verify_continuous(
+    where: str | Path,
+    branch: int | None,
+    report: Callable[[int], object],
+    installer: Installer | None = None,
+) -> Verified:
+    """Read every object of a branch and its ancestors; `report` gets the size of each."""
+
+    def attempt() -> Verified:
+        with (
+            TemporaryDirectory(prefix="dengine-sm-") as scratch,
+            in_target(where, Path(scratch), branch) as backup,
+        ):
+            return _verify_branch(backup, Path(scratch, "verified"), report, installer)
+
+    return despite_expiry(attempt)
+
+
+def _verify_branch(
+    backup: InContinuousBackup,
+    store: Path,
+    report: Callable[[int], object],
+    installer: Installer | None,
+) -> Verified:
+    starts, found = backup.starts(), Verified(backup.name, backup.branch.number)
+    found.oldest = LogPosition(starts[0].index, backup.time_at(starts[0]))
+    for start in starts:
+        try:
+            snapshot = backup.fetch(start, store, report)
+            if installer and snapshot:
+                installer.install(snapshot, is_newest=start == starts[-1])
+        except (*DAMAGE, StorageFormatError, SnapshotError) as exc:
+            found.problems.append(str(exc))
+        remove_directory(store)
+        if found.last and found.last.index >= start.index:
+            continue
+        # This reads the whole log, or after damage the log from the next snapshot on.
+        found.last = LogPosition(start.index, backup.time_at(start))
+        try:
+            for block in backup.blocks(start):
+                found.last = LogPosition(block.last_id.index, block.times[-1][0])
+                report(sum(map(len, block.payloads)))
+        except (*DAMAGE, StorageFormatError) as exc:
+            found.problems.append(str(exc))
+    found.notes = [
+        f"the object {name} is missing beside its parts. The writer may be uploading or deleting "
+        "that snapshot; a restore does not need it"
+        for name in backup.unfinished()
+    ]
+    found.notes += filter(None, [backup.other_branches()])
+    return found
