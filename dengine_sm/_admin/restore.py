@@ -10,12 +10,12 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._backup.note import NOTE_FILE, Note, write_note
+from dengine_sm._backup.ownership import NOTE_FILE, Note, write_note
+from dengine_sm._backup.reader import InContinuousBackup
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._history import etcd_import
 from dengine_sm._history.archive import unpack_backup
-from dengine_sm._history.continuous import InContinuousBackup
 from dengine_sm._history.source import OLDEST, LogRange, range_of
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock

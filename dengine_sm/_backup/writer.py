@@ -17,7 +17,7 @@ from typing import Any
 
 from dengine_sm._backup import layout
 from dengine_sm._backup.layout import Branch, Listing, Manifest, Parts
-from dengine_sm._backup.note import Note
+from dengine_sm._backup.ownership import Note
 from dengine_sm.backup import BackupTarget, ObjectMissingError
 from dengine_sm.contract import Entry, LogId
 from dengine_sm.entries import EntryBlock

@@ -28,6 +28,7 @@ _MOVES = {
         "past>source past_rows>replay past_sent>wire past_shared>shared_log bolt etcd_import "
         "converting>etcd_import"
     ),
+    ("_backup.", "_backup."): "note>ownership",
     ("_base.", "_base."): (
         "bridge>loop_thread moments>points_in_time durations>histogram garbage>gc_freeze "
         "loops>loop_guard settings>retired_settings"
@@ -42,6 +43,7 @@ _MOVES = {
         "local>local_reads presence>membership tailed>follower_view where>target "
         "forwarded>router"
     ),
+    ("_history.", "_backup."): "continuous>reader",
     ("application.", "application."): "internal machine",
     ("application.", "application._containers."): (
         "layout containers _loans>identity_map _tree>btree _indexes _selection _table"
@@ -140,6 +142,7 @@ _MOVES = {
     ("log.", "log._embedded."): "tail>reader",
     ("node.", ""): "retention _retention",
     ("node.", "_admin."): "backup recover",
+    ("node.", "_backup."): "_shipper",
     ("node.", "_history."): "_converting>etcd_import _bolt",
     ("node.", "node."): (
         "builder capabilities committer directory follower>_applier formats host>_lifecycle node "

@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from dengine_sm._backup.reader import in_target
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._connect.errors import TooLargeError
@@ -21,7 +22,6 @@ from dengine_sm._connect.follower_view import LogTail
 from dengine_sm._connect.host_link import HostLink, HostTail
 from dengine_sm._connect.target import Directory
 from dengine_sm._history import source as past
-from dengine_sm._history.continuous import in_target
 from dengine_sm._history.replay import replay
 from dengine_sm._history.shared_log import configured_source
 from dengine_sm.application import Application, Machine

@@ -14,6 +14,7 @@ from typing import TypeAlias
 import attrs
 
 from dengine_sm._backup.detect import is_continuous
+from dengine_sm._backup.shipper import checked_target
 from dengine_sm._backup.targets import open_target
 from dengine_sm._base import inputs
 from dengine_sm._base.clock import Clock, SystemClock
@@ -32,7 +33,6 @@ from dengine_sm.config import (
 )
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import read_file, write_file
-from dengine_sm.node._shipper import checked_target
 
 _REPLAYED_BYTES = 16 << 20
 """A takeover replays the log since the last snapshot; this amount takes about a second."""

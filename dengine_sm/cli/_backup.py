@@ -317,7 +317,7 @@ def restore(
         or file.is_dir()
         or file.suffix.lower() == ".toml"
     ):
-        from dengine_sm._history.continuous import despite_expiry
+        from dengine_sm._backup.reader import despite_expiry
         from dengine_sm.cli._point_in_time import rewind
 
         facts, lines, format = despite_expiry(

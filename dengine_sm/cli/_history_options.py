@@ -54,14 +54,15 @@ class Past:
         self, since: Moment | None, until: Moment | None
     ) -> Iterator[tuple[LogRange, Path]]:
         """Yield `past.range_of`, and a temporary directory; say on stderr what `until` means."""
-        from dengine_sm._history import continuous, shared_log, wire
+        from dengine_sm._backup.reader import in_target
+        from dengine_sm._history import shared_log, wire
         from dengine_sm._history import source as past
 
         with ExitStack() as stack:
             scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
             source: past.Source
             if where := self.continuous:
-                source = stack.enter_context(continuous.in_target(where, scratch, self.branch))
+                source = stack.enter_context(in_target(where, scratch, self.branch))
                 with progress_bar("downloading") as source.report:
                     log_range = past.range_of(source, since, until)
                 if note := source.other_branches():

@@ -11,12 +11,12 @@ from typing import Any
 import attrs
 
 from dengine_sm._admin.restore import restore_range
-from dengine_sm._backup.note import Note
+from dengine_sm._backup.ownership import Note
+from dengine_sm._backup.reader import DAMAGE, InContinuousBackup
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._history import replay
 from dengine_sm._history import source as past
-from dengine_sm._history.continuous import DAMAGE, InContinuousBackup
 from dengine_sm.application._internal import admin
 from dengine_sm.cli._history_options import Past
 from dengine_sm.cli._output import progress_bar

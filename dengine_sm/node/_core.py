@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext, suppress
 from typing import Any, cast
 
+from dengine_sm._backup.shipper import Shipper, checked_target, is_embedded
 from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
 from dengine_sm._base.signatures import attribute, offered
@@ -71,7 +72,6 @@ from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._preflight import check_log
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
-from dengine_sm.node._shipper import Shipper, checked_target, is_embedded
 from dengine_sm.node._snapshotter import Snapshotter
 from dengine_sm.node._upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore

@@ -5,7 +5,7 @@ CLUSTER_ID     identifies the store, unless its log is shared
 STATE          which state is in use, and how it was left
 MOVED          keeps nodes out; see `_admin/move.py`
 STATES         the state directories that a node created; it deletes no others
-.backup        the target of the continuous backup; see `_backup/note.py`
+.backup        the target of the continuous backup; see `_backup/ownership.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots.py`

@@ -9,6 +9,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._backup.shipper import BackupStatus
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.signatures import offered
 from dengine_sm.contract import LogId, ReadConsistency, SnapshotMetadata
@@ -16,7 +17,6 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.log._optional import SupportsDivergence, SupportsSyncTimes
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._outage import CutOffError
-from dengine_sm.node._shipper import BackupStatus
 
 
 class _Counted:

@@ -20,7 +20,7 @@ from support.polling import until, until_async
 from dengine_sm import ConfigError, DEngineError, LogId, NodeBuilder, NodeConfig, connect
 from dengine_sm._backup import layout
 from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._history.continuous import InContinuousBackup
+from dengine_sm._backup.reader import InContinuousBackup
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import Put, encode_command

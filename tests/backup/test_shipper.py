@@ -17,9 +17,9 @@ from support.s3 import SECRET, S3Server
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
 from dengine_sm._admin.purge import others_in, purge
 from dengine_sm._admin.recover import go_on
-from dengine_sm._backup import layout
+from dengine_sm._backup import layout, shipper
 from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.note import Note, read_note, write_note
+from dengine_sm._backup.ownership import Note, read_note, write_note
 from dengine_sm.backup import MAX_OBJECT_BYTES, TargetUnavailableError
 from dengine_sm.cli import main
 from dengine_sm.client import Client
@@ -29,7 +29,7 @@ from dengine_sm.errors import ConfigError, CorruptionError, DataLossError, Snaps
 from dengine_sm.kv import Delete, Put, encode_command
 from dengine_sm.log._embedded import Tail
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.node import _shipper, _timer
+from dengine_sm.node import _timer
 from dengine_sm.node._internal import core_of
 from dengine_sm.server import NodeServer
 from dengine_sm.server._monitoring import Monitoring
@@ -74,10 +74,10 @@ class Faults:
 
 @pytest.fixture(autouse=True)
 def faults(monkeypatch):
-    monkeypatch.setattr(_shipper, "_INTERVAL_S", 0.01)
-    monkeypatch.setattr(_shipper, "_RETRY_SNAPSHOT_S", 0.01)
+    monkeypatch.setattr(shipper, "_INTERVAL_S", 0.01)
+    monkeypatch.setattr(shipper, "_RETRY_SNAPSHOT_S", 0.01)
     for limit in ("_START_S", "_EMPTY_START_S", "_CLOSE_S", "_BRIEF_CLOSE_S", "_SILENT_S"):
-        monkeypatch.setattr(_shipper, limit, 3600)  # a slow host must not count as an outage
+        monkeypatch.setattr(shipper, limit, 3600)  # a slow host must not count as an outage
     faults, earlier = Faults(), threading.enumerate()
     for name in ("create", "read", "list", "delete"):
         monkeypatch.setattr(DirectoryTarget, name, faults.around(getattr(DirectoryTarget, name)))
@@ -167,7 +167,7 @@ def errors_in(caplog):
 async def test_a_close_ships_the_rest_and_a_start_without_the_setting_goes_on(
     data, target, monkeypatch
 ):
-    monkeypatch.setattr(_shipper, "_INTERVAL_S", 3600)
+    monkeypatch.setattr(shipper, "_INTERVAL_S", 3600)
     for given in (target, None, target):
         async with node_on(data, given) as node:
             await put(node)
@@ -277,8 +277,8 @@ async def test_a_silent_target_delays_no_commit_close_or_start(data, target, fau
             before = faults.requests.total()
             await put(node)
             await until_async(lambda: faults.requests.total() > before)
-            limits.setattr(_shipper, "_SILENT_S", 0.02)
-            limits.setattr(_shipper, "_BRIEF_CLOSE_S", 0.01)
+            limits.setattr(shipper, "_SILENT_S", 0.02)
+            limits.setattr(shipper, "_BRIEF_CLOSE_S", 0.01)
             assert "does not answer" in await failing(node)
     async with node_on(data, target) as node:
         last = await put(node)
@@ -401,7 +401,7 @@ def test_abandoning_commits_needs_both_until_and_take_over(data, target, source)
 async def test_a_writer_that_was_idle_or_stopped_reports_a_takeover(
     data, target, monkeypatch, caplog
 ):
-    monkeypatch.setattr(_shipper, "_IDLE_S", 0.01)
+    monkeypatch.setattr(shipper, "_IDLE_S", 0.01)
     second, third = data.with_name("second"), data.with_name("third")
     async with node_on(data, target) as first:
         await shipped(first)
@@ -653,5 +653,5 @@ def test_object_storage_is_remembered_without_its_secret(data, monkeypatch):
         for number, backup in enumerate([s3.url("shop"), None]):
             with connect(Notes, data, backup=backup) as notes:
                 notes.execute(Notes.write, number, "text")
-        assert entries_in(_shipper.open_target(s3.url("shop"))) == local_entries(data)
+        assert entries_in(shipper.open_target(s3.url("shop"))) == local_entries(data)
     assert SECRET.encode() not in (data / ".backup").read_bytes()

@@ -10,9 +10,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from dengine_sm._admin.restore import restore_range
-from dengine_sm._backup.note import Note
+from dengine_sm._backup.ownership import Note
+from dengine_sm._backup.reader import InContinuousBackup, despite_expiry
 from dengine_sm._backup.targets import SUPPLIED
-from dengine_sm._history.continuous import InContinuousBackup, despite_expiry
 from dengine_sm._history.source import range_of
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
 from dengine_sm.conformance._backup_target.subject import URL, Open, Retrying

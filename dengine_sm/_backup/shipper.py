@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 import attrs
 
 from dengine_sm._backup.layout import list_branches
-from dengine_sm._backup.note import Note, read_note, write_note
+from dengine_sm._backup.ownership import Note, read_note, write_note
 from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import BranchWriter, OtherWriterError, newest_branch
 from dengine_sm._base import inputs
