@@ -17,12 +17,18 @@ from dengine_sm._backup import layout
 from dengine_sm._backup.detect import no_backup
 from dengine_sm._backup.targets import open_target
 from dengine_sm._base.points_in_time import shown
-from dengine_sm._history.archive import unpack_backup
+from dengine_sm._format_names import check_known
 from dengine_sm.backup import BackupTarget, ObjectMissingError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, CorruptionError, SnapshotCorruptionError, StorageError
-from dengine_sm.snapshots import PublishedSnapshot
+from dengine_sm.snapshots import (
+    ByteStream,
+    PublishedSnapshot,
+    SnapshotStore,
+    describe,
+    receive_files,
+)
 
 T = TypeVar("T")
 
@@ -189,7 +195,7 @@ class InContinuousBackup:
         try:
             if (manifest := self._manifest(start)) is None:
                 return None
-            return unpack_backup(layout.PartStream(contents(manifest.parts)), directory)
+            return _unpack(layout.PartStream(contents(manifest.parts)), directory)
         except (ObjectMissingError, CorruptionError) as exc:
             self._require_retained(start)
             raise SnapshotCorruptionError(str(exc)) from exc
@@ -254,3 +260,12 @@ class InContinuousBackup:
                         continue
                 names.add(layout.manifest_name(number, index))
         return sorted(names)
+
+
+def _unpack(archive: ByteStream, directory: Path) -> PublishedSnapshot:
+    store = SnapshotStore(directory)
+    store.open()
+    receive_files(archive, written := store.new_directory("restored"))
+    metadata = describe(written).metadata
+    check_known(metadata.format)
+    return store.publish(written, metadata)

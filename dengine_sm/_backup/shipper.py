@@ -12,11 +12,11 @@ import shutil
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import attrs
 
@@ -35,9 +35,7 @@ from dengine_sm.contract import LogId
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, StorageError
 from dengine_sm.files import make_directory, storage_errors
 from dengine_sm.log.contract import CommitLog, SupportsSegments
-from dengine_sm.node._applier import Applier
-from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.snapshots import PublishedSnapshot
 
 T = TypeVar("T")
 
@@ -69,6 +67,32 @@ class BackupStatus:
     """How many entries would be lost with the disk, at most: those after `shipped_index`."""
     error: str | None
     """Why the backup makes no progress."""
+
+
+class ShippedNode(Protocol):
+    """What the shipper needs of a node."""
+
+    @property
+    def data_dir(self) -> Path: ...
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the data directory held nothing at this start."""
+
+    @property
+    def log(self) -> CommitLog: ...
+
+    @property
+    def heartbeats(self) -> range:
+        """The indexes of the latest consecutive entries that only note the time."""
+
+    @property
+    def newest_snapshot(self) -> PublishedSnapshot | None: ...
+
+    async def take_snapshot(self) -> PublishedSnapshot: ...
+
+    def kept_count(self, starts: Iterable[tuple[float, int]]) -> int:
+        """Return how many starts are retained now; see `_retention.kept_count`."""
 
 
 class _Abandoned(BaseException):
@@ -111,16 +135,9 @@ class Shipper:
     It does nothing unless `open` finds a target, in the configuration or in the directory's note.
     """
 
-    def __init__(
-        self,
-        section: BackupSection,
-        directory: DataDirectory,
-        log: CommitLog,
-        snapshotter: Snapshotter,
-        applier: Applier,
-    ) -> None:
-        self._section, self._directory, self._log = section, directory, log
-        self._snapshotter, self._applier = snapshotter, applier
+    def __init__(self, section: BackupSection, node: ShippedNode) -> None:
+        self._section, self._node, self._log = section, node, node.log
+        self._log_dir = node.data_dir / "log"
         self._note = Note()
         self._target: BackupTarget | None = None
         self._writer: BranchWriter | None = None
@@ -151,7 +168,7 @@ class Shipper:
             DataLossError: the directory is empty, but the backup has data or is out of reach.
             ConfigError: the target is new to the directory, and belongs to another one.
         """
-        path, where = self._directory.path, self._section.target
+        path, where = self._node.data_dir, self._section.target
         if not is_embedded(self._log, path):
             return
         old = await in_thread(read_note, path)
@@ -162,7 +179,7 @@ class Shipper:
             return
         if not (where or old.target):
             return
-        note, name, is_new = old, old.target, self._directory.is_new
+        note, name, is_new = old, old.target, self._node.is_new
         if where:
             self._target = open_target(where)
             is_url = inputs.scheme(self._target.name)
@@ -184,18 +201,17 @@ class Shipper:
             await in_thread(write_note, path, note)
         self._note, self._refusal = note, self._refusal or note.refusal
         self._caught_up_s = note.behind_since_ms / 1000 or time.time()
-        self._snapshotter.purgeable = self._purgeable
         if self._refusal:
             logger.error("%s: no backup is made: %s", path, self._refusal)
 
     def _place(self) -> str:
         """Tell the directory from its copies; device numbers change with a reboot or a mount."""
-        with storage_errors(self._directory.log, "open"):
-            if self._directory.is_new:
-                make_directory(self._directory.log)
-            if not self._directory.log.exists():
+        with storage_errors(self._log_dir, "open"):
+            if self._node.is_new:
+                make_directory(self._log_dir)
+            if not self._log_dir.exists():
                 return ""  # the log reports that loss, and how to recover
-            return f"{self._directory.path.stat().st_ino}-{self._directory.log.stat().st_ino}"
+            return f"{self._node.data_dir.stat().st_ino}-{self._log_dir.stat().st_ino}"
 
     def _opened(self, note: Note) -> BackupTarget:
         if self._target is None:
@@ -211,7 +227,7 @@ class Shipper:
             return await in_daemon(lambda: ask(self._opened(note)), "dengine-sm-backup")
 
     async def _refuse_lost_disk(self, note: Note) -> None:
-        path = self._directory.path
+        path = self._node.data_dir
         try:
             found = await self._ask(_has_objects, note, _EMPTY_START_S)
         except (StorageError, TimeoutError) as exc:
@@ -277,12 +293,12 @@ class Shipper:
         if cause := answer.result() if answer.done() else self._error or "the node has stopped":
             raise StorageError(f"the backup {self._note.target} is out of reach: {cause}")
 
-    def _purgeable(self, index: int) -> int:
+    def purgeable(self, index: int) -> int:
         """Return how far the log may be purged, of the entries up to an index."""
-        if self._refusal or index < self._reached:
+        if not self._note.target or self._refusal or index < self._reached:
             return index
         held_bytes = self._log.bytes_since(self._reached) - self._log.bytes_since(index)
-        free_bytes = shutil.disk_usage(self._directory.path).free
+        free_bytes = shutil.disk_usage(self._node.data_dir).free
         if held_bytes <= min(self._section.max_pending_bytes, free_bytes):
             return self._reached - 1  # the last shipped entry stays, to be compared
         logger.error(
@@ -306,7 +322,7 @@ class Shipper:
 
     def _waiting(self, index: int) -> int:
         """Count the entries after an index; none if an idle node has only noted the time."""
-        last, heartbeats = self._log.last_log_id.index, self._applier.heartbeats
+        last, heartbeats = self._log.last_log_id.index, self._node.heartbeats
         return 0 if index + 1 in heartbeats and last in heartbeats else max(0, last - index)
 
     def status(self) -> BackupStatus | None:
@@ -337,14 +353,13 @@ class Shipper:
 
     def _pass(self, is_urgent: bool, erases: bool) -> Exception | None:
         """Ship the log, and then the newest snapshot; return what has failed."""
-        snapshot = self._snapshotter.newest  # read first, so that the round reaches it
-        index = snapshot.metadata.last_included.index if snapshot else 0
+        snapshot, index = self._newest()  # read first, so that the round reaches it
         try:
             writer = self._round(is_urgent or index > self._reached)
         except Exception as exc:
             return exc
         if not writer.is_restorable:  # the round may have taken the branch's first snapshot
-            snapshot, index = self._snapshotter.newest, self._snapshotter.index
+            snapshot, index = self._newest()
         is_new = index > writer.snapshot and writer.branch.start.index <= index <= writer.end
         is_due = (is_new or "snapshot" in self._errors) and time.monotonic() > self._next_snapshot_s
         try:
@@ -357,7 +372,7 @@ class Shipper:
                     raise StorageError("the newest snapshot is not shipped yet")
                 writer.delete_before(writer.branch.number, writer.snapshot, self._request)
             elif is_due:
-                writer.expire(self._snapshotter.kept_count, self._request)
+                writer.expire(self._node.kept_count, self._request)
         except Exception as exc:
             if not erases and snapshot and not snapshot.directory.exists():
                 return None  # newer snapshots have replaced it meanwhile
@@ -367,6 +382,10 @@ class Shipper:
         if is_due or erases:
             self._report("snapshot", None)
         return None
+
+    def _newest(self) -> tuple[PublishedSnapshot | None, int]:
+        snapshot = self._node.newest_snapshot
+        return snapshot, snapshot.metadata.last_included.index if snapshot else 0
 
     def _round(self, is_urgent: bool = False) -> BranchWriter:
         """Ship what the log has, and report the outcome."""
@@ -400,7 +419,7 @@ class Shipper:
         if (writer := self._writer) is None:
             last, target = self._log.last_log_id.index, self._opened(self._note)
             writer = self._writer = BranchWriter.open(
-                target, self._directory.log, self._note, self._format, last, self._new_start
+                target, self._log_dir, self._note, self._format, last, self._new_start
             )
             self._reached, is_urgent = writer.end, True
             self._remember(
@@ -430,10 +449,10 @@ class Shipper:
         return writer
 
     def _new_start(self) -> LogId:
-        if self._log.first_index == 1 and (self._directory.is_new or not self._waiting(0)):
+        if self._log.first_index == 1 and (self._node.is_new or not self._waiting(0)):
             return LogId.ZERO
         self._busy_since_s = None
-        taking = asyncio.run_coroutine_threadsafe(self._snapshotter.take(), self._loop)
+        taking = asyncio.run_coroutine_threadsafe(self._node.take_snapshot(), self._loop)
         last = taking.result().metadata.last_included
         self._progress()
         return last
@@ -487,7 +506,7 @@ class Shipper:
     def _remember(self, **changes: Any) -> None:
         note = attrs.evolve(self._note, **changes)
         if note != self._note and not self._is_abandoned:  # another node may have the lock by then
-            write_note(self._directory.path, note)
+            write_note(self._node.data_dir, note)
             self._note = note
 
 

@@ -72,6 +72,7 @@ from dengine_sm.node._outage import CutOffError, OutageGuard
 from dengine_sm.node._preflight import check_log
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
+from dengine_sm.node._shipped import Shipped
 from dengine_sm.node._snapshotter import Snapshotter
 from dengine_sm.node._upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore
@@ -159,8 +160,9 @@ class NodeCore:
             is_visitor=self.is_visitor,
         )
         self.shipper = Shipper(
-            self.config.backup, self.directory, self.log, self.snapshotter, self.applier
+            self.config.backup, Shipped(self.directory, self.log, self.snapshotter, self.applier)
         )
+        self.snapshotter.purgeable = self.shipper.purgeable
         self._tasks: set[asyncio.Task[Any]] = set()
         self._applying: asyncio.Task[None] | None = None
         self._committing: asyncio.Task[None] | None = None

@@ -1,0 +1,32 @@
+"""Shows the parts of a node to its continuous backup."""
+
+from __future__ import annotations
+
+from dengine_sm.log.contract import CommitLog
+from dengine_sm.node._applier import Applier
+from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._snapshotter import Snapshotter
+from dengine_sm.snapshots import PublishedSnapshot
+
+
+class Shipped:
+    """Implements `ShippedNode` of `_backup/shipper.py`."""
+
+    def __init__(
+        self, directory: DataDirectory, log: CommitLog, snapshotter: Snapshotter, applier: Applier
+    ) -> None:
+        self._directory, self._snapshotter, self._applier = directory, snapshotter, applier
+        self.data_dir, self.log = directory.path, log
+        self.take_snapshot, self.kept_count = snapshotter.take, snapshotter.kept_count
+
+    @property
+    def is_new(self) -> bool:
+        return self._directory.is_new
+
+    @property
+    def heartbeats(self) -> range:
+        return self._applier.heartbeats
+
+    @property
+    def newest_snapshot(self) -> PublishedSnapshot | None:
+        return self._snapshotter.newest
