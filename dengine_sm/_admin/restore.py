@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import logging
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import attrs
+
 from dengine_sm._backup.ownership import NOTE_FILE, Note, write_note
-from dengine_sm._backup.reader import InContinuousBackup
+from dengine_sm._backup.reader import DAMAGE, InContinuousBackup
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.points_in_time import Moment
-from dengine_sm._history import etcd_import
+from dengine_sm._history import etcd_import, replay
 from dengine_sm._history.archive import unpack_backup
 from dengine_sm._history.source import OLDEST, LogRange, range_of
+from dengine_sm.application._internal import admin
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
     CommitLogError,
+    ConfigError,
     SnapshotCorruptionError,
     StorageError,
 )
@@ -32,6 +36,9 @@ from dengine_sm.snapshots import (
     PublishedSnapshot,
     SnapshotStore,
 )
+
+Pending = dict[str, list[dict[str, Any]]]
+"""The "tasks" and the "timers" that a restored state will run."""
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
@@ -172,3 +179,95 @@ def restore_range(
         if note:
             write_note(data_dir, note)
         create_log(directory.log, start, (start_ms, 0), blocks())
+
+
+def restore_point(
+    log_range: LogRange,
+    data_dir: Path,
+    scratch: Path,
+    report: replay.Report,
+    *,
+    backend: str,
+    since: Moment | None,
+    timers: Sequence[str],
+    bump_revision: int,
+    takes_over: bool,
+    goes_back: bool,
+) -> Pending | None:
+    """Restore the state at the end of a range, with the changes that the operator has asked for.
+
+    Args:
+        log_range: ends at the state to restore.
+        data_dir: new or empty.
+        scratch: for replays.
+        report: see `restore_range`.
+        backend: see `restore_range`.
+        since: see `restore_range`; None for all of the history.
+        timers: the ids of those to cancel.
+        bump_revision: see `restore`.
+        takes_over: whether the directory replaces the writer of a continuous backup.
+        goes_back: whether the operator has chosen to abandon the commits after the range.
+
+    Returns:
+        None unless the data is that of a `Machine`, and can be read without its code.
+    """
+    source, pending = log_range.source, None
+    note = _note(log_range, goes_back, bool(bump_revision)) if takes_over else None
+    if log_range.data_name is not None:
+        try:
+            log_range, pending = _pending_after(log_range, timers, scratch, report)
+        except replay.NeedsCodeError:
+            if timers:
+                raise
+    elif timers:
+        text = f"expected the data of a Machine, observed the format {log_range.format!r}"
+        raise ConfigError(text)
+    if bump_revision:
+        log_range = _bumped(log_range, bump_revision, scratch)
+    try:
+        restore_range(log_range, data_dir, backend, report, since or OLDEST, note)
+    except DAMAGE as exc:
+        if isinstance(source, InContinuousBackup) and log_range.snapshot:
+            index = log_range.snapshot.metadata.last_included.index  # later entries were read
+            exc.args = (f"{exc}. To restore with less history, add --since {index}",)
+        raise
+    return pending
+
+
+def _note(log_range: LogRange, goes_back: bool, is_bumped: bool) -> Note:
+    """Let the directory take a backup over, but abandon commits only if that was asked for."""
+    if not isinstance(log_range.source, InContinuousBackup):
+        return Note(may_take_over=True)
+    branch = log_range.source.branch_at(index := log_range.last.index)
+    end = () if goes_back else (branch.number, index)
+    note = Note(may_take_over=True, backup_id=branch.backup_id, end=end)
+    return note if is_bumped else attrs.evolve(note, parent=branch.number, fork=index)
+
+
+def _pending_after(
+    log_range: LogRange, timers: Sequence[str], scratch: Path, report: replay.Report
+) -> tuple[LogRange, Pending]:
+    """Add an entry that cancels some timers; also return the tasks and timers that are left."""
+    with replay.empty_rows(scratch, report) as rows:
+        replay.replay(rows, log_range.snapshot, log_range.blocks())
+        rows.require_complete()
+        try:
+            added = [admin.cancelling(rows, timers)] if timers else []
+        except ValueError as exc:
+            raise ConfigError(f"--cancel-timer: {exc}") from None
+        replay.replay(rows, None, added)
+        longer = attrs.evolve(log_range, blocks=lambda: chain(log_range.blocks(), added))
+        return longer, admin.pending_in(rows)
+
+
+def _bumped(log_range: LogRange, amount: int, scratch: Path) -> LogRange:
+    if not log_range.is_key_value:
+        text = f"--bump-revision: expected keys and values, observed {log_range.format!r}"
+        raise ConfigError(text)
+    replayed = replay.keys_at(log_range, scratch)
+    snapshot = with_bumped_revision(replayed, amount, scratch / "bumped", is_entry=False)
+    last_ms = log_range.last.time_ms
+    # The entries of the source do not lead to this state, so it continues no history.
+    return attrs.evolve(
+        log_range, snapshot=snapshot, blocks=lambda: iter(()), snapshot_ms=last_ms, source=None
+    )
