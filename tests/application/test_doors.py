@@ -15,8 +15,8 @@ import attrs
 import httpx
 import pydantic
 import pytest
-from click.testing import CliRunner
 from support.applications import builder
+from support.cli import cli_async
 
 from dengine_sm import (
     ClientError,
@@ -32,7 +32,6 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application.failures import answer_of, error_of
 from dengine_sm.application.text import json_of
-from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.server import NodeServer
 
@@ -322,9 +321,7 @@ async def by_http(address, kind, name, arguments, headers=None):
 
 async def by_shell(address, name, arguments):
     words = [f"{key}={json.dumps(value)}" for key, value in json_of(arguments).items()]
-    return await asyncio.to_thread(
-        CliRunner().invoke, main, ["call", "--target", address, name, *words]
-    )
+    return await cli_async("call", "--target", address, name, *words, code=None)
 
 
 @pytest.mark.slow

@@ -3,12 +3,11 @@
 import decimal
 import json
 
-from click.testing import CliRunner
+from support.cli import cli
 from support.site import site
 
 from dengine_sm import Machine, command, connect
 from dengine_sm.application._containers import containers
-from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient
 
 
@@ -30,7 +29,7 @@ def test_a_dump_by_old_code_has_the_newer_fields(tmp_path):
             connection.execute(machine.do, code)
 
     with connect(old, tmp_path):
-        output = CliRunner().invoke(main, ["dump", "--target", str(tmp_path)]).stdout
+        output = cli("dump", "--target", tmp_path).stdout
 
     values = {line["field"]: line["value"] for line in map(json.loads, output.splitlines()[1:])}
     assert (values["users"]["nick"], values["motto"]) == ("a", "hi")

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import socket
 import subprocess
 import sys
 from datetime import timedelta
 
 import pytest
-from click.testing import CliRunner
 from support.applications import builder
+from support.cli import cli, cli_json
 
 from dengine_sm import (
     Machine,
@@ -30,7 +29,6 @@ from dengine_sm.application import pending_tasks
 from dengine_sm.application._model.tasks import PARKED, TASK_REPORT, Tasks
 from dengine_sm.application._tasks import admin, scheduler
 from dengine_sm.application._tasks.crash_loop import TaskNote
-from dengine_sm.cli import main
 
 broken = set()
 
@@ -111,23 +109,23 @@ def test_a_wrong_limit_is_refused(attempts):
         task(attempts=attempts)(send.function)
 
 
-def cli(directory, *words):
-    """Return the JSON that a command prints, or its error."""
-    result = CliRunner().invoke(main, [*map(str, words), "--json", "--target", str(directory)])
-    return result.stderr if result.exit_code else [*map(json.loads, result.stdout.splitlines())]
+def refusal(directory, *words):
+    result = cli(*words, "--json", "--target", directory, code=None)
+    assert result.exit_code != 0
+    return result.stderr
 
 
 def test_a_directory_without_a_host_is_named(tmp_path, monkeypatch):
     expected = "no program has this directory open"
-    assert expected in cli(tmp_path, "tasks", "list")
+    assert expected in refusal(tmp_path, "tasks", "list")
 
     (tmp_path / ".connect").mkdir()
     monkeypatch.chdir(tmp_path / ".connect")
     with socket.socket(socket.AF_UNIX) as left_by_a_killed_host:
         left_by_a_killed_host.bind("node")
 
-    assert expected in cli(tmp_path, "timers", "cancel", 1)
-    assert expected in cli(tmp_path, "status")
+    assert expected in refusal(tmp_path, "timers", "cancel", 1)
+    assert expected in refusal(tmp_path, "status")
 
 
 def test_operators_list_retry_and_cancel_tasks(tmp_path):
@@ -135,12 +133,16 @@ def test_operators_list_retry_and_cancel_tasks(tmp_path):
         ids = [office.execute(Office.post, "hopeless") for _ in range(3)]
         next(one for one in office.watch(Office.states) if one == [("failed", 1)] * 3)
 
-        listed = cli(tmp_path, "tasks", "list")
-        table = CliRunner().invoke(main, ["tasks", "list", "--target", str(tmp_path)]).stdout
-        assert "no task 'x'; nothing was changed" in cli(tmp_path, "tasks", "cancel", ids[0], "x")
-        assert cli(tmp_path, "tasks", "cancel", ids[0]) == [{"id": ids[0], "result": "cancelled"}]
+        listed = cli_json("tasks", "list", "--target", tmp_path)
+        table = cli("tasks", "list", "--target", tmp_path).stdout
+        assert "no task 'x'; nothing was changed" in refusal(
+            tmp_path, "tasks", "cancel", ids[0], "x"
+        )
+        assert cli_json("tasks", "cancel", ids[0], "--target", tmp_path) == [
+            {"id": ids[0], "result": "cancelled"}
+        ]
         broken.clear()
-        assert len(cli(tmp_path, "tasks", "retry", *ids[1:])) == 2
+        assert len(cli_json("tasks", "retry", *ids[1:], "--target", tmp_path)) == 2
         next(one for one in office.watch(Office.states) if not one)
 
     same = {"name": "send", "arguments": {"text": '"hopeless"'}, "state": "failed", "due": None}
@@ -154,16 +156,16 @@ def test_operators_list_retry_and_cancel_timers(tmp_path):
         parked = office.execute(Office.remind, "interrupted", timedelta())
         later = office.execute(Office.remind, "later", timedelta.max)
 
-        listed = cli(tmp_path, "timers", "list")
-        assert "timer 1 is periodic" in cli(tmp_path, "timers", "cancel", 1, later)
-        assert f"timer {later} is not parked" in cli(tmp_path, "timers", "retry", later)
-        assert "no timer 'x'" in cli(tmp_path, "timers", "retry", "x")
+        listed = cli_json("timers", "list", "--target", tmp_path)
+        assert "timer 1 is periodic" in refusal(tmp_path, "timers", "cancel", 1, later)
+        assert f"timer {later} is not parked" in refusal(tmp_path, "timers", "retry", later)
+        assert "no timer 'x'" in refusal(tmp_path, "timers", "retry", "x")
         broken.clear()
-        cli(tmp_path, "timers", "cancel", later)
-        cli(tmp_path, "timers", "retry", parked)
+        cli_json("timers", "cancel", later, "--target", tmp_path)
+        cli_json("timers", "retry", parked, "--target", tmp_path)
 
         assert next(filter(None, office.watch(Office.heard))) == ["interrupted"]
-        assert cli(tmp_path, "timers", "list") == listed[:1]
+        assert cli_json("timers", "list", "--target", tmp_path) == listed[:1]
 
     assert [(one["name"], one["state"], one["schedule"]) for one in listed] == [
         ("sweep", "pending", "every 36500 days, 0:00:00"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import pickle
 import traceback
@@ -13,9 +12,9 @@ from pathlib import Path
 
 import pytest
 import sentry_sdk
-from click.testing import CliRunner
 from sentry_sdk.transport import Transport
 from support.applications import application_of, builder, program, python
+from support.cli import cli, cli_json
 from support.polling import until, until_async
 from support.shared_nodes import Cluster
 
@@ -38,7 +37,6 @@ from dengine_sm.application._runtime import failure_log
 from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.application._tasks import admin, scheduler
 from dengine_sm.application.failures import answer_of, error_of
-from dengine_sm.cli import main
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.server._monitoring import Monitoring
 from dengine_sm.storage._overlay import Overlay
@@ -261,11 +259,10 @@ async def test_on_a_shared_log_a_manual_clock_moves_only_the_wall_clock(tmp_path
 
 
 async def test_operators_retry_and_dismiss_failed_timers(tmp_path):
-    def cli(*words):
-        return CliRunner().invoke(main, [*words, "--target", str(tmp_path)]).output
+    target = "--target", tmp_path
 
     def timers():
-        lines = map(json.loads, cli("timers", "list", "--json").splitlines())
+        lines = cli_json("timers", "list", *target)
         return {one["name"]: (one["state"], one["failures"]) for one in lines}
 
     clock = ManualClock()
@@ -274,14 +271,18 @@ async def test_operators_retry_and_dismiss_failed_timers(tmp_path):
         await advance(node, clock, MONTH_S)
 
     def operate():
-        assert "0 pending, 2 failed, 0 parked" in (status := cli("status"))
+        assert "0 pending, 2 failed, 0 parked" in (
+            status := cli("status", *target, code=None).output
+        )
         assert "failed: close_month 1: KeyError" in status
-        assert "was deleted when it failed" in cli("timers", "retry", "2")
+        assert (
+            "was deleted when it failed" in cli("timers", "retry", "2", *target, code=None).output
+        )
 
         failures = timers()["close_month"][1]
-        cli("timers", "retry", "1")
+        cli("timers", "retry", "1", *target)
         until(lambda: timers()["close_month"] == ("failed", failures + 1))
-        cli("timers", "cancel", "1", "2")
+        cli("timers", "cancel", "1", "2", *target)
 
         assert timers() == {"close_month": ("pending", 0)}
 

@@ -9,8 +9,8 @@ from importlib import import_module
 from typing import Annotated, Protocol
 
 import pytest
-from click.testing import CliRunner
 from support.applications import Inventory, builder, node_of, program, python
+from support.cli import cli
 
 from dengine_sm import (
     ConfigError,
@@ -27,7 +27,6 @@ from dengine_sm import (
 )
 from dengine_sm._connect.target import resolve
 from dengine_sm.application._internal import offer_of
-from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient
 
 MINUTE = timedelta(minutes=1)
@@ -204,7 +203,7 @@ def test_a_part_brings_a_converter_to_a_new_version(tmp_path):
     with connect(Site, tmp_path) as site:
         site.execute(Users.add, "ann")
 
-    plan = CliRunner().invoke(main, ["plan", "--machine", f"{__file__}:NewSite", str(tmp_path)])
+    plan = cli("plan", "--machine", f"{__file__}:NewSite", tmp_path, code=None)
     with connect(NewSite, tmp_path) as site:
         site.execute(Users.add, "bob")
 

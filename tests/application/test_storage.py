@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from pathlib import Path
 from types import new_class
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 from support.applications import (
     Inventory,
     application_of,
     config_of,
 )
+from support.cli import cli_async
 
 from dengine_sm import (
     CommandFailed,
@@ -23,7 +22,6 @@ from dengine_sm import (
     NodeBuilder,
 )
 from dengine_sm.application import Application
-from dengine_sm.cli import main
 from dengine_sm.errors import (
     ConfigError,
     PluginError,
@@ -145,8 +143,7 @@ async def test_offline_commands_keep_the_stored_backend(
     options = ["--data-dir", str(data_dir), *([] if by_entry_point else ["--machine", SHOP])]
 
     for words in (["backup", str(tmp_path / "backup.tar")], ["recover", "--from", "state"]):
-        result = await asyncio.to_thread(CliRunner().invoke, main, [*words, *options])
-        assert result.exit_code == 0, result.output
+        await cli_async(*words, *options)
         assert stored_by(data_dir) == name or words[0] == "recover"
         if words[0] == "backup":
             shutil.rmtree(data_dir / "log")

@@ -12,13 +12,13 @@ from typing import Any, Literal
 
 import attrs
 import pytest
-from click.testing import CliRunner
+from support.cli import cli
 from support.shell import Shell
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig, load_config, plugins
 from dengine_sm._base.structuring import structure
 from dengine_sm.application._json.reading import duration as _duration
-from dengine_sm.cli import _service, main
+from dengine_sm.cli import _service
 from dengine_sm.cli._output import open_with_progress
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.users import check_password, hash_password
@@ -49,7 +49,7 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
 
 
 def call(shell: Shell, *words: str, stdin: bytes = b"") -> Any:
-    return CliRunner().invoke(main, words, input=stdin, env=shell.variables)
+    return cli(*words, code=None, input=stdin, env=shell.variables)
 
 
 def of_variable(name: str, text: str) -> NodeConfig:
@@ -104,7 +104,7 @@ def test_data_under_a_literal_name_stays_in_use(typed: str) -> None:
 def test_a_configuration_is_read_from_standard_input(encoding: str) -> None:
     text = '[node]\r\nname = "Köln"\r\n'.encode(encoding)
 
-    shown = CliRunner().invoke(main, ["config", "show", "-", "--json"], input=text)
+    shown = cli("config", "show", "-", "--json", input=text)
 
     assert json.loads(shown.stdout)["node"]["name"] == "Köln"
 

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from support.cli import cli
 
 from dengine_sm import errors
 from dengine_sm.cli import _exit_codes, main
@@ -48,11 +48,6 @@ def dengine_sm_backends():
 """
 
 
-def call(*arguments: str | Path) -> Result:
-    """Run a command in this process."""
-    return CliRunner().invoke(main, [str(argument) for argument in arguments])
-
-
 @pytest.fixture(autouse=True)
 def _own_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith("DENGINE_SM_")]:
@@ -74,7 +69,7 @@ def plugins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_has_an_example_and_json(command: str) -> None:
-    result = call(*command.split(), "--help")
+    result = cli(*command.split(), "--help")
 
     assert result.exit_code == 0
     assert f"Example:\n    dengine-sm {command}" in result.output
@@ -84,7 +79,7 @@ def test_every_command_has_an_example_and_json(command: str) -> None:
 def test_help_and_documentation_list_every_exit_code() -> None:
     page = (ROOT / "docs" / "reference" / "cli.md").read_text()
     rows = re.findall(r"^\| (\d+) \|", page, re.MULTILINE)
-    output = call("--help").output
+    output = cli("--help").output
 
     assert all(f"{code:>3}  {text}" in output for code, text in _exit_codes.MEANINGS.items())
     assert [int(row) for row in rows] == list(_exit_codes.MEANINGS)
@@ -120,16 +115,16 @@ def test_every_error_has_its_exit_code(error: errors.DEngineError, code: int) ->
     ],
 )
 def test_a_wrong_command_line_is_exit_code_2(arguments: list[str]) -> None:
-    assert call(*arguments).exit_code == _exit_codes.USAGE
+    cli(*arguments, code=_exit_codes.USAGE)
 
 
 def test_config_show_prints_what_config_check_accepts(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
-    path.write_text(call("config", "show").output)
+    path.write_text(cli("config", "show").output)
 
-    assert call("config", "check", path).output == f"{path}: no problems found\n"
-    assert call("config", "show", path).output == path.read_text()
-    shown = json.loads(call("config", "show", "--json").output)
+    assert cli("config", "check", path).output == f"{path}: no problems found\n"
+    assert cli("config", "show", path).output == path.read_text()
+    shown = json.loads(cli("config", "show", "--json").output)
     assert shown["server"]["listen"] == "127.0.0.1:9081"
 
 
@@ -144,7 +139,7 @@ def test_config_check_tells_all_problems(tmp_path: Path) -> None:
         """
     )
 
-    text, as_json = call("config", "check", path), call("config", "check", path, "--json")
+    text, as_json = (cli("config", "check", path, *flag, code=None) for flag in ([], ["--json"]))
 
     assert (text.exit_code, text.stdout) == (_exit_codes.CONFIG, "")
     problems = json.loads(as_json.stdout)["problems"]
@@ -156,8 +151,12 @@ def test_config_check_tells_all_problems(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("plugins")
 def test_plugins_add_commands() -> None:
-    greeting, error, wreck = call("toy", "Ada"), call("toy", "nobody"), call("wreck")
-    output = call("--help").output
+    greeting, error, wreck = (
+        cli("toy", "Ada"),
+        cli("toy", "nobody", code=None),
+        cli("wreck", code=None),
+    )
+    output = cli("--help").output
 
     assert (greeting.exit_code, greeting.output) == (0, "hello Ada\n")
     assert (error.exit_code, error.stderr) == (3, "error: toy: nobody to greet\n")
@@ -168,7 +167,7 @@ def test_plugins_add_commands() -> None:
 
 @pytest.mark.usefixtures("plugins")
 def test_backends_lists_the_broken_ones_too() -> None:
-    result = call("backends", "--json")
+    result = cli("backends", "--json", code=None)
 
     found = {row["name"]: row for row in map(json.loads, result.stdout.splitlines())}
     assert result.exit_code == _exit_codes.CONFIG
@@ -176,13 +175,13 @@ def test_backends_lists_the_broken_ones_too() -> None:
     assert found["embedded"]["setting"] == "log.engine"
     assert found["toy-state"]["distribution"] == "toy 1.0"
     assert "a_module_that_is_missing" in found["wreck"]["summary"]
-    assert "does nothing" in call("backends").stdout
+    assert "does nothing" in cli("backends", code=None).stdout
 
 
 @pytest.mark.usefixtures("plugins")
 def test_check_prints_all_findings() -> None:
-    sound, broken = call("check", "file"), call("check", "toy-state")
-    as_json = json.loads(call("check", "toy-state", "--json").stdout)
+    sound, broken = cli("check", "file"), cli("check", "toy-state", code=None)
+    as_json = json.loads(cli("check", "toy-state", "--json", code=None).stdout)
 
     assert (sound.exit_code, sound.output) == (0, "backend 'file': no problems found\n")
     assert broken.exit_code == _exit_codes.CONFIG

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 import random
@@ -13,13 +12,12 @@ from uuid import UUID
 
 import attrs
 import pytest
-from click.testing import CliRunner
 from support.applications import config_of, node_of, program
+from support.cli import cli, cli_async, cli_json
 from support.site import run, site, version_2
 
 from dengine_sm import NodeBuilder, connect, kv
 from dengine_sm.application._runtime import executor
-from dengine_sm.cli import main
 from dengine_sm.config import ServerSection
 from dengine_sm.server import NodeServer
 from dengine_sm.server._access import Access
@@ -88,20 +86,13 @@ FIELDS = """tags: set[str]
 IMPORTS = "import pydantic", "from uuid import UUID\nfrom decimal import Decimal"
 
 
-def cli(*words, **variables):
-    return CliRunner(env=variables).invoke(main, ["history", *map(str, words)])
-
-
 def commits(data, *words):
-    result = cli("--from", data, "--json", "--limit", 0, *words)
-    assert result.exit_code == 0, result.output
-    return [*map(json.loads, result.stdout.splitlines())]
+    return cli_json("history", "--from", data, "--limit", 0, *words)
 
 
 def lines(data, *words):
     """Return the column of calls."""
-    result = cli("--from", data, *words)
-    assert result.exit_code == 0, result.output
+    result = cli("history", "--from", data, *words)
     return [line[50:] for line in result.stdout.splitlines()[1:]]
 
 
@@ -256,7 +247,7 @@ def test_filters_by_position_and_time(edited):
 
     by_position = commits(edited, "--since", first["position"], "--until", last["position"])
     by_time = commits(edited, "--since", first["time"], "--until", last["time"])
-    newest = cli("--from", edited, "--json", "--limit", 2)
+    newest = cli("history", "--from", edited, "--json", "--limit", 2)
 
     assert by_position == found[3:6]
     instant = lambda one: datetime.fromisoformat(one["time"])  # noqa: E731 - short
@@ -276,7 +267,7 @@ def test_filters_by_position_and_time(edited):
     ],
 )
 def test_refuses_a_filter_that_cannot_match(edited, words, text):
-    result = cli("--from", edited, *words)
+    result = cli("history", "--from", edited, *words, code=None)
 
     assert (result.exit_code in (2, 3), result.stdout) == (True, "")
     assert text in result.stderr
@@ -347,7 +338,7 @@ async def test_lists_the_keys_of_a_key_value_store_and_no_values(tmp_path):
     ]
     assert len(commits(tmp_path, "--command", "put")) == 2
     assert "hunter2" not in json.dumps(commits(tmp_path, "--all"))
-    assert "needs a Machine" in cli("--from", tmp_path, "--field", "a").stderr
+    assert "needs a Machine" in cli("history", "--from", tmp_path, "--field", "a", code=None).stderr
 
 
 async def test_a_server_requires_the_role_root_and_shows_no_user(shop, tmp_path):
@@ -364,7 +355,9 @@ async def test_a_server_requires_the_role_root_and_shows_no_user(shop, tmp_path)
         )
         await node.execute(shop.Shop.place, 7, shop.Order("new"))
         allowed, *refused = [
-            await asyncio.to_thread(cli, "--target", server.address, DENGINE_SM_TOKEN=token)
+            await cli_async(
+                "history", "--target", server.address, code=None, env={"DENGINE_SM_TOKEN": token}
+            )
             for token in (root, "bobs", None)
         ]
 

@@ -17,11 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
+from support.cli import cli
 from support.polling import until, until_async
 
 from dengine_sm import ClientError
-from dengine_sm.cli import _exit_codes, main
+from dengine_sm.cli import _exit_codes
 from dengine_sm.client import Client
 from dengine_sm.kv import Put, encode_command
 
@@ -39,8 +40,7 @@ class RunningNode:
 
     def call(self, *arguments: str | Path) -> Result:
         """Run a client command in this process."""
-        words = [*map(str, arguments), "--target", self.ready["listen"]]
-        return CliRunner().invoke(main, words)
+        return cli(*arguments, "--target", self.ready["listen"], code=None)
 
     def events(self, *arguments: str | Path) -> list[dict[str, Any]]:
         """Run a client command, and return the JSON that it prints."""
@@ -378,9 +378,9 @@ def test_a_lost_log_is_refused_until_the_choice_is_made(tmp_path: Path) -> None:
         path.unlink()
 
     reason = refused("run", "--data-dir", tmp_path)
-    shown = CliRunner().invoke(main, ["recover", "--data-dir", str(tmp_path), "--json"])
+    shown = cli("recover", "--data-dir", tmp_path, "--json", code=None)
     still_refused = refused("run", "--data-dir", tmp_path)
-    chosen = CliRunner().invoke(main, ["recover", "--data-dir", str(tmp_path), "--from", "log"])
+    chosen = cli("recover", "--data-dir", tmp_path, "--from", "log")
 
     assert "'dengine-sm recover'" in reason
     assert still_refused == reason

@@ -12,13 +12,12 @@ from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
-from click.testing import CliRunner
 from support.applications import application_of, builder, node_of, program
+from support.cli import cli
 
 from dengine_sm import ManualClock, connect
 from dengine_sm.application._inspect import browse, dump, masking
 from dengine_sm.application._tasks import admin
-from dengine_sm.cli import main
 
 MASK = "*" * 10
 BANK = """
@@ -66,12 +65,6 @@ class Bank(Machine):
         return self.words[user]
 """
 FIELDS = "cards", "words", "logins", "seen", "master"
-
-
-def cli(*words):
-    result = CliRunner().invoke(main, [*map(str, words)])
-    assert result.exit_code == 0, result.output
-    return result
 
 
 def exported(data, *flags):

@@ -14,13 +14,12 @@ from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
-from click.testing import CliRunner
 from support.browser import open_tab
+from support.cli import cli
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import Machine, PermanentError, Secret, after_commit, command, connect, query, task
-from dengine_sm.cli import main
 
 MARKUP = "<img src=x onerror=alert(1)>"
 PIN = "pin-4711"
@@ -122,9 +121,9 @@ def titles(tab):
     ],
 )
 def test_refuses_a_wrong_command_line(line, code, message):
-    result = CliRunner().invoke(main, f"dashboard {line}")
+    result = cli("dashboard", *shlex.split(line), code=code)
 
-    assert (result.exit_code, message in result.stderr) == (code, True), result.output
+    assert message in result.stderr
 
 
 @pytest.mark.slow
@@ -196,7 +195,7 @@ def test_the_page_leads_with_what_is_wrong_and_its_command_helps(tab):
         Path("unmounted").rename("backup")
         Path("new-card").touch()
         retry = shlex.split(tab.text("#problems li:nth-child(3) code"))
-        assert CliRunner().invoke(main, retry[1:]).exit_code == 0
+        cli(*retry[1:])
         tab.wait_for("1 error and 1 warning")
 
 

@@ -13,21 +13,14 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
+from support.cli import cli
 from support.shell import Shell
 from support.site import site, version_2
 
 from dengine_sm import NodeBuilder, connect
 from dengine_sm.application._inspect import tabular
-from dengine_sm.cli import main
 from dengine_sm.config import load_config
 from dengine_sm.kv import Delete, Put, encode_command
-
-
-def cli(*words, code=0):
-    result = CliRunner().invoke(main, [*map(str, words)], catch_exceptions=False)
-    assert result.exit_code == code, result.output
-    return result
 
 
 def do(machine, *commands):

@@ -8,12 +8,11 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from support.applications import program
+from support.cli import cli
 from support.site import site, source, version_2
 
 from dengine_sm import connect
-from dengine_sm.cli import main
 from dengine_sm.files import DirectoryLock
 
 UNIQUE = "table()", "table(unique=['name'])"
@@ -32,7 +31,7 @@ def plan(tmp_path):
     def plan(text, *words):
         file = tmp_path / f"planned_{next(NUMBERS)}.py"
         file.write_text(f"from support.applications import program\nSite = program({text!r}).Site")
-        result = CliRunner().invoke(main, ["plan", "--machine", f"{file}:Site", *map(str, words)])
+        result = cli("plan", "--machine", f"{file}:Site", *words, code=None)
         return result.exit_code, result.output
 
     return plan
@@ -88,7 +87,7 @@ def test_reads_a_directory_in_use_a_running_node_and_a_backup(data, plan, tmp_pa
     places += [["--from", one] for one in (data, file, config)]
 
     with connect(machine := site(), data) as service:
-        assert CliRunner().invoke(main, ["backup", str(file), "--target", str(data)]).exit_code == 0
+        cli("backup", file, "--target", data)
         observed = [plan(text, *words) for words in places]
         service.execute(machine.do, "pass")
 
@@ -132,9 +131,9 @@ def test_logged_calls_are_replayed_with_the_class(case, tmp_path):
     place = ["--from", str(tmp_path / case / "data")]
     words = [*place, "--machine", "releases.data.raffle:NewRaffle"]
 
-    planned, dumped = (CliRunner().invoke(main, [name, *words]) for name in ("plan", "dump"))
+    planned, dumped = (cli(name, *words) for name in ("plan", "dump"))
 
     head, *lines = map(json.loads, dumped.stdout.splitlines())
     assert planned.output.endswith("The deploy would work, and leave the schema as it is.\n")
     assert len(lines) == sum(head["fields"].values()) > len(head["fields"])
-    assert "need the application's code" in CliRunner().invoke(main, ["dump", *place]).output
+    assert "need the application's code" in cli("dump", *place, code=None).output

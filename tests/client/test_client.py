@@ -18,7 +18,7 @@ from urllib.request import urlopen
 
 import grpc
 import pytest
-from click.testing import CliRunner
+from support.cli import cli_async
 from support.polling import until_async
 
 from dengine_sm import (
@@ -36,7 +36,7 @@ from dengine_sm import (
     command,
     query,
 )
-from dengine_sm.cli import _exit_codes, main
+from dengine_sm.cli import _exit_codes
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
 from dengine_sm.kv import CompareAndSwap, Delete, Put, encode_command
@@ -492,8 +492,7 @@ async def test_the_shell_calls_an_application(tmp_path: Path) -> None:
     async with counting(tmp_path) as (_, server):
         observed = []
         for words in ("call add 2", "query value", "query add 2", "call value", "call"):
-            command_line = [*words.split(), "--target", server.address]
-            result = await asyncio.to_thread(CliRunner().invoke, main, command_line)
+            result = await cli_async(*words.split(), "--target", server.address, code=None)
             observed.append((result.exit_code, result.stdout))
 
     assert observed[:4] == [(0, "2\n"), (0, "2\n"), (_exit_codes.REQUEST, ""), (0, "2\n")]

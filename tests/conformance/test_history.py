@@ -14,15 +14,14 @@ from uuid import uuid4
 
 import attrs
 import pytest
-from click.testing import CliRunner
 from conformance.shop import NewShop, Shop
 from support.applications import program
+from support.cli import cli
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command
 from dengine_sm._base.codec import decode_any
 from dengine_sm.application import SchemaError
 from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
-from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection, StateMachineSection
 from dengine_sm.conformance._application.history import changes, record
 from dengine_sm.errors import ConfigError, DEngineError
@@ -87,7 +86,7 @@ def test_names_each_call_with_another_result_or_state(tmp_path, backend, snapsho
     file = tmp_path / "history"
     options = ["--machine", f"{__name__}:Shop", "--data-dir", str(tmp_path / "data"), str(file)]
 
-    result = CliRunner().invoke(main, ["record", "--json", *options], catch_exceptions=False)
+    result = cli("record", "--json", *options)
 
     cleared = ("clear", "stock['chair'] = nothing", "stock['chair'] = 0")
     assert json.loads(result.output)["unchecked"] == {}

@@ -12,12 +12,11 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from click.testing import CliRunner
 from conformance.stores import PAGE, Unsynced
 from conformance.test_doors import run
+from support.cli import cli
 
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
-from dengine_sm.cli import main
 from dengine_sm.conformance import BackupTargetTests
 from dengine_sm.conformance._backup_target.life import TargetLife
 from dengine_sm.conformance._backup_target.subject import Retrying
@@ -282,7 +281,7 @@ def install(directory, more):
 
 
 def test_a_new_target_is_that_of_the_how_to(tmp_path):
-    CliRunner().invoke(main, ["new", "sqlar", "--backup", "--directory", str(tmp_path)])
+    cli("new", "sqlar", "--backup", "--directory", tmp_path)
 
     assert (tmp_path / "dengine_sm_sqlar.py").read_text().endswith(PLUGIN)
 
@@ -328,7 +327,7 @@ def test_a_failed_target_is_reported_without_secrets(tmp_path):
 def test_the_command_refuses_a_backup_in_use(tmp_path, path, message):
     Files(f"x://{tmp_path}/shop").create("one", b"")
 
-    result = CliRunner().invoke(main, ["conformance", "--backup", f"{tmp_path}/{path}"])
+    result = cli("conformance", "--backup", f"{tmp_path}/{path}", code=3)
 
-    assert (result.exit_code, os.listdir(tmp_path / "shop")) == (3, ["one"])
+    assert os.listdir(tmp_path / "shop") == ["one"]
     assert message in result.output

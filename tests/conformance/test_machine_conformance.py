@@ -11,9 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
-
-from dengine_sm.cli import main
+from support.cli import cli
 
 ROOT = Path(__file__).parents[2]
 SHOP = """
@@ -115,7 +113,7 @@ def test_pytest_names_a_command_that_never_succeeded_and_passes(run) -> None:
 def test_a_wrong_target_is_refused(arguments: str, message: str, monkeypatch) -> None:
     monkeypatch.setattr(sys, "path", [*sys.path])
 
-    result = CliRunner().invoke(main, ["conformance", *arguments.split()])
+    result = cli("conformance", *arguments.split(), code=None)
 
     assert result.exit_code not in (0, 1)
     assert message in result.output

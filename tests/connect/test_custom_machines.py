@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from click.testing import CliRunner
 from connect.test_urls import url as url
+from support.cli import cli
 from support.polling import until
 from support.sums import Hundreds, Sum
 
@@ -33,7 +33,6 @@ from dengine_sm import (
 )
 from dengine_sm._connect import host as hosting_module
 from dengine_sm._connect.command_socket import CommandClient
-from dengine_sm.cli import main
 from dengine_sm.client import Client
 from dengine_sm.config import (
     HistorySection,
@@ -188,9 +187,8 @@ def test_backup_and_history_take_effect(data, tmp_path, opened):
         second.execute(b"add 4")
         assert core_of(hosting(second).node).history() == history
 
-    typed = CliRunner().invoke(main, ["restore", str(backup), "--data-dir", str(restored)])
+    cli("restore", backup, "--data-dir", restored)
 
-    assert typed.exit_code == 0, typed.output
     assert opened(Sum, restored, create=False).query(b"total") == b"7"
 
 

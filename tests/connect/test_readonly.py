@@ -10,12 +10,11 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from click.testing import CliRunner
+from support.cli import cli
 from support.site import site, version_2
 
 from dengine_sm import ClientError, CommandFailed, ConfigError, NodeConfig, connect, connect_async
 from dengine_sm.application import SchemaError
-from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
 from dengine_sm.errors import DataLossError
 from dengine_sm.files import DirectoryLock
@@ -33,11 +32,6 @@ def service_in(directory, backend="file"):
         server=ServerSection(enabled=False),
     )
     return connect(SITE, config)
-
-
-def cli(*words):
-    result = CliRunner().invoke(main, [*map(str, words)])
-    assert result.exit_code == 0, result.output
 
 
 @pytest.fixture

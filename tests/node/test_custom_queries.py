@@ -9,7 +9,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
-from click.testing import CliRunner
+from support.cli import cli_async
 from support.polling import until_async
 
 from dengine_sm import (
@@ -27,7 +27,6 @@ from dengine_sm import (
     ReadConsistency,
     UnsupportedError,
 )
-from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.contract import SupportsQueries
@@ -137,8 +136,7 @@ async def http(address, path, body=None, **headers):
 
 
 async def shell(address, *words, input=None):
-    words = ["query", "--target", address, *words]
-    return await asyncio.to_thread(CliRunner().invoke, main, words, input)
+    return await cli_async("query", "--target", address, *words, input=input, code=None)
 
 
 async def test_every_interface_gives_the_same_answer(node, address):
@@ -237,11 +235,13 @@ async def test_a_query_needs_the_right_to_read_everything(node, monkeypatch):
     async with NodeServer(node, access=Access(ServerSection(root_token="r" * 30), node)) as server:
         for name, expected in {"all": 200, "some": 403, "caller": 403, "nobody": 401}.items():
             status, _ = await http(server.address, "/query?q=a", authorization=f"Bearer {name}")
-            typed = await asyncio.to_thread(
-                CliRunner().invoke,
-                main,
-                ["query", "--target", server.address, "refund"],
+            typed = await cli_async(
+                "query",
+                "--target",
+                server.address,
+                "refund",
                 env={"DENGINE_SM_TOKEN": name},
+                code=None,
             )
 
             assert (status, typed.stdout) == (expected, "refund" if expected == 200 else "")

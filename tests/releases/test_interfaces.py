@@ -10,11 +10,11 @@ from pathlib import Path
 import click
 import grpc
 import pytest
-from click.testing import CliRunner
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha import proto_reflection_descriptor_database as reflection
 from releases.installed import checkable
+from support.cli import cli
 
 from dengine_sm import Backend, LogBackend, NodeBuilder, NodeConfig, load_config
 from dengine_sm.cli import main
@@ -119,7 +119,7 @@ def test_the_command_line_is_kept(release, kind):
 
 @pytest.mark.parametrize("words", REMOVED)
 def test_what_was_removed_names_its_replacement(words):
-    result = CliRunner().invoke(main, words.split())
+    result = cli(*words.split(), code=None)
 
     assert result.exit_code != 0
     assert REMOVED[words] in result.stderr.partition("was removed")[2]

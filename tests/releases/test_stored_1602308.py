@@ -5,12 +5,11 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from releases.data.ranks import BOOKING, Ranks, Row
 from releases.data.read_1602308 import CASES, SMALL_SEGMENTS, assert_whole
+from support.cli import cli
 
 from dengine_sm import ManualClock, UniqueViolation, connect
-from dengine_sm.cli import main
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -25,11 +24,6 @@ def unpacked(tmp_path_factory):
         tar.extractall(root, filter="data")
     yield root
     shutil.rmtree(root)
-
-
-def cli(*arguments):
-    result = CliRunner().invoke(main, arguments)
-    assert result.exit_code == 0, (result.output, result.exception)
 
 
 @pytest.fixture(params=CASES)

@@ -19,9 +19,9 @@ from urllib.request import Request, urlopen
 
 import attrs
 import pytest
-from click.testing import CliRunner
 from google.protobuf.message_factory import GetMessageClass
 from support.applications import Inventory, node_of, rows_of
+from support.cli import cli, cli_async
 from support.etcd import METHODS
 from support.polling import until_async
 
@@ -38,7 +38,6 @@ from dengine_sm import (
 from dengine_sm.application._containers.containers import length_in
 from dengine_sm.application._containers.layout import SESSIONS
 from dengine_sm.application._runtime.effects import Effect
-from dengine_sm.cli import main
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.etcd.messages import pb
@@ -653,7 +652,7 @@ async def test_a_certificate_names_who_dumps(tmp_path: Path, certificates: Path)
         for role in ("call:", ROOT):
             await add(node, User("shop", (role,)))
             words = ["dump", "--target", server.address, *options]
-            codes.append((await asyncio.to_thread(CliRunner().invoke, main, words)).exit_code)
+            codes.append((await cli_async(*words, code=None)).exit_code)
 
     assert codes == [5, 0]
 
@@ -694,9 +693,8 @@ def test_a_client_command_refuses_an_encrypted_key(certificates: Path, tmp_path:
     files = {"ca": certificates / "ca.crt", "cert": certificates / "shop.crt", "key": key}
     options = [f"--tls-{name}={file}" for name, file in files.items()]
 
-    result = CliRunner().invoke(main, ["status", "--target", str(tmp_path), *options])
+    result = cli("status", "--target", tmp_path, *options, code=3)
 
-    assert result.exit_code == 3
     assert "encrypted.key: the key is encrypted" in result.output
 
 

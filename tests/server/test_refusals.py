@@ -8,13 +8,14 @@ import asyncio
 import http.client
 import inspect
 import json
+import shlex
 from contextlib import aclosing
 
 import click
 import pytest
-from click.testing import CliRunner
 from google.protobuf.json_format import MessageToJson, ParseDict
 from google.protobuf.message_factory import GetMessageClass
+from support.cli import cli_async
 
 from dengine_sm import (
     ApplyResult,
@@ -413,7 +414,7 @@ async def test_commands(served, tmp_path, monkeypatch):
     for line, supported in COMMANDS.items():
         if name in supported and supported is not ALL:
             continue
-        done = await asyncio.to_thread(CliRunner().invoke, main, f"{line} --target {address}")
+        done = await cli_async(*shlex.split(line), "--target", address, code=None)
         if name in supported:
             is_right = done.exit_code == (line == "get k") and "error" not in done.stderr
         elif line.startswith(("dump", "export", "plan")):  # they read data, and name its format
@@ -422,7 +423,7 @@ async def test_commands(served, tmp_path, monkeypatch):
         else:
             is_right = (done.exit_code, done.stdout) == (5, "") and is_named(name, done.stderr)
         if not is_right:
-            wrong[line] = done.exit_code, done.output, done.exception
+            wrong[line] = done.exit_code, done.output
     assert wrong == {}
 
 

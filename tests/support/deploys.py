@@ -13,11 +13,11 @@ from random import Random
 from typing import Any
 
 import attrs
-from click.testing import CliRunner
 
 from dengine_sm import UnreadableResult
-from dengine_sm.cli import _exit_codes, main
+from dengine_sm.cli import _exit_codes
 from support.applications import program
+from support.cli import cli_async
 from support.effort import EFFORT
 from support.shops import EDITS, SCORES, Code
 
@@ -295,7 +295,7 @@ class History:
         """Return what `dengine-sm plan` says."""
         words = ["plan", "--json", "--machine", f"{self.module(code).__name__}:Shop", str(source)]
         for _ in range(50):  # workers may be handing the node over
-            result = await asyncio.to_thread(CliRunner().invoke, main, words)
+            result = await cli_async(*words, code=None)
             if result.exit_code not in (_exit_codes.STORAGE, _exit_codes.REQUEST):
                 break
             print("plan:", result.stderr)

@@ -12,22 +12,15 @@ from base64 import b64encode
 from functools import partial
 
 import pytest
-from click.testing import CliRunner
 from etcd_machinery import ask, fill, read_to, skip_without_etcd, until
+from support.cli import cli
 from support.ports import reserved_ports
 
 from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig
-from dengine_sm.cli import main
 from dengine_sm.config import NodeSection, config_to_toml
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Member, Place
-
-
-def cli(*arguments, code=0):
-    result = CliRunner().invoke(main, [*map(str, arguments)], catch_exceptions=False)
-    assert code == result.exit_code, result.output
-    return result.output
 
 
 def encoded(text):
@@ -174,10 +167,10 @@ def test_cluster_up_goes_on_with_its_log(tmp_path, monkeypatch):
                 try:
                     while json.loads(process.stdout.readline())["event"] != "ready":
                         pass
-                    output = cli(*call, "--target", f"127.0.0.1:{port}")
+                    output = cli(*call, "--target", f"127.0.0.1:{port}").output
                 finally:
                     process.terminate()
             assert process.returncode == 0
 
         assert output.strip() == "hello"
-        assert f"start them with --port {port}" in cli(*up, "--port", port + 1, code=3)
+        assert f"start them with --port {port}" in cli(*up, "--port", port + 1, code=3).output

@@ -6,14 +6,13 @@ import shutil
 import subprocess
 
 import pytest
-from click.testing import CliRunner
 from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._endpoint import NoSpaceError
 from dengine_sm_etcd._store import EtcdStore
 from etcd_machinery import members, shorten_searches
+from support.cli import cli
 
 from dengine_sm import CommitLogError, ConfigError
-from dengine_sm.cli import main
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.store import Place, StoreUnavailableError
@@ -44,9 +43,7 @@ async def refusal(etcd, **changes):
 def test_config_show_names_what_is_wrong_and_no_secret(tmp_path, options, message):
     (file := tmp_path / "node.toml").write_text(f'[log]\nengine = "etcd"\n[log.options]\n{options}')
 
-    output = "".join(
-        CliRunner().invoke(main, ["config", verb, str(file)]).output for verb in ("show", "check")
-    )
+    output = "".join(cli("config", verb, file, code=None).output for verb in ("show", "check"))
 
     assert message in output
     assert SECRET not in output

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import shlex
@@ -14,27 +13,16 @@ from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
+from support.cli import cli, cli_async
 from support.ports import reserved_ports
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, query, task
 from dengine_sm.application import Table, pending_tasks, table
-from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection, config_to_toml
 from dengine_sm.errors import CommitLogError
 from dengine_sm.kv import Put, encode_command
 
 pytestmark = pytest.mark.usefixtures("one_database")  # skips without PostgreSQL
-
-
-def cli(*arguments, code=0):
-    result = CliRunner().invoke(main, [*map(str, arguments)], catch_exceptions=False)
-    assert code == result.exit_code, result.output
-    return result.output
-
-
-async def in_thread(*arguments, code=0):
-    return await asyncio.to_thread(cli, *arguments, code=code)
 
 
 @contextmanager
@@ -64,7 +52,7 @@ def test_cluster_up_goes_on_with_its_log_and_keeps_the_password_private():
         with cluster_up(root, port, "--log", "postgres", "--nodes", "1") as events:
             cli("put", "greeting", "hello", "--target", f"127.0.0.1:{port}")
         with cluster_up(root, port + 1, "--nodes", "2"):
-            observed = cli("get", "greeting", "--target", f"127.0.0.1:{port + 2}")
+            observed = cli("get", "greeting", "--target", f"127.0.0.1:{port + 2}").output
 
         assert observed.strip() == "hello"
         assert [one.get("name") for one in events] == ["primary", "standby", "node-1", None]
@@ -73,7 +61,7 @@ def test_cluster_up_goes_on_with_its_log_and_keeps_the_password_private():
         for path in (*root.glob("*"), *root.glob("*/*")):
             if path.is_file() and password.encode() in path.read_bytes():
                 assert path.stat().st_mode & 0o077 == 0, path
-        refusal = cli("cluster", "up", "--dir", root, "--log", "nats", code=3)
+        refusal = cli("cluster", "up", "--dir", root, "--log", "nats", code=3).output
         assert "holds a cluster on the log 'postgres', not 'nats'" in refusal
 
 
@@ -163,10 +151,10 @@ async def test_a_backup_moves_data_between_all_logs(database, nats_options, tmp_
         config = config_of(tmp_path / str(stage), log)
         given = "--config", tmp_path / f"{stage}.toml", *bump
         if log.engine != "embedded":
-            refusal = await in_thread("restore", backup, *given, code=3)
-            await in_thread(*shlex.split(refusal.splitlines()[-1])[1:])
+            refusal = (await cli_async("restore", backup, *given, code=3)).output
+            await cli_async(*shlex.split(refusal.splitlines()[-1])[1:])
         elif stage:
-            await in_thread("restore", backup, *given)
+            await cli_async("restore", backup, *given)
         async with NodeBuilder(config).state_machine(machine).build() as node:
             await use(node, stage)
             backup.write_bytes(b"".join([piece async for piece in node.backup()]))
@@ -180,16 +168,16 @@ async def test_seeding_from_a_directory_keeps_what_is_newer_than_its_snapshot(da
     config = config_of(tmp_path / "new", LogSection("postgres", database.options()))
     seed = "cluster", "seed", "--from", tmp_path / "old", "--config"
 
-    await in_thread(*seed, tmp_path / "new.toml", "--bump-revision", 1000)
+    await cli_async(*seed, tmp_path / "new.toml", "--bump-revision", 1000)
 
     async with NodeBuilder(config).build() as node:
         await use_keys(node, 1)
-    await in_thread("backup", tmp_path / "old.tar", "--data-dir", tmp_path / "old")
-    await in_thread("restore", tmp_path / "old.tar", "--data-dir", tmp_path / "restored")
+    await cli_async("backup", tmp_path / "old.tar", "--data-dir", tmp_path / "old")
+    await cli_async("restore", tmp_path / "old.tar", "--data-dir", tmp_path / "restored")
     for name in ("old", "restored"):
         with pytest.raises(CommitLogError, match="start with an empty data directory"):
             await database.node(tmp_path, name).start()
-    assert "is in use" in await in_thread(*seed, tmp_path / "new.toml", code=4)
-    assert "is not shared" in await in_thread(*seed, tmp_path / "old.toml", code=3)
+    assert "is in use" in (await cli_async(*seed, tmp_path / "new.toml", code=4)).output
+    assert "is not shared" in (await cli_async(*seed, tmp_path / "old.toml", code=3)).output
     backup = "backup", tmp_path / "backup.tar", "--data-dir", tmp_path / "new"
-    assert "add --config" in await in_thread(*backup, code=3)
+    assert "add --config" in (await cli_async(*backup, code=3)).output
