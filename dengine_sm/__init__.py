@@ -2,86 +2,98 @@
 
 from __future__ import annotations
 
-from dengine_sm._base.clock import ManualClock
-from dengine_sm._base.threads import in_thread
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.lazy import import_on_use
 from dengine_sm._compat.api import install
-from dengine_sm._connect.connection import (
-    AsyncConnection,
-    AsyncKeyed,
-    Connection,
-    Keyed,
-    connect,
-    connect_async,
-)
-from dengine_sm._connect.custom_connection import (
-    AsyncCustomConnection,
-    CustomConnection,
-    CustomRejected,
-)
-from dengine_sm._connect.sandbox import Sandbox, sandbox
-from dengine_sm._simple import SimpleStateMachine
-from dengine_sm.application import (
-    CommandFailed,
-    DeployPending,
-    IdempotencyKeyReused,
-    Machine,
-    Page,
-    Part,
-    PermanentError,
-    Rejected,
-    Secret,
-    StoredAs,
-    Table,
-    Timer,
-    UniqueViolation,
-    UnreadableResult,
-    after_commit,
-    command,
-    cron,
-    current_task,
-    every,
-    query,
-    table,
-    task,
-)
-from dengine_sm.config import NodeConfig, load_config
-from dengine_sm.contract import (
-    CONTRACT_VERSION,
-    ApplyResult,
-    BaseStateMachine,
-    Entry,
-    LogId,
-    Outcome,
-    ReadConsistency,
-    ScanResult,
-    SnapshotMetadata,
-    StateMachine,
-    Survives,
-)
-from dengine_sm.errors import (
-    ClientError,
-    CommitLogError,
-    ConfigError,
-    CorruptionError,
-    DataLossError,
-    DEngineError,
-    NotRunningError,
-    PluginError,
-    ProposalOutcomeUnknown,
-    QueryError,
-    ResultLostError,
-    RevisionError,
-    ServerError,
-    SessionExpiredError,
-    SnapshotError,
-    StateDivergenceError,
-    StorageError,
-    UnsupportedError,
-    UpgradeRequiredError,
-)
-from dengine_sm.node import Node, NodeBuilder, NodeStatus
-from dengine_sm.node._session import Once, Session, open_session
-from dengine_sm.plugins import Backend, BackupBackend, CliCommand, LogBackend, NoOptions, hookimpl
+
+if TYPE_CHECKING:
+    from dengine_sm._base.clock import ManualClock
+    from dengine_sm._base.threads import in_thread
+    from dengine_sm._connect.connection import (
+        AsyncConnection,
+        AsyncKeyed,
+        Connection,
+        Keyed,
+        connect,
+        connect_async,
+    )
+    from dengine_sm._connect.custom_connection import (
+        AsyncCustomConnection,
+        CustomConnection,
+        CustomRejected,
+    )
+    from dengine_sm._connect.sandbox import Sandbox, sandbox
+    from dengine_sm._simple import SimpleStateMachine
+    from dengine_sm.application import (
+        CommandFailed,
+        DeployPending,
+        IdempotencyKeyReused,
+        Machine,
+        Page,
+        Part,
+        PermanentError,
+        Rejected,
+        Secret,
+        StoredAs,
+        Table,
+        Timer,
+        UniqueViolation,
+        UnreadableResult,
+        after_commit,
+        command,
+        cron,
+        current_task,
+        every,
+        query,
+        table,
+        task,
+    )
+    from dengine_sm.config import NodeConfig, load_config
+    from dengine_sm.contract import (
+        CONTRACT_VERSION,
+        ApplyResult,
+        BaseStateMachine,
+        Entry,
+        LogId,
+        Outcome,
+        ReadConsistency,
+        ScanResult,
+        SnapshotMetadata,
+        StateMachine,
+        Survives,
+    )
+    from dengine_sm.errors import (
+        ClientError,
+        CommitLogError,
+        ConfigError,
+        CorruptionError,
+        DataLossError,
+        DEngineError,
+        NotRunningError,
+        PluginError,
+        ProposalOutcomeUnknown,
+        QueryError,
+        ResultLostError,
+        RevisionError,
+        ServerError,
+        SessionExpiredError,
+        SnapshotError,
+        StateDivergenceError,
+        StorageError,
+        UnsupportedError,
+        UpgradeRequiredError,
+    )
+    from dengine_sm.node import Node, NodeBuilder, NodeStatus
+    from dengine_sm.node._session import Once, Session, open_session
+    from dengine_sm.plugins import (
+        Backend,
+        BackupBackend,
+        CliCommand,
+        LogBackend,
+        NoOptions,
+        hookimpl,
+    )
 
 __all__ = [
     "CONTRACT_VERSION",
@@ -166,5 +178,21 @@ __all__ = [
     "task",
 ]
 
+import_on_use(
+    __name__,
+    "errors",
+    "contract",
+    "_base.clock",
+    "_base.threads",
+    "config",
+    "plugins",
+    "_simple",
+    "application",
+    "node",
+    "node._session",
+    "_connect.connection",
+    "_connect.custom_connection",
+    "_connect.sandbox",
+)
 # The only place where the package meets `_compat`, which attaches the API of earlier releases.
 install()

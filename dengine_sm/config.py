@@ -17,6 +17,7 @@ import attrs
 from attrs.validators import ge, lt, min_len
 
 from dengine_sm._base import inputs
+from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm._base.structuring import HIDDEN, masked, number_of, observed_text, structure
 from dengine_sm.errors import ConfigError
@@ -444,3 +445,6 @@ def _toml(value: Any) -> str:
             text = json.dumps(value, ensure_ascii=False, default=str)
             return text.replace("\x7f", "\\u007f")
     return str(value)
+
+
+loaded(__name__)

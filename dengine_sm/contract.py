@@ -90,6 +90,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
 import attrs
 
+from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.signatures import attribute, mismatches
 from dengine_sm._base.threads import awaited
 from dengine_sm._identity import is_copy
@@ -739,3 +740,6 @@ def destroy_method(owner: object) -> Callable[[], None] | None:
     """Return the `destroy_state` of a machine or an engine; None without `SupportsDestroy`."""
     method = attribute(owner, "destroy_state")
     return None if mismatches(SupportsDestroy.destroy_state, method) else method
+
+
+loaded(__name__)

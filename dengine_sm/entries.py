@@ -12,7 +12,7 @@ from itertools import count, repeat
 from types import MappingProxyType
 from typing import Generic, Protocol, TypeVar, cast, overload
 
-from dengine_sm._base.deprecation import removal
+from dengine_sm._base.deprecation import loaded, removal
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome
 
 T = TypeVar("T")
@@ -166,3 +166,6 @@ class Results(_Columns[ApplyResult]):
             return map(self._item, range(self._length))
         values = map(self._values.get, range(self._offset, self._offset + self._length))
         return map(ApplyResult, count(self.first_index), repeat(Outcome.APPLIED), values)
+
+
+loaded(__name__)

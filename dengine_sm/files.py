@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
-from dengine_sm._base.deprecation import warn
+from dengine_sm._base.deprecation import loaded, warn
 from dengine_sm._base.forks import uninherited
 from dengine_sm._base.platform import lock, sync, unlock
 from dengine_sm.errors import CorruptionError, StorageError, StorageLockedError
@@ -254,3 +254,6 @@ class DirectoryLock:
     def release(self) -> None:
         """Give the lock back; does nothing without it."""
         self._held.close()
+
+
+loaded(__name__)

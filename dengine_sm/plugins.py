@@ -30,6 +30,7 @@ from urllib.parse import unquote
 import attrs
 import pluggy
 
+from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
 from dengine_sm._base.places import raised_at
 from dengine_sm._base.structuring import HIDDEN, structure
@@ -396,3 +397,6 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
     if table and not attrs.fields(plug.options):
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
     return structure(plug.options, table or {}, where=where)
+
+
+loaded(__name__)

@@ -1,8 +1,10 @@
 """What `import dengine_sm` loads, and the old paths of modules."""
 
+import ast
 import importlib
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from support.import_contracts import private_uses
@@ -21,6 +23,50 @@ def test_importing_the_package_loads_nothing_heavy():
     heavy = {"google.protobuf", "rich", "click", "pytest", "hypothesis", "jinja2", "cattrs"}
 
     assert python(f"import sys, dengine_sm; print(sorted({heavy!r} & set(sys.modules)))") == "[]"
+
+
+@pytest.mark.parametrize("package", ["", ".kv", ".rpc", ".client", ".cli"])
+def test_a_package_gives_at_first_use_what_it_shows_to_type_checkers(package):
+    module = importlib.import_module(f"dengine_sm{package}")
+    tree = ast.parse(Path(module.__file__).read_text())
+    imports = [one for one in ast.walk(tree) if isinstance(one, ast.ImportFrom)]
+    homes = {name.name: one.module for one in imports for name in one.names}
+
+    for name in module.__all__:
+        assert getattr(module, name) is getattr(importlib.import_module(homes[name]), name), name
+    assert {*module.__all__} <= {*dir(module)}
+
+
+def test_each_public_module_can_be_the_first_import():
+    """A fork stands in for a new process, which would import the standard library each time."""
+    code = """
+import importlib, os, pkgutil, asyncio, attrs, click, dengine_sm
+for one in pkgutil.iter_modules(dengine_sm.__path__, "dengine_sm."):
+    if "._" not in one.name and "conformance" not in one.name:
+        if not (pid := os.fork()):
+            importlib.import_module(one.name)
+            os._exit(0)
+        assert not os.waitpid(pid, 0)[1], one.name
+"""
+    python(code)
+
+
+@pytest.mark.parametrize(
+    ("words", "unwanted"),
+    [
+        ("--help", "application node plugins config client"),
+        ("get key --target 127.0.0.1:0", "application node plugins storage etcd"),
+    ],
+)
+def test_a_small_command_loads_only_what_it_needs(words, unwanted):
+    names = {f"dengine_sm.{name}" for name in unwanted.split()}
+    code = f"""
+import sys
+from dengine_sm.cli import main
+main({words.split()}, standalone_mode=False)
+print("loaded:", sorted({names} & set(sys.modules)))
+"""
+    assert python(code).endswith("loaded: []")
 
 
 def test_an_old_path_gives_the_moved_module_itself():

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import attrs
 
 from dengine_sm._base import inputs
+from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.retired_settings import remember, translate, warn_operator
 from dengine_sm.errors import ConfigError
 
@@ -297,3 +298,6 @@ def _describe(exc: BaseException, _: Any) -> str:
 def _unknown(name: str, accepted: list[str]) -> str:
     near = difflib.get_close_matches(name.lower(), accepted, 1)
     return f"unknown name {name!r}" + (f" (did you mean {near[0]!r}?)" if near else "")
+
+
+loaded(__name__)

@@ -6,6 +6,7 @@ import sys
 from functools import partial
 from typing import Any
 
+from dengine_sm import errors  # noqa: F401 - it is the lowest layer, so it cannot call `loaded`
 from dengine_sm._base import deprecation
 from dengine_sm._base.deprecation import ATTACHMENTS, old_arguments, old_members, old_names
 from dengine_sm._compat import arguments, modules, old
@@ -43,11 +44,13 @@ def _attach(name: str, module: Any) -> None:
     match name:
         case "contract":
             module.Entry.__init__ = arguments.entry_constructor(module.Entry)
+        case "application":
+            deprecation.loaded("dengine_sm.application._machine")  # it borrows from its package
         case "plugins":
             old_arguments(module.Backend, arguments.of_backend)
         case "files":
             old_arguments(module.DirectoryLock, arguments.of_lock)
-        case "kv":
+        case "kv._machine":
             machine = module.KeyValueStateMachine
             machine.__init__ = arguments.key_value_constructor(machine.__init__)
         case "node":

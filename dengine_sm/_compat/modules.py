@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import sys
-from functools import partial
 from importlib.machinery import ModuleSpec
 from operator import attrgetter
 from types import ModuleType
@@ -82,7 +81,7 @@ _MOVES = {
         "runner>scheduler attempts>workers crashes>crash_loop jobs>admin"
     ),
     ("application._types.", "application._json."): (
-        "json_reading>reading json_rules>pydantic_rules json_schema>schema json_text>text "
+        "json_reading>reading json_rules>pydantic_rules json_schema>schema "
         "json_writing>writing exclusions"
     ),
     ("application._types.", "application._types."): (
@@ -140,6 +139,8 @@ _MOVES = {
         "files>_embedded"
     ),
     ("log.", "log._embedded."): "tail>reader",
+    ("application._json.", "_base."): "text>json_text",
+    ("application._types.", "_base."): "json_text",
     ("node.", ""): "retention _retention",
     ("node.", "_admin."): "backup recover",
     ("node.", "_backup."): "_shipper",
@@ -210,15 +211,6 @@ class _Finder:
             old_names(name, deprecated, removed=removed)
 
 
-def _submodule(package: str, name: str) -> ModuleType:
-    """Return a moved module as an attribute, which importing its package used to set."""
-    if f"{package}.{name}" not in MOVED:
-        raise AttributeError(f"module {package!r} has no attribute {name!r}")
-    return importlib.import_module(f"{package}.{name}")
-
-
 def install() -> None:
     """Come first: the usual finder would load the files of a moved package a second time."""
     sys.meta_path.insert(0, _Finder())
-    for package in {name.rpartition(".")[0] for name in MOVED} & sys.modules.keys():
-        vars(sys.modules[package])["__getattr__"] = partial(_submodule, package)

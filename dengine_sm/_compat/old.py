@@ -200,7 +200,7 @@ MEMBERS: dict[str, tuple[Kept, Removed]] = {
     "plugins:Backend": (BACKEND, {}),
     "entries:EntryBlock": ({}, _BLOCK | {"stamped": "use EntryBlock.of(entries)"}),
     "files:DirectoryLock": (_LOCK_MEMBERS, {}),
-    "kv:KeyValueStateMachine": ({"get_multi": ("get_many", "use get_many")}, {}),
+    "kv._machine:KeyValueStateMachine": ({"get_multi": ("get_many", "use get_many")}, {}),
     "application:Machine": (MACHINE, {}),
     "node:NodeStatus": ({"entries": (property(lambda one: one._count()), "use Node.count")}, {}),
     "node:Node": (_NODE, _NODE_REMOVED),

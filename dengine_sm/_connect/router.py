@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
+from dengine_sm._base.call_errors import as_wrong_call
 from dengine_sm._base.codec import encode
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.retries import Backoff
@@ -15,7 +16,6 @@ from dengine_sm._connect.election import Action, Happened
 from dengine_sm._connect.fingerprint import GivesWay
 from dengine_sm._connect.host import Hosting
 from dengine_sm._connect.metrics import LocalQueries
-from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client import Client
 from dengine_sm.client._client import (
     SERVICE,

@@ -13,6 +13,8 @@ internal.py               what the other packages use beyond the public names
 
 from __future__ import annotations
 
+from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.lazy import import_on_use
 from dengine_sm.application._containers.selection import Index, Page, Selection
 from dengine_sm.application._containers.table import IndexNotReady, Table, UniqueViolation, table
 from dengine_sm.application._machine import Machine, Part, Timer
@@ -88,3 +90,7 @@ __all__ = [
     "table",
     "task",
 ]
+
+
+import_on_use(__name__)
+loaded(__name__)

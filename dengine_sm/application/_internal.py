@@ -2,6 +2,7 @@
 
 # ruff: noqa: F401 - every import is an export
 
+from dengine_sm._base.json_text import dumps
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.containers import Changes
@@ -11,7 +12,6 @@ from dengine_sm.application._inspect import browse, dump, pending_tasks, schema_
 from dengine_sm.application._inspect.history import History
 from dengine_sm.application._inspect.masking import masked_command, masked_urls
 from dengine_sm.application._json.exclusions import with_numbers
-from dengine_sm.application._json.text import dumps
 from dengine_sm.application._model import decimals, migration, periodic, spans
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.migration import Declarations, declarations_of

@@ -21,6 +21,7 @@ from typing import Any, ClassVar, cast, dataclass_transform, get_type_hints
 
 import attrs
 
+from dengine_sm._base.call_errors import InvalidCallError as InvalidCallError
 from dengine_sm._base.codec import decode_pair, encode
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.remote_traceback import rebuilt, without_stack
@@ -29,7 +30,7 @@ from dengine_sm.application._types.hints import require_distinct, stored_name
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec, type_of
 from dengine_sm.application._types.wire_compat import fitted
-from dengine_sm.errors import ClientError, ConfigError, DEngineError, NotRunningError
+from dengine_sm.errors import ConfigError, DEngineError, NotRunningError
 
 _TRACEBACK_CHARACTERS = 8000
 """Sessions store their last answer."""
@@ -215,21 +216,6 @@ class _CrashAnswer(bytes):
 
     def __reduce__(self) -> Any:
         return bytes, (bytes(self),)
-
-
-class InvalidCallError(ClientError, TypeError):
-    """A server has refused a call, for which a node in this process raises `TypeError`."""
-
-
-REFUSED_BY_VALIDATORS = "(the validators of an argument run again)"
-"""Ends the status message of such a refusal. gRPC has no code for it, so it is part of the wire."""
-
-
-def as_wrong_call(error: ClientError) -> ClientError:
-    """Return a server's refusal of a call as a `TypeError` too; any other error as it is."""
-    if error.code != "INVALID_ARGUMENT" or isinstance(error, TypeError):
-        return error
-    return InvalidCallError(str(error), code=error.code, outcome_known=error.outcome_known)
 
 
 class ConversionFailed(DEngineError):  # noqa: N818 - says what happened

@@ -11,11 +11,11 @@ from enum import Enum
 from inspect import Parameter
 from typing import Any
 
+from dengine_sm._base.json_text import HTTP, dumps, loads
 from dengine_sm.application._json.exclusions import without_excluded
 from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._json.reading import from_json, from_sent_json, from_text, is_word
 from dengine_sm.application._json.schema import json_schema
-from dengine_sm.application._json.text import HTTP, dumps, loads
 from dengine_sm.application._json.writing import duration_text, json_of, stored_json_of
 from dengine_sm.application._machine import Machine
 from dengine_sm.application._model.operations import Operation

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm.application._internal import dumps
+from dengine_sm._base.json_text import dumps
 
 if TYPE_CHECKING:
     from rich.progress import Progress

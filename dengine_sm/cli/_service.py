@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 from dengine_sm._base import inputs
-from dengine_sm.application._internal import dumps
+from dengine_sm._base.json_text import dumps
 
 LEVELS = ("debug", "info", "warning", "error")
 

@@ -10,22 +10,18 @@ from base64 import b64encode
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
-from typing import Any, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 
 import attrs
 from google.protobuf.message import Message
 
 from dengine_sm._base import inputs
+from dengine_sm._base.call_errors import as_wrong_call
 from dengine_sm._base.deprecation import loaded, old_parameters
 from dengine_sm._base.points_in_time import shown
 from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.application import Command, Part, Query, require, result_of
-from dengine_sm.application._internal import close_sessions, spans
-from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client._batches import Batcher
 from dengine_sm.client._servers import Response, Servers
-from dengine_sm.client.coordination import Election, Lease, Lock
-from dengine_sm.client.watch import Changes, watch, watch_query
 from dengine_sm.contract import (
     ApplyResult,
     LogId,
@@ -48,21 +44,18 @@ from dengine_sm.kv import (
     encode_command,
 )
 from dengine_sm.kv._commands import Operation
-from dengine_sm.log._envelopes import Envelope
-from dengine_sm.node._session import (
-    IS_CUSTOM,
-    Once,
-    Session,
-    SessionPool,
-    session_for,
-    until_deployed,
-)
-from dengine_sm.node._session_table import Refusal
 from dengine_sm.rpc._unix import path_in
+
+# Methods import these when they need them, so that a client of keys and values starts fast.
+if TYPE_CHECKING:
+    from dengine_sm.application import Command, Part, Query
+    from dengine_sm.client.coordination import Election, Lease, Lock
+    from dengine_sm.client.watch import Changes
+    from dengine_sm.node._session import Once, Session, SessionPool
 
 P = ParamSpec("P")
 R = TypeVar("R")
-M = TypeVar("M", bound=Part)
+M = TypeVar("M", bound="Part")
 
 SERVICE = "/dengine_sm.v1.NodeService/"
 _CLOSE_S = 1.0
@@ -125,7 +118,7 @@ class Client:
             for consistency in _CONSISTENCY
             for is_single in (False, True)
         }
-        self._sessions = SessionPool(self._propose, timeout_s)
+        self._sessions: SessionPool | None = None
 
     async def __aenter__(self) -> Self:
         self.servers.open()
@@ -139,7 +132,9 @@ class Client:
 
     async def _close_sessions(self) -> None:
         """Release the sessions of `execute`; without an answer, they expire on the server."""
-        if sessions := self._sessions.clear():
+        if self._sessions is not None and (sessions := self._sessions.clear()):
+            from dengine_sm.application._internal import close_sessions
+
             with suppress(ClientError, TimeoutError):
                 async with asyncio.timeout(_CLOSE_S):
                     await self._apply([close_sessions(sessions)])
@@ -296,6 +291,8 @@ class Client:
             RevisionError: the history does not reach back so far.
             ClientError: refused, or no server answered the first time.
         """
+        from dengine_sm.client.watch import watch
+
         if (key is None) == (prefix is None):
             raise TypeError("expected a key or a prefix")
         if not isinstance(given := prefix if key is None else key, bytes):
@@ -308,6 +305,8 @@ class Client:
         Args:
             ttl: seconds, at least 2, after which it ends when the client is gone.
         """
+        from dengine_sm.client.coordination import Lease
+
         return Lease(self.servers, ttl)
 
     def lock(self, name: str, *, ttl: int = 10, wait_s: float | None = None) -> Lock:
@@ -316,10 +315,14 @@ class Client:
         After `wait_s` seconds, it gives up with a `ClientError` whose code is `TAKEN`; with 0, it
         does so at once if the lock is not free.
         """
+        from dengine_sm.client.coordination import Lock
+
         return Lock(self.servers, name, ttl, wait_s=wait_s)
 
     def election(self, name: str, *, ttl: int = 10) -> Election:
         """Return an election, to campaign in or to observe; `ttl` is as for `lease`."""
+        from dengine_sm.client.coordination import Election
+
         return Election(self.servers, name, ttl)
 
     # Commands of any state machine
@@ -371,14 +374,20 @@ class Client:
             Rejected, CommandFailed: as for `Node.execute`.
             ClientError: no server has answered in time.
         """
+        from dengine_sm.application import Command, require, result_of
+        from dengine_sm.application._internal import spans
+        from dengine_sm.node._session import until_deployed
+
         require(Command, call)
         self.servers.check_loop()
-        send = partial(self._sessions.execute, partial(call.to_bytes, args, kwargs))
+        send = partial(sessions_of(self).execute, partial(call.to_bytes, args, kwargs))
         with spans.of_call(call, "caller"):
             return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
 
     def once(self, key: str) -> Once:
         """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        from dengine_sm.node._session import Once
+
         return Once(key, self._propose, timeout_s=self.servers.timeout_s)
 
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -388,6 +397,9 @@ class Client:
             Rejected, CommandFailed: as for `execute`.
             ClientError: no server has answered in time.
         """
+        from dengine_sm.application import Query, require, result_of
+        from dengine_sm.application._internal import spans
+
         require(Query, call)
         with spans.of_call(call, "caller"):
             return cast("R", result_of(call, await self._query(call.to_bytes(args, kwargs))))
@@ -410,6 +422,9 @@ class Client:
             Rejected, CommandFailed: as for `query`.
             ClientError: refused, or no server answered the first time.
         """
+        from dengine_sm.application import Query, require, result_of
+        from dengine_sm.client.watch import watch_query
+
         require(Query, call)
         query = call.to_bytes(args, kwargs)
         return watch_query(self.servers, query, lambda one: result_of(call, apply_result(one)))
@@ -430,10 +445,16 @@ class Client:
 
     async def open_session(self, *, timeout_s: float | None = None) -> Session:
         """Open a session, in which no command is executed twice; see `open_session`."""
+        from dengine_sm.node._session import session_for
+
         limit_s = timeout_s or self.servers.timeout_s
         return await session_for(self._propose, self._propose_envelope, limit_s)
 
     async def _propose_envelope(self, envelope: bytes) -> ApplyResult:
+        from dengine_sm.log._envelopes import Envelope
+        from dengine_sm.node._session import IS_CUSTOM
+        from dengine_sm.node._session_table import Refusal
+
         session_id, sequence, command = Envelope(envelope).unwrap()
         request = node_pb.ApplyInSessionRequest(
             session_id=session_id, sequence=sequence, command=command
@@ -547,6 +568,10 @@ async def send_keyed(client: Client, command: bytes) -> ApplyResult:
 
 def sessions_of(client: Client) -> SessionPool:
     """Return the sessions in which a client runs commands; they are closed with the client."""
+    if client._sessions is None:
+        from dengine_sm.node._session import SessionPool
+
+        client._sessions = SessionPool(client._propose, client.servers.timeout_s)
     return client._sessions
 
 

@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack
 from typing import Any, Generic, Self, TypeVar
 
+from dengine_sm._base.call_errors import as_wrong_call
 from dengine_sm._base.retries import Backoff
 from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.application.failures import as_wrong_call
 from dengine_sm.client._servers import NodeCutOffError, Servers, new_backoff, pause_after
 from dengine_sm.errors import ClientError, RevisionError
 from dengine_sm.etcd.messages import pb

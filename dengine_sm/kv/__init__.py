@@ -20,51 +20,57 @@ Reads and changes that others make come from the node:
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.lazy import import_on_use
 from dengine_sm._identity import state_id
-from dengine_sm.kv._commands import (
-    COMMAND_SET,
-    Change,
-    Command,
-    Compact,
-    Compare,
-    CompareAndSwap,
-    Configure,
-    Delete,
-    GrantLease,
-    InSession,
-    KeepAlive,
-    Limits,
-    OpenSession,
-    Put,
-    Range,
-    RevokeLease,
-    SetUsers,
-    Transaction,
-    decode_command,
-    encode_command,
-)
-from dengine_sm.kv._machine import (
-    KeyValueOptions,
-    KeyValueStateMachine,
-    key_value_backend,
-    read_snapshot,
-)
-from dengine_sm.kv._results import (
-    SEQUENCE_PASSED,
-    SESSION_UNKNOWN,
-    DeleteAnswer,
-    Event,
-    KeyValue,
-    Lease,
-    LeaseAnswer,
-    PutAnswer,
-    RangeAnswer,
-    TransactionAnswer,
-    decode_answer,
-    revision_of,
-)
-from dengine_sm.storage._memory import MemoryEngine
-from dengine_sm.storage.engine import Engine, View
+
+if TYPE_CHECKING:
+    from dengine_sm.kv._commands import (
+        COMMAND_SET,
+        Change,
+        Command,
+        Compact,
+        Compare,
+        CompareAndSwap,
+        Configure,
+        Delete,
+        GrantLease,
+        InSession,
+        KeepAlive,
+        Limits,
+        OpenSession,
+        Put,
+        Range,
+        RevokeLease,
+        SetUsers,
+        Transaction,
+        decode_command,
+        encode_command,
+    )
+    from dengine_sm.kv._machine import (
+        KeyValueOptions,
+        KeyValueStateMachine,
+        key_value_backend,
+        read_snapshot,
+    )
+    from dengine_sm.kv._results import (
+        SEQUENCE_PASSED,
+        SESSION_UNKNOWN,
+        DeleteAnswer,
+        Event,
+        KeyValue,
+        Lease,
+        LeaseAnswer,
+        PutAnswer,
+        RangeAnswer,
+        TransactionAnswer,
+        decode_answer,
+        revision_of,
+    )
+    from dengine_sm.storage._memory import MemoryEngine
+    from dengine_sm.storage.engine import Engine, View
 
 __all__ = [
     "COMMAND_SET",
@@ -108,3 +114,8 @@ __all__ = [
     "revision_of",
     "state_id",
 ]
+
+import_on_use(
+    __name__, "kv._commands", "kv._results", "storage.engine", "storage._memory", "kv._machine"
+)
+loaded(__name__)

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import attrs
 
 from dengine_sm._base.codec import decode
+from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.signatures import offered
 from dengine_sm.contract import (
     OLDEST_CONTRACT_VERSION,
@@ -571,3 +572,6 @@ def key_value_backend(
         summary=summary,
         contract_version=contract_version,
     )
+
+
+loaded(__name__)

@@ -6,3 +6,7 @@ shared.py     the log of a cluster, on any `LogStore`; the modules not listed he
 store.py      what that log needs of its servers
 _optional.py  the optional members of the built-in logs
 """
+
+from dengine_sm._base.lazy import import_on_use
+
+import_on_use(__name__)

@@ -10,12 +10,17 @@ async with Server({"/demo.Greeter/Greet": greet}) as server, Channel(server.addr
 ```
 """
 
-from dengine_sm.rpc._call import Call, Handler, Later, StreamHandler
-from dengine_sm.rpc._client import Channel, ClientCall, NotSentError
-from dengine_sm.rpc._limits import Limits
-from dengine_sm.rpc._messages import RpcError, Status
-from dengine_sm.rpc._server import Server
-from dengine_sm.rpc._web import WebHandler, client_host
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.lazy import import_on_use
+
+if TYPE_CHECKING:
+    from dengine_sm.rpc._call import Call, Handler, Later, StreamHandler
+    from dengine_sm.rpc._client import Channel, ClientCall, NotSentError
+    from dengine_sm.rpc._limits import Limits
+    from dengine_sm.rpc._messages import RpcError, Status
+    from dengine_sm.rpc._server import Server
+    from dengine_sm.rpc._web import WebHandler, client_host
 
 __all__ = [
     "Call",
@@ -32,3 +37,7 @@ __all__ = [
     "WebHandler",
     "client_host",
 ]
+
+import_on_use(
+    __name__, "rpc._messages", "rpc._limits", "rpc._client", "rpc._call", "rpc._web", "rpc._server"
+)

@@ -13,3 +13,7 @@ _rows.py         the key space, and snapshots of rows
 _overlay.py      changes that are not written yet, with savepoints
 _deadlines.py    rows ordered by the time at which they are due
 """
+
+from dengine_sm._base.lazy import import_on_use
+
+import_on_use(__name__)

@@ -29,9 +29,9 @@ from pydantic.alias_generators import to_camel
 from releases.data import samples
 
 from dengine_sm import Page
+from dengine_sm._base.json_text import HTTP, dumps, loads
 from dengine_sm.application._json.exclusions import with_numbers
 from dengine_sm.application._json.reading import from_sent_json, from_text
-from dengine_sm.application._json.text import HTTP, dumps, loads
 from dengine_sm.application._types import records
 from dengine_sm.application._types.values import call_codec
 from dengine_sm.application.text import from_json, json_of, json_schema, to_json

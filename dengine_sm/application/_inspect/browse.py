@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, TypeAlias
 
+from dengine_sm._base.json_text import dumps
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._inspect.schema_reader import MASK, json_in, marked
 from dengine_sm.application._json.pydantic_rules import rules_of
-from dengine_sm.application._json.text import dumps
 from dengine_sm.application._json.writing import Write, json_of
 from dengine_sm.application._model.definition import Field
 from dengine_sm.application._model.scope import Scope

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import count, repeat
 from typing import Any
 
+from dengine_sm._base.json_text import dumps
 from dengine_sm.application._inspect.browse import Json, _container, form_of, item_of
 from dengine_sm.application._inspect.schema_reader import (
     StoredField,
@@ -14,7 +15,6 @@ from dengine_sm.application._inspect.schema_reader import (
     json_in,
     version_in,
 )
-from dengine_sm.application._json.text import dumps
 from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.effects import Progress

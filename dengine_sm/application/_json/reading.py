@@ -22,10 +22,10 @@ from typing import Any, TypeAlias
 from uuid import UUID
 
 from dengine_sm._base import inputs
+from dengine_sm._base.json_text import SHELL, LimitError, Limits, dumps, loads
 from dengine_sm._base.points_in_time import date_of, datetime_of, time_of
 from dengine_sm.application._json import pydantic_rules
 from dengine_sm.application._json.pydantic_rules import Rules, rules_of
-from dengine_sm.application._json.text import SHELL, LimitError, Limits, dumps, loads
 from dengine_sm.application._json.writing import json_of
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import TOO_DEEP, Type, check_nesting

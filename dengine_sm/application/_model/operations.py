@@ -34,6 +34,7 @@ from typing import (
 
 import attrs
 
+from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers.containers import copied
@@ -45,7 +46,6 @@ from dengine_sm.application._types.unknown_fields import sent_by_task
 from dengine_sm.application._types.values import Structure, Type, call_codec, type_of
 from dengine_sm.application._types.wire_compat import without_defaults
 from dengine_sm.application.failures import (
-    REFUSED_BY_VALIDATORS,
     Rejected,
     UnreadableResult,
     answer_of,

@@ -1,0 +1,33 @@
+"""Lets a package import its modules when their names are first used, so that tools start fast."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+from typing import Any
+
+
+def import_on_use(package: str, *sources: str) -> None:
+    """Resolve the attributes of a package on demand: those of its `__all__`, and its modules.
+
+    The package imports the same names under `TYPE_CHECKING`, for type checkers and for the manual.
+
+    Args:
+        package: its `__name__`.
+        sources: the modules in `dengine_sm` that have the names of `__all__`, the cheapest first.
+    """
+    members = vars(sys.modules[package])
+
+    def find(name: str) -> Any:
+        for source in sources if name in members.get("__all__", ()) else ():
+            if name in (found := vars(importlib.import_module(f"dengine_sm.{source}"))):
+                members[name] = found[name]
+                return found[name]
+        is_module_name = name.isidentifier() and not name.startswith("__")
+        if is_module_name and importlib.util.find_spec(f"{package}.{name}"):
+            return importlib.import_module(f"{package}.{name}")
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    members["__getattr__"] = find
+    members["__dir__"] = lambda: sorted({*members, *members.get("__all__", ())})
