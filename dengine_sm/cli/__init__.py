@@ -1,28 +1,15 @@
 """The `dengine-sm` command; see `dengine-sm --help`."""
 
+from typing import TYPE_CHECKING
+
 from dengine_sm._base.deprecation import loaded
-from dengine_sm.cli import (  # noqa: F401 - each adds its commands to `main`
-    _backup,
-    _client,
-    _config,
-    _conformance,
-    _coordination,
-    _dashboard,
-    _export,
-    _history,
-    _jobs,
-    _load,
-    _move,
-    _new,
-    _plan,
-    _plugins,
-    _purge,
-    _run,
-    _user,
-)
+from dengine_sm._base.lazy import import_on_use
 from dengine_sm.cli._app import main
-from dengine_sm.cli._cluster import cluster
+
+if TYPE_CHECKING:
+    from dengine_sm.cli._cluster import cluster
 
 __all__ = ["cluster", "main"]
 
+import_on_use(__name__, "cli._cluster")
 loaded(__name__)

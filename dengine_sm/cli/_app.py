@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import importlib
 import io
 import re
 import sys
 from collections.abc import Callable, Coroutine, Iterator
-from importlib.metadata import entry_points
 from typing import Any, TypeVar
 
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._base.installation import install_command
-from dengine_sm.application._internal import masked_urls
-from dengine_sm.cli import _exit_codes
+from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
+from dengine_sm.cli import _exit_codes, _index
 from dengine_sm.cli._types import as_typed
 from dengine_sm.errors import ConfigError, DEngineError, PluginError
-from dengine_sm.plugins import CliCommand, find, installed
 
 T = TypeVar("T")
 
@@ -58,26 +55,70 @@ class CommandGroup(click.Group):
             click.echo("interrupted", err=True)
             ctx.exit(_exit_codes.INTERRUPTED)
 
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """Return the names of the built-in commands, and of those that a program has added."""
+        return sorted({*_index.MODULES, *self.commands})
+
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a built-in command, or else a plugin's."""
+        if module := _index.MODULES.get(cmd_name):
+            importlib.import_module(f"dengine_sm.cli.{module}")  # it adds its commands
         found = super().get_command(ctx, cmd_name)
         # In earlier releases a plugin brought `cluster`; its log has no `local_servers`.
         may_be_added = found is None or cmd_name == "cluster"
-        if may_be_added and entry_points(group="dengine_sm", name=cmd_name):
+        if may_be_added and cmd_name in installed_entry_points("dengine_sm").names:
+            from dengine_sm.plugins import CliCommand, find
+
             with contextlib.suppress(*([PluginError] if found else [])):
                 found = find(CliCommand, cmd_name).factory()
         return found
 
+    def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
+        """Load all commands for a name that is none of them, so that click can suggest one."""
+        if self.get_command(ctx, args[0]) is None:
+            for name in _index.MODULES:
+                self.get_command(ctx, name)
+        return super().resolve_command(ctx, args)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
+        """Complete the name of a command without loading it, or else an option."""
+        from click.shell_completion import CompletionItem
+
+        rows = [row for rows in _sections(self).values() for row in rows]
+        found = [CompletionItem(one, help=text) for one, text in rows if one.startswith(incomplete)]
+        return found + click.Command.shell_complete(self, ctx, incomplete)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the built-in commands, then those of plugins; a broken plugin with its error."""
-        super().format_commands(ctx, formatter)
-        rows = [(one.name, str(one.error or one.plug.summary)) for one in installed(CliCommand)]
-        if rows:
-            with formatter.section("Commands of plugins"):
-                formatter.write_dl(rows)
+        """List the commands by task, then those of plugins; a broken plugin with its error."""
+        for title, rows in _sections(self).items():
+            with formatter.section(title):
+                formatter.write_dl([(f"{name:11}", text) for name, text in rows])
+
+
+def _sections(group: click.Group) -> dict[str, list[tuple[str, str]]]:
+    sections = {
+        title: [(name, summary) for name, (_, summary) in commands.items()]
+        for title, commands in _index.GROUPS.items()
+    }
+    added = [
+        (name, one.get_short_help_str())
+        for name, one in group.commands.items()
+        if name not in _index.MODULES and not one.hidden
+    ]
+    # The project's own plugins have no commands, and their libraries take long to import.
+    own = {"dengine_sm", *(f"dengine_sm_{name}" for name in bundled_plugins())}
+    points = installed_entry_points("dengine_sm")
+    if others := {one.name for one in points if one.module.partition(".")[0] not in own}:
+        from dengine_sm.plugins import CliCommand, installed
+
+        found = [one for one in installed(CliCommand) if one.plug or one.name in others]
+        added += [(one.name, str(one.error or one.plug.summary)) for one in found]
+    return sections | ({"Commands of plugins": added} if added else {})
 
 
 def _without_passwords(text: str, ctx: click.Context) -> str:
+    from dengine_sm.application._internal import masked_urls
+
     # The typed URLs come first, because no pattern finds the end of a password with a space.
     for url in ctx.meta[_URLS]:
         if "@" in url or masked_urls(url) != url:
@@ -88,6 +129,8 @@ def _without_passwords(text: str, ctx: click.Context) -> str:
 
 def run_async(work: Coroutine[Any, Any, T]) -> T:
     """Run a command's coroutine in an event loop, uvloop's when it is installed."""
+    import asyncio
+
     loop_factory: Any = None
     with contextlib.suppress(ModuleNotFoundError):
         from uvloop import new_event_loop as loop_factory
@@ -104,15 +147,22 @@ def example(*lines: str) -> str:
 @click.group(
     cls=CommandGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog=example("dengine-sm run", "dengine-sm put greeting hello")
+    epilog=example(
+        "dengine-sm conformance sqlite",
+        "dengine-sm run --target data/ --backend sqlite",
+        "dengine-sm put greeting hello",
+    )
+    + "\n\b\nCompletion (also zsh_source and fish_source):\n"
+    + '  eval "$(_DENGINE_SM_COMPLETE=bash_source dengine-sm)"\n'
     + "\n\b\nExit codes:\n"
     + "".join(f"{code:>5}  {meaning}\n" for code, meaning in _exit_codes.MEANINGS.items()),
 )
 @click.version_option(package_name="dengine-sm", prog_name="dengine-sm")
 def main() -> None:
-    """Run a replicated state machine, and talk to a running one.
+    """Write, test and run a replicated state machine.
 
-    If the node requires authentication, set DENGINE_SM_TOKEN to a token.
+    --target names the data: a directory, the URL of a log, a backup, a .toml file, or HOST:PORT.
+    If a server requires authentication, set DENGINE_SM_TOKEN to a token.
     """
 
 

@@ -1,0 +1,58 @@
+"""The built-in commands, as the help lists them. A command's module is imported when it runs."""
+
+from __future__ import annotations
+
+GROUPS: dict[str, dict[str, tuple[str, str]]] = {
+    "Plugins": {
+        "backends": ("_plugins", "List the installed backends, logs and backup targets."),
+        "check": ("_plugins", "Check a plugin, as a node does before it starts."),
+        "conformance": ("_conformance", "Run the conformance kit on a plugin or an application."),
+        "new": ("_new", "Start a project: an application or a plugin."),
+    },
+    "Run a node": {
+        "run": ("_run", "Run a node."),
+        "config": ("_config", "Check a configuration, or show what is in effect."),
+        "cluster": ("_cluster", "Try a cluster on this host, or seed one with data."),
+        "status": ("_client", "Describe a node, or the data of a stopped one."),
+        "dashboard": ("_dashboard", "Serve the status page."),
+        "user": ("_user", "Manage users, their roles and their tokens."),
+    },
+    "Applications": {
+        "call": ("_client", "Run a command or a query."),
+        "query": ("_client", "Run a query, also of a custom state machine."),
+        "tasks": ("_jobs", "List, retry and cancel tasks."),
+        "timers": ("_jobs", "List, retry and cancel timers."),
+        "plan": ("_plan", "Say what deploying a class would do."),
+        "record": ("_run", "Record the calls in a log, to replay them on new code."),
+    },
+    "Keys and values": {
+        "get": ("_client", "Print a value."),
+        "put": ("_client", "Set a key."),
+        "delete": ("_client", "Delete a key."),
+        "cas": ("_client", "Compare and swap."),
+        "scan": ("_client", "List keys and values."),
+        "load": ("_load", "Load a file of puts and deletes."),
+        "watch": ("_coordination", "Print changes as they happen."),
+        "lease": ("_coordination", "Manage leases, whose keys expire together."),
+        "lock": ("_coordination", "Run a command while holding a lock."),
+        "elect": ("_coordination", "Become the leader, or print who is."),
+    },
+    "Read the data": {
+        "history": ("_history", "List the commits in the retained history."),
+        "dump": ("_load", "Print the state as lines of JSON."),
+        "export": ("_export", "Write the state as an SQLite database."),
+    },
+    "Back up and repair": {
+        "backup": ("_backup", "Write the data into one file."),
+        "verify": ("_backup", "Check every byte of a backup or a data directory."),
+        "restore": ("_backup", "Make a data directory of a backup, or of an earlier state."),
+        "move": ("_move", "Move the data of a directory to a shared log, or back."),
+        "recover": ("_run", "Recover a data directory after data loss."),
+        "snapshot": ("_client", "Take a snapshot now."),
+        "defrag": ("_client", "Give unused disk space back."),
+        "purge": ("_purge", "Erase the history and deleted values."),
+    },
+}
+"""The module and the summary of each command, by task."""
+
+MODULES = {name: module for group in GROUPS.values() for name, (module, _) in group.items()}
