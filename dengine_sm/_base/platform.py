@@ -121,7 +121,8 @@ def _path_of(fd: int) -> str:
 def signal_at_parent_death(number: int) -> Callable[[], object]:
     """Return a function after which its caller gets a signal when its parent dies (Linux only).
 
-    The function takes no lock, so it is safe as a `preexec_fn` beside threads.
+    Pass it to `subprocess.Popen` as `preexec_fn`; it takes no lock, so it is safe beside threads.
+    Linux sends the signal when the thread that started the child ends. Elsewhere it does nothing.
     """
     return _prctl(_PR_SET_PDEATHSIG, number)
 

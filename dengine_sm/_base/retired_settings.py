@@ -19,6 +19,7 @@ class Retired:
     """A setting that is no longer a field."""
 
     default: Any
+    """What reading the old attribute returns, unless the setting was given."""
     why: str = ""
     """Why it has no effect, if no field takes its value."""
     to: str | tuple[str, ...] = ()
@@ -28,7 +29,11 @@ class Retired:
 
 
 def retired(**settings: Retired) -> Callable[[type[T]], type[T]]:
-    """Let an attrs class accept old settings as keywords and in tables, with a warning."""
+    """Let an attrs class accept old settings as keywords and in tables, with a warning.
+
+    Put this decorator above that of attrs. A value that contradicts the setting's replacement
+    raises `ValueError`.
+    """
 
     def decorate(cls: Any) -> type[T]:
         def init(self: Any, *args: Any, **kwargs: Any) -> None:

@@ -22,6 +22,9 @@ class InDoubtError(CommitLogError):
 class RetryPolicy:
     """Repeats a call with backoff until the servers answer.
 
+    An attempt that raises `StoreUnavailableError` is repeated. `SharedLog` does this for the
+    methods of a `LogStore`, so a plugin needs it only for calls of its own.
+
     Args:
         timeout_s: how long a call is repeated before it fails.
     """
@@ -29,6 +32,7 @@ class RetryPolicy:
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
         self.is_closed = False
+        """Set it to True to prevent any further attempt."""
 
     async def call(
         self, what: str, attempt: Callable[[], Awaitable[T]], *, may_be_long: bool = False

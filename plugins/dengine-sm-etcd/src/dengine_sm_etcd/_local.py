@@ -13,8 +13,8 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm.errors import ConfigError
+from dengine_sm.plugin_support import signal_at_parent_death
 
 _HOST = "127.0.0.1"
 _STOP_S = 10.0

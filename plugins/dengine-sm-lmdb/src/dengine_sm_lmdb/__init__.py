@@ -20,11 +20,10 @@ import lmdb
 from attrs.validators import ge, le
 from lmdb.verify import verify
 
-from dengine_sm._base.deprecation import old_names
-from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.contract import Survives
 from dengine_sm.errors import CorruptionError, StorageFormatError
 from dengine_sm.kv import Engine, KeyValueOptions, key_value_backend
+from dengine_sm.plugin_support import Retired, old_names, retired
 from dengine_sm.plugins import Backend, hookimpl
 from dengine_sm_lmdb import _long_keys
 from dengine_sm_lmdb._environments import Lease

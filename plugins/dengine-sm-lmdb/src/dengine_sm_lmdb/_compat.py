@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from dengine_sm._compat.factories import create_on
+from dengine_sm.plugin_support import standalone_machine
 from dengine_sm_lmdb import LMDBEngine
 
-create_lmdb = partial(create_on, LMDBEngine)
+create_lmdb = partial(standalone_machine, LMDBEngine)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._base.deprecation import old_names
 from dengine_sm.log.contract import CommitLog
+from dengine_sm.plugin_support import old_names
 from dengine_sm.plugins import LocalServers, LogBackend, hookimpl
 from dengine_sm_nats._url import url_options
 from dengine_sm_nats.options import NatsLogOptions

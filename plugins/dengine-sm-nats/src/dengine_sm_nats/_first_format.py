@@ -11,24 +11,23 @@ An entry has the time at which the servers stored its message.
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Iterator
 from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import IO, Any
 
 import attrs
+import cbor2
 import google_crc32c
 from nats.js.api import StreamInfo
 from nats.js.errors import NotFoundError
 
-from dengine_sm._base.codec import decode, decode_prefix, encode
-from dengine_sm._compat.stored.log import read_checked
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError, SnapshotError
-from dengine_sm.log._local_metadata import unknown_format
-from dengine_sm.log._records import Position
+from dengine_sm.files import storage_errors
 from dengine_sm.snapshots import read_blocks
-from dengine_sm_nats._formats import FIRST_ID_KEY
+from dengine_sm_nats._formats import FIRST_ID_KEY, unknown_format
 from dengine_sm_nats.reader import Message, Reader
 from dengine_sm_nats.servers import FAILURES, Servers
 
@@ -58,7 +57,7 @@ def commands_of(message: Message) -> list[bytes]:
     if message.data != frame(body):
         raise CorruptionError(f"{what} is damaged: its CRC-32C does not match")
     with suppress(ValueError):
-        match decode_prefix(body):
+        match cbor2.loads(body):
             case [1, 1, bytes(), int(), int(sent_ms), list(commands)]:
                 is_late = _stored_ms(message) - sent_ms > _LATEST_ARRIVAL_MS
                 if not is_late and set(map(type, commands)) == {bytes}:
@@ -93,11 +92,40 @@ def known_stream(directory: Path) -> tuple[str | None, int]:
     path = directory / "POSITIONS"
     if not path.exists():
         return None, 0
-    match decode(read_checked(path)):
+    match _decode(_read_checked(path)):
         case ["dengine-sm-nats-positions", 1, str(stream_id), [*_, [int(sequence), *_]]]:
             return stream_id, sequence
         case other:
             raise unknown_format(str(path), other, "dengine-sm-nats-positions/1")
+
+
+def _read_checked(path: Path) -> bytes:
+    """Return the payload of a file that begins with "DSMC", the length and a CRC-32."""
+    with storage_errors(path, "read"):
+        data = path.read_bytes()
+    payload = data[12:]
+    size = len(payload).to_bytes(4, "big")
+    if data[:12] != b"DSMC" + size + zlib.crc32(size + payload).to_bytes(4, "big"):
+        text = f"{path}: damaged: its checksum does not match; nothing was changed"
+        raise DataLossError(text, path=path)
+    return payload
+
+
+def _decode(data: bytes) -> Any:
+    """Decode exactly one CBOR item, or raise `ValueError`."""
+    with suppress(cbor2.CBORError, TypeError, OverflowError, RecursionError):
+        if cbor2.dumps(value := cbor2.loads(data)) == data:
+            return value
+    raise ValueError("not one CBOR item in deterministic encoding")
+
+
+@attrs.frozen
+class Position:
+    """What was counted up to and including a message."""
+
+    sequence: int = 0
+    index: int = 0
+    time_ms: int = 0
 
 
 @attrs.frozen
@@ -141,7 +169,7 @@ class FirstStream:
             return []
         record: object = message.data
         with suppress(ValueError, TypeError):
-            match record := decode(message.data or b""):
+            match record := _decode(message.data or b""):
                 case [1, str(stream_id), list(archives)]:
                     if stream_id != self._metadata[FIRST_ID_KEY]:
                         return []  # of a deleted stream with the same name
@@ -181,7 +209,7 @@ class FirstStream:
         async with aclosing(reader.batches()) as batches:
             async for messages in batches:
                 for message in messages:
-                    block = encode([_stored_ms(message), commands_of(message)])
+                    block = cbor2.dumps([_stored_ms(message), commands_of(message)])
                     file.write(len(block).to_bytes(4, "big") + block)
                     if message.sequence == last:
                         return
@@ -189,7 +217,7 @@ class FirstStream:
 
 def _count(spool: Path, start: Position, term: int) -> Iterator[EntryBlock]:
     index, time_ms = start.index, start.time_ms
-    for stored_ms, commands in map(decode, read_blocks(spool)):
+    for stored_ms, commands in map(cbor2.loads, read_blocks(spool)):
         time_ms = max(time_ms, stored_ms)
         if commands:
             yield EntryBlock(index + 1, term, [(time_ms, 0)] * len(commands), commands)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import attrs
 from nats.js.api import StreamConfig, StreamInfo
 
+from dengine_sm.errors import CommitLogError
+
 FORMAT_KEY = "dengine-sm-format"
 CREATED_KEY = "dengine-sm-created"
 FIRST_ID_KEY = "dengine-sm-id"
@@ -31,6 +33,14 @@ SNAPSHOTS = StreamFormat("nats-snapshots/2", ("chunk.*", "newest"))
 def declared_format(config: StreamConfig) -> str | None:
     """Return the format in a stream's metadata; releases before 0.2.0 wrote none."""
     return (config.metadata or {}).get(FORMAT_KEY)
+
+
+def unknown_format(what: str, observed: object, expected: str) -> CommitLogError:
+    """Return the error for a format that this release cannot read."""
+    return CommitLogError(
+        f"{what} has the format {observed!r:.80}, expected {expected!r}: a newer release or "
+        "another program wrote it; it was left unchanged"
+    )
 
 
 def is_from_first_release(config: StreamConfig) -> bool:

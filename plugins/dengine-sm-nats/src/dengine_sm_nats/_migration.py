@@ -13,28 +13,25 @@ could leave. Nothing is deleted: the old messages go with the ordinary purge aft
 
 from __future__ import annotations
 
-import asyncio
 import logging
+from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 
 import attrs
+import cbor2
 from nats.js.api import StreamInfo
 
-from dengine_sm._base.clock import LogClock
-from dengine_sm._base.codec import encode
-from dengine_sm._compat.stored.convert import convert
+from dengine_sm.contract import LogId
 from dengine_sm.errors import (
     CommitLogError,
     DataLossError,
     DEngineError,
     SnapshotError,
 )
-from dengine_sm.files import make_directory, remove_directory, storage_errors
-from dengine_sm.log._records import Position
-from dengine_sm.log._snapshot_manifest import SnapshotManifest
+from dengine_sm.files import storage_errors
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._lifecycle import MachineSource
-from dengine_sm.snapshots import PublishedSnapshot
+from dengine_sm.plugin_support import LogMigration
 from dengine_sm_nats._first_format import Base, FirstStream, frame, known_stream, two_histories
 from dengine_sm_nats._formats import FIRST_ID_KEY, FORMAT_KEY, LOG, declared_format, identity_of
 from dengine_sm_nats._store import NatsStore
@@ -49,12 +46,12 @@ class Migration:
     """What one node does for the migration of a stream."""
 
     store: NatsStore
-    manifest: SnapshotManifest
     options: NatsLogOptions
     directory: Path
     """Of the node's log."""
-    clock: LogClock
-    source: MachineSource | None
+    now_ms: Callable[[], int]
+    machine: object
+    """What the node has passed to `use_machine`; None without a node."""
 
     @property
     def servers(self) -> Servers:
@@ -69,6 +66,10 @@ class Migration:
     def _work(self) -> Path:
         return self.directory.with_name("migration.new")
 
+    @cached_property
+    def _state(self) -> LogMigration:
+        return LogMigration(self.store, self.servers.retry, self.machine, self._work)
+
     async def run(self) -> None:
         """Do what is left to do.
 
@@ -76,7 +77,7 @@ class Migration:
             DEngineError: the data is damaged, or belongs to another stream or state machine.
         """
         # In this order: another node may finish between the two.
-        is_published = bool(await self.manifest.published())
+        is_published = await self._state.is_published()
         info = await self.servers.open_stream(self._name, -1, created="by the first release")
         if (self.directory / "IDENTITY").exists():
             await self._refuse_other_stream(info)
@@ -87,11 +88,10 @@ class Migration:
                 with storage_errors(self._work, "migrate the stream"):
                     await self._migrate(info)
         except DEngineError:
-            if not await self.manifest.published():  # the winner purges what the others still use
+            if not await self._state.is_published():  # the winner purges what the others still use
                 raise
         finally:
-            discard = self.source.discard_tree if self.source else remove_directory
-            await asyncio.to_thread(discard, self._work)
+            await self._state.close()
 
     async def _refuse_other_stream(self, info: StreamInfo) -> None:
         known, read = known_stream(self.directory)
@@ -105,24 +105,22 @@ class Migration:
         await self.servers.open_stream(self._name, -1, created=identity_of(info), read=read)
 
     async def _migrate(self, info: StreamInfo) -> None:
-        if self.source is None:
+        if self.machine is None:
             raise CommitLogError(
                 f"the stream {self._name!r} has the format 'nats-log/1' of release d706cf8; start "
                 "a node to migrate it, or choose another name in log.options.stream"
             )
         logger.warning("migrating the stream %r from 'nats-log/1' to %r", self._name, LOG.name)
         old, end = FirstStream(self.servers, info), info.state.last_seq
-        converted = None if declared_format(info.config) else await self._convert(old, end)
+        last = None if declared_format(info.config) else await self._convert(old, end)
         await self.store.open_blobs()
         fence = await self._fence()
-        if converted is None or fence != end + 1:
-            converted = await self._convert(old, fence - 1)
-        snapshot, time_ms = converted
-        index = snapshot.metadata.last_included.index
-        await self._publish(snapshot, Position(fence, index, time_ms))
-        logger.warning("the stream %r is migrated, up to entry %d", self._name, index)
+        if last is None or fence != end + 1:
+            last = await self._convert(old, fence - 1)
+        await self._state.publish(fence)
+        logger.warning("the stream %r is migrated, up to entry %d", self._name, last.index)
 
-    async def _convert(self, old: FirstStream, end: int) -> tuple[PublishedSnapshot, int]:
+    async def _convert(self, old: FirstStream, end: int) -> LogId:
         problems = []
         for base in await old.bases():
             try:
@@ -134,12 +132,8 @@ class Migration:
             f"cannot migrate the stream {self._name!r}: {'; '.join(problems)}; nothing was deleted"
         )
 
-    async def _convert_from(
-        self, old: FirstStream, base: Base, end: int
-    ) -> tuple[PublishedSnapshot, int]:
-        assert self.source is not None
-        await asyncio.to_thread(self.source.discard_tree, self._work)
-        make_directory(self._work)
+    async def _convert_from(self, old: FirstStream, base: Base, end: int) -> LogId:
+        await self._state.clear()
         archive = None
         if base.archive is not None:
             logger.info("migrating: downloading the snapshot %s", base.archive)
@@ -147,7 +141,7 @@ class Migration:
             await old.download(base.archive, archive, self.options.timeout_s)
         logger.info("migrating: reading messages %d to %d", base.position.sequence + 1, end)
         entries = await old.entries(base.position, end, self._work / "entries")
-        return await convert(self.source, archive, entries, self._work, self.clock.stamp()[0])
+        return await self._state.convert(archive, entries, self.now_ms())
 
     async def _fence(self) -> int:
         """Shut the old nodes out; return the sequence of the message that ends their log."""
@@ -157,15 +151,4 @@ class Migration:
             config.subjects = LOG.subjects_of(self._name)
             config.metadata = {**(config.metadata or {}), FORMAT_KEY: LOG.name}
             await self.servers.pin(info, identity_of(info))
-        return await self.servers.store(f"{self._name}.fence", frame(encode([2])), after=0)
-
-    async def _publish(self, snapshot: PublishedSnapshot, position: Position) -> None:
-        if await self.manifest.published():
-            return
-        logger.info("migrating: uploading and verifying %d bytes", snapshot.size_bytes)
-        uploaded = await self.manifest.upload(snapshot.metadata, snapshot.directory, position)
-        copy = attrs.evolve(snapshot, directory=self._work / "downloaded")
-        make_directory(copy.directory)
-        await self.manifest.fetch(uploaded, copy.directory)
-        await asyncio.to_thread(copy.verify)
-        await self.manifest.commit(uploaded, only_as_first=True)
+        return await self.servers.store(f"{self._name}.fence", frame(cbor2.dumps([2])), after=0)

@@ -9,7 +9,7 @@ import attrs
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.log import _snapshot_manifest
 from dengine_sm.log._records import Position
-from dengine_sm.log._retry import RetryPolicy
+from dengine_sm.plugin_support import RetryPolicy
 from dengine_sm_nats._store import NatsStore
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers

@@ -1,6 +1,6 @@
 """Names of release 6286cdb; `dengine_sm.log.shared.SharedLog` counts the entries now."""
 
-from dengine_sm._base.deprecation import old_names
+from dengine_sm.plugin_support import old_names
 
 _NAMES = "Mark", "Position", "pack_commands", "pack_state", "unpack_commands"
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from nats.js.errors import NotFoundError
 
@@ -14,9 +13,6 @@ from dengine_sm.log.store import Identity
 from dengine_sm_nats._formats import identity_of, is_from_first_release
 from dengine_sm_nats._store import HEADER_BYTES, NatsStore
 from dengine_sm_nats.options import NatsLogOptions
-
-if TYPE_CHECKING:
-    from dengine_sm.node._lifecycle import MachineSource
 
 
 class _StreamLossError(DataLossError, CommitLogError):
@@ -37,12 +33,12 @@ class NatsLog(SharedLog):
 
     def __init__(self, directory: Path, options: NatsLogOptions | None = None) -> None:
         self._options = options or NatsLogOptions()
-        self._source: MachineSource | None = None
+        self._machine: object = None
         super().__init__(directory, NatsStore(self._options), timeout_s=self._options.timeout_s)
 
-    def use_machine(self, source: MachineSource) -> None:
+    def use_machine(self, source: object) -> None:
         """Take the node's state machine, which a migration replays the old entries into."""
-        self._source = source
+        self._machine = source
 
     @property
     def max_append_bytes(self) -> int:
@@ -57,7 +53,7 @@ class NatsLog(SharedLog):
             from dengine_sm_nats._migration import Migration
 
             await Migration(
-                store, self._manifest, self._options, self._directory, self._clock, self._source
+                store, self._options, self._directory, lambda: self._clock.stamp()[0], self._machine
             ).run()
         identity = await store.open(self._expected, metadata.place)
         if await self._has_first_format() and not await self._manifest.published():

@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._base.retired_settings import Retired, retired
+from dengine_sm.plugin_support import Retired, retired
 
 
 def _stream_name(_: Any, attribute: attrs.Attribute[str], value: str) -> None:

@@ -22,10 +22,9 @@ from nats.js.api import DiscardPolicy, Header, StreamConfig, StreamInfo
 from nats.js.errors import APIError, BadRequestError, NoStreamResponseError, NotFoundError
 
 from dengine_sm.errors import CommitLogError
-from dengine_sm.log._local_metadata import unknown_format
-from dengine_sm.log._retry import InDoubtError as InDoubtError
-from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.store import MissingLogError, StoreUnavailableError
+from dengine_sm.plugin_support import InDoubtError as InDoubtError
+from dengine_sm.plugin_support import RetryPolicy
 from dengine_sm_nats._formats import (
     CREATED_KEY,
     FORMAT_KEY,
@@ -34,6 +33,7 @@ from dengine_sm_nats._formats import (
     declared_format,
     identity_of,
     is_from_first_release,
+    unknown_format,
 )
 from dengine_sm_nats._link import PING_S, Link
 from dengine_sm_nats.options import NatsLogOptions, _shown

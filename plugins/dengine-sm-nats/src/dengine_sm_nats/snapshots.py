@@ -1,6 +1,6 @@
 """Names of release 6286cdb; `dengine_sm.log.shared.SharedLog` exchanges the snapshots now."""
 
-from dengine_sm._base.deprecation import old_names
+from dengine_sm.plugin_support import old_names
 
 _ADVICE = "use publish_snapshot and fetch_snapshot of dengine_sm_nats.log.NatsLog"
 

@@ -17,8 +17,8 @@ from typing import Any
 
 import psutil
 
-from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.plugin_support import signal_at_parent_death
 
 _START_S = 60.0
 

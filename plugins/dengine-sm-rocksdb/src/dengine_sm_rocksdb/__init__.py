@@ -11,9 +11,9 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from dengine_sm._base.deprecation import old_names
 from dengine_sm.contract import Survives
 from dengine_sm.kv import Engine, key_value_backend
+from dengine_sm.plugin_support import old_names
 from dengine_sm.plugins import Backend, hookimpl
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 

@@ -3,10 +3,10 @@
 from enum import Enum
 from functools import partial
 
-from dengine_sm._compat.factories import create_on
+from dengine_sm.plugin_support import standalone_machine
 from dengine_sm_rocksdb import RocksDBEngine
 
-create_rocksdb = partial(create_on, RocksDBEngine)
+create_rocksdb = partial(standalone_machine, RocksDBEngine)
 
 
 class Binding(Enum):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,7 +19,6 @@ from typing import Any, cast
 
 import rocksdb
 
-from dengine_sm._base.platform import open_paths
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
 _OPENING_OR_CLOSING = threading.Lock()
@@ -105,7 +105,11 @@ class Database:
         """Write a table file if the disk has room, and close."""
         with _OPENING_OR_CLOSING:
             self._database.close()
-            for fd, path in open_paths().items():  # the binding forgets that of the directory
-                if path == self._path:
-                    with suppress(OSError):
-                        os.close(fd)
+            _close_descriptors_of(self._path)  # the binding forgets that of the directory
+
+
+def _close_descriptors_of(directory: str) -> None:
+    for fd in map(int, os.listdir("/proc/self/fd" if sys.platform == "linux" else "/dev/fd")):
+        with suppress(OSError):  # closed by now
+            if os.path.samestat(os.fstat(fd), os.stat(directory)):
+                os.close(fd)

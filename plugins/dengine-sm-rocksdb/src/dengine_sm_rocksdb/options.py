@@ -7,8 +7,8 @@ from enum import Enum
 import attrs
 from attrs.validators import ge
 
-from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.kv import KeyValueOptions
+from dengine_sm.plugin_support import Retired, retired
 
 
 class Compression(Enum):

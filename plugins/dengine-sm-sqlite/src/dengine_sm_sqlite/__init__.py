@@ -16,11 +16,10 @@ from weakref import ref
 import attrs
 from attrs.validators import ge
 
-from dengine_sm._base.deprecation import old_names
-from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.contract import Survives
 from dengine_sm.errors import CorruptionError, PluginError
 from dengine_sm.kv import Engine, KeyValueOptions, key_value_backend
+from dengine_sm.plugin_support import Retired, old_names, retired
 from dengine_sm.plugins import Backend, hookimpl
 
 _OLDEST = (3, 32)

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from dengine_sm._compat.factories import create_on
+from dengine_sm.plugin_support import standalone_machine
 from dengine_sm_sqlite import SQLiteEngine
 
-create_sqlite = partial(create_on, SQLiteEngine)
+create_sqlite = partial(standalone_machine, SQLiteEngine)

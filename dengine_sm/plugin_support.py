@@ -1,0 +1,159 @@
+"""Helpers that plugins share: deprecation, child processes, retries, and old data.
+
+Every plugin may import this module, so `_compat` is imported only by the calls that need it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm._base import deprecation
+from dengine_sm._base.platform import signal_at_parent_death
+from dengine_sm._base.retired_settings import Retired, retired
+from dengine_sm.files import make_directory, remove_directory
+from dengine_sm.log._records import Position
+from dengine_sm.log._retry import InDoubtError, RetryPolicy
+from dengine_sm.log._snapshot_manifest import SnapshotManifest
+
+if TYPE_CHECKING:
+    from dengine_sm.contract import LogId, StateMachine
+    from dengine_sm.entries import EntryBlock
+    from dengine_sm.kv import Engine
+    from dengine_sm.log.store import LogStore
+    from dengine_sm.node._lifecycle import MachineSource
+    from dengine_sm.snapshots import PublishedSnapshot
+
+__all__ = [
+    "InDoubtError",
+    "LogMigration",
+    "Retired",
+    "RetryPolicy",
+    "old_names",
+    "retired",
+    "signal_at_parent_death",
+    "standalone_machine",
+]
+
+logger = logging.getLogger("dengine_sm.upgrade")
+
+
+def old_names(module: str, names: Mapping[str, tuple[str, str]]) -> None:
+    """Keep the old names of a module working, with a `DeprecationWarning`.
+
+    Args:
+        module: its `__name__`; call this at the end of the module.
+        names: the target and the advice for each old name. A target such as
+            `"package.module:name"` is imported when the old name is used.
+    """
+    deprecation.old_names(module, names)
+
+
+def standalone_machine(
+    engine: Callable[..., Engine], data_dir: Path, options: Any = None
+) -> StateMachine:
+    """Return a key-value state machine for use without a node; it is not started.
+
+    The backends of release d706cf8 had factories for this. While it runs, the machine locks its
+    directory, as a node would.
+
+    Args:
+        engine: is called with a directory and the options.
+        data_dir: the engine gets its subdirectory `kv-3`; other files stay untouched.
+        options: of the backend.
+    """
+    from dengine_sm._compat.factories import create_on
+
+    return create_on(engine, data_dir, options)
+
+
+class LogMigration:
+    """Turns what a log of release d706cf8 holds into the first snapshot of a `SharedLog`.
+
+    The plugin reads its own old format, and this class converts the state. Use it while the log
+    opens: `clear`, `convert`, `publish`, and in any case `close`. Several nodes may do so at once;
+    the first to publish wins.
+
+    Args:
+        store: connected; its manifest and blobs are used.
+        retry: repeats the calls to the store.
+        machine: what the node has passed to the log's method `use_machine`, which it calls before
+            `open` if the log has one. Treat it as opaque. Without a node, pass None: the log can
+            then ask `is_published`, but cannot convert.
+        directory: for scratch files, the plugin's too; `clear` and `close` delete all that it has.
+    """
+
+    def __init__(self, store: LogStore, retry: RetryPolicy, machine: Any, directory: Path) -> None:
+        self._manifest = SnapshotManifest(store, retry)
+        self._source: MachineSource | None = machine
+        self._directory = directory
+        self._converted: tuple[PublishedSnapshot, int] | None = None
+
+    async def is_published(self) -> bool:
+        """Tell whether any node has published a snapshot, which ends the migration."""
+        return bool(await self._manifest.published())
+
+    async def clear(self) -> None:
+        """Leave an empty directory, without the files of an earlier attempt."""
+        await self.close()
+        make_directory(self._directory)
+
+    async def convert(
+        self, archive: Path | None, entries: Iterable[EntryBlock], now_ms: int
+    ) -> LogId:
+        """Replay entries onto a snapshot, in the directory; the store is left unchanged.
+
+        Args:
+            archive: a `.dsnap` file, or None if the entries begin with index 1.
+            entries: without a gap after the snapshot.
+            now_ms: the wall-clock time, in milliseconds since 1970.
+
+        Returns:
+            The last entry of the converted state.
+
+        Raises:
+            ConfigError: the data belongs to another state machine.
+            DataLossError: entries are missing.
+            SnapshotError: the snapshot is damaged.
+        """
+        from dengine_sm._compat.stored.convert import convert
+
+        if self._source is None:
+            raise RuntimeError("cannot convert a log without the machine of a node")
+        self._converted = await convert(self._source, archive, entries, self._directory, now_ms)
+        return self._converted[0].metadata.last_included
+
+    async def publish(self, position: int) -> None:
+        """Upload the converted state, read it back, and publish it unless another node was first.
+
+        Args:
+            position: of the last old record. Nodes read the store from the record after it.
+
+        Raises:
+            SnapshotError: the upload came back damaged; nothing was published.
+            CommitLogError: the servers did not answer, or refused.
+        """
+        if self._converted is None:
+            raise RuntimeError("there is nothing to publish; call convert first")
+        if await self.is_published():
+            return
+        snapshot, time_ms = self._converted
+        logger.info("migrating: uploading and verifying %d bytes", snapshot.size_bytes)
+        resume_at = Position(position, snapshot.metadata.last_included.index, time_ms)
+        uploaded = await self._manifest.upload(snapshot.metadata, snapshot.directory, resume_at)
+        copy = attrs.evolve(snapshot, directory=self._directory / "downloaded")
+        make_directory(copy.directory)
+        await self._manifest.fetch(uploaded, copy.directory)
+        await asyncio.to_thread(copy.verify)
+        await self._manifest.commit(uploaded, only_as_first=True)
+
+    async def close(self) -> None:
+        """Delete the directory, and the scratch states that an engine keeps elsewhere."""
+        self._converted = None
+        discard = self._source.discard_tree if self._source else remove_directory
+        await asyncio.to_thread(discard, self._directory)
