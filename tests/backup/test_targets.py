@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from dengine_sm import plugins
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._backup.targets import is_backup_url, open_target
+from dengine_sm._loader import discovery
 from dengine_sm.backup import ObjectExistsError, TargetUnavailableError
 from dengine_sm.cli import main
 from dengine_sm.conformance import BackupTargetTests
@@ -282,8 +283,8 @@ def test_backends_lists_the_targets():
 
 
 def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
-    others = plugins.installed_entry_points(plugins.GROUP).select(name="file")
-    monkeypatch.setattr(plugins, "installed_entry_points", lambda group: others)
+    others = discovery.installed_entry_points(plugins.GROUP).select(name="file")
+    monkeypatch.setattr(discovery, "installed_entry_points", lambda group: others)
 
     with pytest.raises(BackendNotFoundError, match=r"pip install .*plugins/dengine-sm-s3"):
         open_target("s3://bucket/shop")

@@ -1,0 +1,223 @@
+"""Finds a plugin by its entry point, and imports only the one that was named."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from importlib.metadata import Distribution, EntryPoint, distributions
+from typing import Any, TypeVar
+
+import attrs
+import pluggy
+
+from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
+from dengine_sm._base.places import raised_at
+from dengine_sm._loader import hooks
+from dengine_sm._loader.hooks import (
+    GROUP,
+    Backend,
+    BackupBackend,
+    CliCommand,
+    LogBackend,
+)
+from dengine_sm.errors import (
+    BackendConflictError,
+    BackendLoadError,
+    BackendNotFoundError,
+    ConfigError,
+    PluginError,
+)
+
+Plug = TypeVar("Plug", Backend, LogBackend, BackupBackend, CliCommand)
+UrlPlug = TypeVar("UrlPlug", LogBackend, BackupBackend)
+_HOOKS: Mapping[type, tuple[str, str]] = {
+    Backend: ("dengine_sm_backends", "backend"),
+    LogBackend: ("dengine_sm_commit_logs", "commit log"),
+    BackupBackend: ("dengine_sm_backup_targets", "backup target"),
+    CliCommand: ("dengine_sm_commands", "command"),
+}
+BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
+    LogBackend: {"postgres": "postgres", "postgresql": "postgres", "etcd": "etcd", "nats": "nats"},
+    BackupBackend: {"s3": "s3", "gs": "s3", "az": "s3"},
+}
+"""The plugin of this project for each scheme, so that an error can say what to install."""
+
+
+@attrs.frozen
+class Installed:
+    """An entry point, and what it registers."""
+
+    name: str
+    distribution: str
+    """Name and version."""
+    plug: Any = None
+    """The `Backend`, `LogBackend` or the like; None if the plugin does not load."""
+    error: PluginError | None = None
+    entry_point: str = attrs.field(default="", eq=False)
+    """As `name = module`."""
+
+
+def installed(kind: type[Plug]) -> list[Installed]:
+    """List what all plugins register of a kind; a broken plugin is listed with its error."""
+    found = []
+    for point in sorted(installed_entry_points(GROUP), key=lambda one: one.name):
+        item = partial(
+            Installed,
+            distribution=_distribution(point),
+            entry_point=f"{point.name} = {point.value}",
+        )
+        try:
+            found += [item(plug.name, plug=plug) for plug in _load(point, kind)]
+        except PluginError as exc:
+            found.append(item(point.name, error=exc))
+    return found
+
+
+def find(kind: type[Plug], name: str) -> Plug:
+    """Return what a plugin registers under a name; imports no other plugin.
+
+    Raises:
+        PluginError: no plugin has this name, two have it for this kind, or it does not load.
+    """
+    points: list[EntryPoint] = list(installed_entry_points(GROUP).select(name=name))
+    if len(points) > 1:  # a backend and a log may have one name
+        points = [one for one in points if not _has_only_others(one, kind)] or points[:1]
+    _refuse_conflict(name, [*map(_distribution, points)])
+    if points:
+        plugs = [plug for plug in _load(points[0], kind) if plug.name == name]
+    else:  # a backend of contract 1 needs no entry point of its own
+        by_owner: dict[str, Any] = {
+            one.distribution: one.plug for one in installed(kind) if one.name == name and one.plug
+        }
+        _refuse_conflict(name, [*by_owner])
+        plugs = [*by_owner.values()]
+    if not plugs:
+        raise _not_found(kind, name, points)
+    return plugs[0]
+
+
+def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
+    """Return the commit log or the backup target that takes the URLs of a scheme.
+
+    Raises:
+        ConfigError: two plugins take the scheme.
+        PluginError: none does, or the plugin of that name does not load.
+    """
+    plugin = BUNDLED_SCHEMES[kind].get(scheme)
+    with suppress(BackendNotFoundError):  # this imports no other plugin
+        if scheme in (likely := find(kind, plugin or scheme)).schemes:
+            return likely
+    what = _HOOKS[kind][1].removeprefix("commit ")
+    plugs: list[UrlPlug] = [one.plug for one in installed(kind) if one.plug]
+    found = [one for one in plugs if scheme in one.schemes]
+    if len(found) > 1:
+        names = " and ".join(repr(one.name) for one in found)
+        raise ConfigError(f"the {what}s {names} both take {scheme}://; uninstall one")
+    if found:
+        return found[0]
+    known = [f"{name}://" for one in plugs for name in one.schemes]
+    text = f"no installed {what} takes {scheme}:// (installed: {', '.join(known) or 'none'})"
+    if plugin:
+        text += f". Install dengine-sm-{plugin} with: {install_command(plugin=plugin)}"
+    else:
+        text += _misplaced()
+    raise BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in plugs])
+
+
+def _has_only_others(point: EntryPoint, kind: type[Plug]) -> bool:
+    with suppress(PluginError):
+        return not _load(point, kind) and any(_load(point, other) for other in _HOOKS)
+    return False
+
+
+def installed_spelling(kind: type[Plug], name: str) -> str:
+    """Return the one installed name that differs only in letter case; otherwise `name`."""
+    names = installed_entry_points(GROUP).names
+    if name in names or name.lower() not in map(str.lower, names):
+        return name
+    # A backend of contract 1 may have this very name, without an entry point.
+    similar = {one.name for one in installed(kind) if one.name.lower() == name.lower()}
+    return similar.pop() if len(similar) == 1 else name
+
+
+def _refuse_conflict(name: str, owners: list[str]) -> None:
+    if len(owners) > 1:
+        text = f"{name!r} is registered by {' and '.join(sorted(owners))}; uninstall one"
+        raise BackendConflictError(text, name=name, distributions=sorted(owners))
+
+
+def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
+    """Import a plugin, and return what it registers of a kind for this entry point."""
+    error = partial(BackendLoadError, name=point.name, distribution=_distribution(point))
+    hook = _HOOKS[kind][0]
+    where = f"plugin {point.name!r} ({_distribution(point)})"
+    manager = pluggy.PluginManager(GROUP)
+    manager.add_hookspecs(hooks)
+    try:
+        plugin = point.load()
+        manager.register(plugin, name=point.name)
+        manager.check_pending()  # refuses misspelt hooks
+        plugs = [plug for returned in getattr(manager.hook, hook)() for plug in returned]
+        if isinstance(plugin, type):  # a `Machine`, which the entry point names
+            plugs = [attrs.evolve(plug, name=point.name) for plug in plugs]
+    except (Exception, SystemExit) as exc:
+        text = f"{where} does not load: {type(exc).__name__}: {exc}{raised_at(exc)}"
+        raise error(text) from exc
+    for plug in plugs:
+        if not isinstance(plug, kind):
+            text = f"{where}: {hook} returned {plug!r:.80}, expected {kind.__name__}"
+            raise error(text)
+    others = {plug.name for plug in plugs} - {point.name}
+    hidden: set[str] = others and others - installed_entry_points(GROUP).names
+    old = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
+    if hidden - old:
+        names = ", ".join(map(repr, sorted(hidden - old)))
+        raise error(f"{where} registers {names}, expected an entry point of that name for each")
+    return [plug for plug in plugs if plug.name in {point.name, *hidden}]
+
+
+def _distribution(point: EntryPoint) -> str:
+    return _name_and_version(point.dist) if point.dist else "unknown distribution"
+
+
+@lru_cache(maxsize=32)  # each access parses the metadata, with the whole README
+def _name_and_version(distribution: Distribution) -> str:
+    return f"{distribution.name} {distribution.version}"
+
+
+def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> PluginError:
+    names = [one.name for one in installed(kind)]
+    hook, what = _HOOKS[kind]
+    text = f"no {what} named {name!r}; installed: {', '.join(names) or 'none'}"
+    others = [other for plug, (_, other) in _HOOKS.items() for one in points if _load(one, plug)]
+    if others:
+        text += f". {name!r} is a {' and a '.join(others)}"
+    elif points:
+        text += (
+            f". The plugin {name!r} ({_distribution(points[0])}) registers none: expected a "
+            f"function {hook} with @hookimpl that returns {kind.__name__}({name!r}, ...)"
+        )
+    elif misplaced := _misplaced(name):
+        text += misplaced
+    elif name in bundled_plugins():
+        text += f". Install it with: {install_command(plugin=name)}"
+    elif near := difflib.get_close_matches(name, names, 1):
+        text += f". Did you mean {near[0]!r}?"
+    return BackendNotFoundError(text, name=name, installed=names)
+
+
+def _misplaced(name: str | None = None) -> str:
+    """Return a sentence about an entry point whose group only resembles ours, if there is one."""
+    for point in (point for one in distributions() for point in one.entry_points):
+        group = point.group.lower()
+        if point.group == GROUP or name not in (None, point.name):
+            continue
+        if re.match("d.?engine", group) or difflib.get_close_matches(group, [GROUP], cutoff=0.8):
+            return (
+                f". {_distribution(point)} has the entry point {point.name!r} in the group "
+                f"{point.group!r}: write [project.entry-points.{GROUP}], and install it again"
+            )
+    return ""
