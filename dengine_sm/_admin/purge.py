@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 
 from dengine_sm._base.signatures import offered
+from dengine_sm._loader.source import format_of
 from dengine_sm._retention import LEAST
 from dengine_sm.application import Application
 from dengine_sm.application._internal import purge as row_purge
@@ -21,7 +22,6 @@ from dengine_sm.log._optional import SupportsLogStore, SupportsSnapshotCount
 from dengine_sm.log.store import SupportsGroupTrim
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, machine_of
-from dengine_sm.node._lifecycle import format_of
 
 _ROUNDS = 12
 _OWN_KEY = b"\0dengine-sm purge"

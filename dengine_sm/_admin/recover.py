@@ -21,6 +21,8 @@ import attrs
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.threads import in_thread
 from dengine_sm._identity import identity_of
+from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.entries import EntryBlock
@@ -29,10 +31,9 @@ from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_
 from dengine_sm.log._embedded import check_log, create_log, read_sound, segment_paths
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.node._builder import NodeBuilder
-from dengine_sm.node._capabilities import Capabilities
 from dengine_sm.node._directory import DataDirectory, hand_to_owner
 from dengine_sm.node._formats import EarlierDirectory, is_first_release, refuse_foreign
-from dengine_sm.node._lifecycle import MachineSource, begin_state, check_formats, snapshot_into
+from dengine_sm.node._lifecycle import begin_state, check_formats, snapshot_into, versions_of
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._versions import parts
 from dengine_sm.snapshots import SnapshotStore
@@ -235,7 +236,7 @@ async def _from_log(
     directory: DataDirectory, source: MachineSource, work: DataDirectory
 ) -> tuple[StateMachine, SessionTable]:
     """Replay snapshot and log into a new state in `work`."""
-    versions, store = source.versions(directory), SnapshotStore(directory.snapshots)
+    versions, store = versions_of(source, directory), SnapshotStore(directory.snapshots)
     machine, _, table = await begin_state(source, work, store, versions)
     try:
         if versions is not None and machine.last_applied() == LogId.ZERO:

@@ -17,6 +17,7 @@ from dengine_sm._base.places import raised_at
 from dengine_sm._format_names import check_known
 from dengine_sm._history.archive import check_archive, unpack_backup
 from dengine_sm._history.source import LogPosition
+from dengine_sm._loader.source import MachineSource
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageFormatError
 from dengine_sm.files import DirectoryLock, is_clutter, remove_directory, storage_errors
@@ -24,7 +25,6 @@ from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.node import _formats
 from dengine_sm.node._directory import reached_in
 from dengine_sm.node._formats import EarlierDirectory, Finding
-from dengine_sm.node._lifecycle import MachineSource
 from dengine_sm.node._trial_install import NotCheckedError, try_install
 from dengine_sm.snapshots import (
     ByteStream,

@@ -19,7 +19,8 @@ _MOVES = {
         "codec clock platform durations>histogram garbage>gc_freeze installation structuring "
         "_forks _loops>loop_guard _processes _signatures _input>inputs"
     ),
-    ("", "node."): "session preflight _capabilities",
+    ("", "node."): "session",
+    ("", "_loader."): "preflight>structure _capabilities",
     ("_admin.", "_admin."): (
         "rewinding>restore point_in_time>restore verify_continuous>verify erasing>purge"
     ),
@@ -144,10 +145,12 @@ _MOVES = {
     ("node.", ""): "retention _retention",
     ("node.", "_admin."): "backup recover",
     ("node.", "_backup."): "_shipper",
+    ("node.", "_base."): "_scratch",
+    ("node.", "_loader."): "capabilities _capabilities preflight>structure _preflight>structure",
     ("node.", "_history."): "_converting>etcd_import _bolt",
     ("node.", "node."): (
-        "builder capabilities committer directory follower>_applier formats host>_lifecycle node "
-        "preflight proposer reads serving>_internal session snapshotter status timer"
+        "builder committer directory follower>_applier formats host>_lifecycle node "
+        "proposer reads serving>_internal session snapshotter status timer"
     ),
     ("rpc.", "rpc."): (
         "call client connection frames limits listener messages server stream unix web"

@@ -7,15 +7,15 @@ from typing import Any, TypeAlias
 
 import attrs
 
+from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute
+from dengine_sm._loader.capabilities import Capabilities
+from dengine_sm._loader.source import format_of
 from dengine_sm.application import Machine
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import BaseStateMachine
 from dengine_sm.errors import ConfigError
 from dengine_sm.node import NodeBuilder
-from dengine_sm.node._capabilities import Capabilities
-from dengine_sm.node._lifecycle import format_of
-from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.plugins import Backend, find, installed_spelling, structure_options
 
 _UNSET = StateMachineSection()

@@ -12,6 +12,7 @@ from functools import partial
 
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.loop_thread import LoopThread
+from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.replica import replayed
@@ -27,7 +28,6 @@ from dengine_sm.log._snapshot_manifest import Published, SnapshotManifest
 from dengine_sm.log.contract import Committed, PurgedError
 from dengine_sm.log.store import LogStore, Place, Record, StoreUnavailableError
 from dengine_sm.node._log_identity import replaced_log
-from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import SnapshotStore
 
 _READ_TIMEOUT_S = 30.0

@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 
 from dengine_sm._backup.reader import in_target
 from dengine_sm._base.greenlets import separate_loops
+from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._connect.errors import TooLargeError
 from dengine_sm._connect.follower_view import LogTail
@@ -32,7 +33,6 @@ from dengine_sm.log._embedded import Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._directory import DataDirectory
 from dengine_sm.node._formats import stored_formats
-from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage._memory import MemoryEngine
 

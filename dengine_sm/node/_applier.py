@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.loop_guard import cancel_all, settle
+from dengine_sm._loader.capabilities import Renewals
 from dengine_sm.contract import ApplyResult, LogId, Outcome
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError, DEngineError, StorageError
 from dengine_sm.files import has_room, is_full_disk
 from dengine_sm.log._version_entries import Change, change_in
 from dengine_sm.log.contract import Coming, CommitLog, Committed, PurgedError, SnapshotMark
-from dengine_sm.node._capabilities import Renewals
 from dengine_sm.node._lifecycle import MachineManager, StateDamagedError
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._versions import parts

@@ -14,6 +14,10 @@ from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.deprecation import old_parameters
 from dengine_sm._base.places import raised_at
 from dengine_sm._base.signatures import attribute
+from dengine_sm._loader.capabilities import engine_of
+from dengine_sm._loader.source import MachineSource, format_of
+from dengine_sm._loader.structure import check_instance, check_log
+from dengine_sm._loader.trial_run import check_machine
 from dengine_sm._urls import with_url
 from dengine_sm.application import Machine, Part
 from dengine_sm.config import NodeConfig, StateMachineSection
@@ -26,10 +30,7 @@ from dengine_sm.contract import (
 )
 from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.node._capabilities import engine_of
-from dengine_sm.node._lifecycle import MachineSource, format_of
 from dengine_sm.node._node import Node
-from dengine_sm.node._preflight import check_instance, check_log, check_machine
 from dengine_sm.plugins import Backend, LogBackend, find, installed_spelling, structure_options
 
 ON = " on "

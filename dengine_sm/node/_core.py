@@ -21,6 +21,9 @@ from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.capabilities import Capabilities, is_reproducible
+from dengine_sm._loader.source import MachineSource, format_of
+from dengine_sm._loader.structure import check_log
 from dengine_sm._urls import is_cache, make_private
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import (
@@ -63,13 +66,11 @@ from dengine_sm.log.contract import (
 )
 from dengine_sm.node import _timer
 from dengine_sm.node._applier import Applier
-from dengine_sm.node._capabilities import Capabilities, is_reproducible
 from dengine_sm.node._committer import Committer, NodeContext, SupportsWithdrawal
 from dengine_sm.node._directory import DataDirectory
-from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
+from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._log_identity import check_log_identity
 from dengine_sm.node._outage import CutOffError, OutageGuard
-from dengine_sm.node._preflight import check_log
 from dengine_sm.node._proposer import Proposer
 from dengine_sm.node._reads import Reads
 from dengine_sm.node._shipped import Shipped

@@ -6,11 +6,11 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 
 import attrs
 
+from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm.contract import ReadConsistency, ScanResult
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError
 from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
 from dengine_sm.kv._reads import operations_in
-from dengine_sm.node._capabilities import Capabilities
 from dengine_sm.node._core import NodeCore
 
 _LINEARIZABLE = ReadConsistency.LINEARIZABLE

@@ -19,14 +19,15 @@ from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
 from dengine_sm._format_names import check_readable, is_older
-from dengine_sm._identity import create_identity, identity_of, states_under
+from dengine_sm._loader.capabilities import Capabilities, Renewals, engine_of
+from dengine_sm._loader.source import MachineSource as MachineSource  # plugins import it from here
+from dengine_sm._loader.source import format_of, formats_of
 from dengine_sm.contract import (
     ApplyResult,
     LogId,
     SnapshotMetadata,
     StateMachine,
     Survives,
-    destroy_method,
 )
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
@@ -47,11 +48,9 @@ from dengine_sm.log._optional import SupportsConversion, SupportsVersions
 from dengine_sm.log._version_entries import first_change, reserved_in
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog, SupportsSegments
 from dengine_sm.node import _formats as formats
-from dengine_sm.node._capabilities import Capabilities, Renewals, engine_of
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._failed_command import report_failed_command
 from dengine_sm.node._formats import EarlierDirectory
-from dengine_sm.node._scratch import scratch_directory
 from dengine_sm.node._session_table import SessionTable
 from dengine_sm.node._versions import Versions
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, sessions_in
@@ -59,8 +58,6 @@ from dengine_sm.storage._checks import unseal
 from dengine_sm.storage._optional import SupportsSize
 from dengine_sm.storage._store import directory_bytes
 
-_ANSWERS_BYTES = 64 << 20
-"""For the large answers of one chunk: a few small commands must not exhaust the memory."""
 _BACKLOG_BYTES = 256 << 20
 """Most commands that are kept in memory for the new state of a defragmentation."""
 OVERWRITTEN = "the start of a second machine has changed it, against START-2"
@@ -70,84 +67,6 @@ logger = logging.getLogger("dengine_sm.node")
 
 class StateDamagedError(DEngineError):
     """The state in use is damaged or too old; the node rebuilds it."""
-
-
-@attrs.frozen
-class MachineSource:
-    """Where a node's state machine comes from."""
-
-    name: str
-    """Of the backend, or of the class."""
-    create: Callable[[Path], StateMachine]
-    survives: Survives
-    is_one_instance: bool = False
-    """Whether `create` returns the same machine each time."""
-    destroys: bool = False
-    """Whether its machines have `SupportsDestroy`; never for an instance, which `reset` empties."""
-    shares_state: bool = False
-    """Whether the loader has seen two of its machines affect each other, against START-2."""
-    empty_len: int | None = None
-    """The `len()` of a new machine, if the loader has seen it."""
-
-    def sample(self) -> StateMachine:
-        """Return a machine to look at; it must not be started."""
-        with scratch_directory() as scratch:  # a constructor that breaks START-1 writes there
-            return self.create(scratch)
-
-    def formats(self) -> list[str]:
-        """Return the snapshot formats that the machine reads; it writes the first."""
-        return _formats_of(self.sample())
-
-    def versions(self, data_dir: DataDirectory, log: object = None) -> Versions | None:
-        """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
-        can = Capabilities.of(machine := self.sample(), self.name)
-        if can.upgrade_commands or can.open_evaluator or format_of(machine).startswith("kv/"):
-            return None
-        # No format is a version too, if this backend has recorded it.
-        is_recorded = data_dir.format or stored_by(data_dir.path) == self.name
-        recorded = data_dir.format if is_recorded else None
-        if (naming := offered(log, SupportsVersions)) is None:
-            return Versions(machine, recorded)
-        return Versions(machine, recorded, naming.named_version)
-
-    def for_node(self, directory: Path) -> StateMachine:
-        """Construct a machine that a node applies entries to."""
-        machine = self.create(directory)
-        if limit_answers := Capabilities.of(machine, self.name).limit_answers:
-            limit_answers(_ANSWERS_BYTES)
-        return machine
-
-    def claim(self, directory: Path) -> None:
-        """Give a new state its identity, before anything is stored outside its directory."""
-        if self.destroys:
-            create_identity(directory, self.name)
-
-    def discard(self, directory: Path) -> None:
-        """Destroy a stopped state and remove its directory; keep it for a retry if that fails.
-
-        A copied directory is only removed: its data on the server belongs to the original.
-        """
-        identity = identity_of(directory)
-        if identity and self.destroys and identity.backend == self.name:
-            try:
-                if destroy := destroy_method(self.create(directory)):
-                    destroy()
-            except Exception as exc:
-                logger.warning("%s: cannot destroy the state %s: %s", directory, identity.id, exc)
-                return
-        elif identity:
-            logger.warning(
-                "%s: %r cannot destroy the state %s of the backend %r; delete its data on the "
-                "server manually",
-                *(directory, self.name, identity.id, identity.backend or "unknown"),
-            )
-        remove_directory(directory)
-
-    def discard_tree(self, root: Path) -> None:
-        """Remove a scratch directory, after destroying the states that were left in it."""
-        for directory in states_under(root):
-            self.discard(directory)
-        remove_directory(root)
 
 
 @attrs.define
@@ -292,7 +211,7 @@ class MachineManager:
             self._refuse_ahead("the stored state", directory.reached)
         path, stored_format, opened_by = directory.state, directory.format, directory.state_format
         reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
-        self.versions = source.versions(directory, self._log)
+        self.versions = versions_of(source, directory, self._log)
         reason = reason or await self._why_not_readable()
         until = self._log.last_log_id.index
         if reason is None and path is not None:
@@ -417,7 +336,7 @@ class MachineManager:
             await in_thread(machine.stop)
             found = {one.metadata.format for one in await in_thread(self._snapshots.list)}
             advice = "'dengine-sm recover' shows what is left and how to recover it"
-            if unlisted := found - {*_formats_of(machine)}:
+            if unlisted := found - {*formats_of(machine)}:
                 advice = (
                     f"A snapshot has format {max(unlisted)!r}: list it in readable_formats and "
                     f"load it, or start that version. Otherwise {advice}"
@@ -741,6 +660,21 @@ class MachineManager:
                 await in_thread(unseal, self._directory.state)
 
 
+def versions_of(
+    source: MachineSource, data_dir: DataDirectory, log: object = None
+) -> Versions | None:
+    """Return the versions of a custom machine; None for a `Machine` or a key-value store."""
+    can = Capabilities.of(machine := source.sample(), source.name)
+    if can.upgrade_commands or can.open_evaluator or format_of(machine).startswith("kv/"):
+        return None
+    # No format is a version too, if this backend has recorded it.
+    is_recorded = data_dir.format or stored_by(data_dir.path) == source.name
+    recorded = data_dir.format if is_recorded else None
+    if (naming := offered(log, SupportsVersions)) is None:
+        return Versions(machine, recorded)
+    return Versions(machine, recorded, naming.named_version)
+
+
 def check_formats(source: MachineSource, data_dir: Path) -> None:
     """Refuse a directory with a format that the node or its machine does not read."""
     if not (stored := formats.stored_formats(data_dir)):
@@ -767,7 +701,7 @@ async def begin_state(
         path = await in_thread(directory.new_state, source.discard)
         await in_thread(source.claim, path)
         machine = source.for_node(path)
-        readable = _formats_of(machine)
+        readable = formats_of(machine)
         _check_kind(readable, source, directory.path, directory.format)
         _check_kind(readable, source, directory.path, snapshot.metadata.format if snapshot else "")
         try:
@@ -826,18 +760,8 @@ def _check_kind(readable: list[str], source: MachineSource, path: Path, format: 
         raise ConfigError(text)
 
 
-def _formats_of(machine: StateMachine) -> list[str]:
-    return [format_of(machine), *getattr(machine, "readable_formats", ())]
-
-
 async def snapshot_into(directory: Path, machine: StateMachine) -> SnapshotMetadata:
     """Write the state of a machine that applies nothing meanwhile into an empty directory."""
     last = machine.last_applied()
     checksum = await machine.generate_snapshot_data(directory, last)
     return SnapshotMetadata(last, checksum, format_of(machine))
-
-
-def format_of(machine: StateMachine) -> str:
-    """Return what a machine calls the format of its snapshots."""
-    name: str = getattr(machine, "snapshot_format", "")
-    return name

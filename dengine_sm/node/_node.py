@@ -15,13 +15,13 @@ from typing import Self
 
 from dengine_sm._base.clock import Clock
 from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._key_value import KeyValueMethods
-from dengine_sm.node._lifecycle import MachineSource
 from dengine_sm.node._proposals import ProposalMethods
 from dengine_sm.node._status import StatusMethods
 from dengine_sm.snapshots import send_files

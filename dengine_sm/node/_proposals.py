@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 from dengine_sm._base import tracing
 from dengine_sm._base.deprecation import warn
 from dengine_sm._base.signatures import offered
+from dengine_sm._loader.capabilities import Capabilities, SupportsReadSets
 from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.node import _timer
-from dengine_sm.node._capabilities import Capabilities, SupportsReadSets
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._reads import contained
 from dengine_sm.node._session import Once, Session, session_for

@@ -15,6 +15,7 @@ from dengine_sm._base.clock import PRESENT, LogClock
 from dengine_sm._base.loop_guard import require_loop, running_loop, settle
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import QueryThreads
+from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import (
     ContractViolationError,
@@ -27,7 +28,6 @@ from dengine_sm.errors import (
 from dengine_sm.log._optional import SupportsLocalFiles
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.node._applier import Applier
-from dengine_sm.node._capabilities import Capabilities
 from dengine_sm.node._lifecycle import MachineManager
 
 A = TypeVar("A")

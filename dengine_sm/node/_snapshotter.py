@@ -13,6 +13,7 @@ from typing import Any, cast
 from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._retention import LEAST, covering, kept_count
 from dengine_sm.config import HistorySection
 from dengine_sm.contract import SnapshotMetadata
@@ -32,7 +33,7 @@ from dengine_sm.log._optional import (
     SupportsVersions,
 )
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
-from dengine_sm.node._lifecycle import MachineManager, MachineSource, format_of
+from dengine_sm.node._lifecycle import MachineManager
 from dengine_sm.node._trial_install import Trials
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 

@@ -10,17 +10,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.capabilities import is_reproducible, length_of
+from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import CorruptionError, SnapshotError
 from dengine_sm.files import is_full_disk, make_directory
-from dengine_sm.node._capabilities import is_reproducible, length_of
-from dengine_sm.node._lifecycle import (
-    OVERWRITTEN,
-    MachineManager,
-    MachineSource,
-    format_of,
-    snapshot_into,
-)
+from dengine_sm.node._lifecycle import OVERWRITTEN, MachineManager, snapshot_into
 from dengine_sm.snapshots import PublishedSnapshot
 
 _SPARE_BYTES = 32 << 20

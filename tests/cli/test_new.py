@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 from conformance.stores import PLUGIN
 
+from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.cli import main
-from dengine_sm.node._preflight import check_machine
 
 
 def test_a_new_engine_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

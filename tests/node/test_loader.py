@@ -34,15 +34,15 @@ from dengine_sm import (
     Survives,
 )
 from dengine_sm._base.signatures import methods_of
+from dengine_sm._loader import trial_run
+from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
 from dengine_sm.contract import SupportsScan
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.log._embedded.writer import FileLog, FileLogOptions
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node import _preflight
 from dengine_sm.node._builder import backend_source
-from dengine_sm.node._preflight import check_machine
 from dengine_sm.server import NodeServer
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MismatchError, ModelledEngine
@@ -397,7 +397,7 @@ def test_the_time_limit_applies_to_each_call(monkeypatch) -> None:
                     return True
             return False
 
-    monkeypatch.setattr(_preflight, "threading", SimpleNamespace(Thread=Thread))
+    monkeypatch.setattr(trial_run, "threading", SimpleNamespace(Thread=Thread))
 
     check_machine("slow", lambda path: KeyValueStateMachine(path, Slow(path)), Survives.KILL)
 
@@ -405,7 +405,7 @@ def test_the_time_limit_applies_to_each_call(monkeypatch) -> None:
 
 
 def test_a_call_that_hangs_is_named(monkeypatch) -> None:
-    monkeypatch.setattr(_preflight, "_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(trial_run, "_TIMEOUT_S", 0.05)
     hangs, released, threads = threading.Event(), threading.Event(), []
 
     class Hanging(Plain):
@@ -419,7 +419,7 @@ def test_a_call_that_hangs_is_named(monkeypatch) -> None:
             super().start()
             assert hangs.wait(60)  # the short limit is only for the call that hangs
 
-    monkeypatch.setattr(_preflight, "threading", SimpleNamespace(Thread=Thread))
+    monkeypatch.setattr(trial_run, "threading", SimpleNamespace(Thread=Thread))
 
     with pytest.raises(PluginError, match="starting: still busy"):
         check_machine("hanging", Hanging, Survives.NOTHING)

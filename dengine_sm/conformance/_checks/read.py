@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import accumulate, compress, product
 
 from dengine_sm._base.signatures import offered
+from dengine_sm._loader.capabilities import Capabilities
 from dengine_sm.conformance._checks import optional_methods, queries
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations, shared_readers
@@ -19,7 +20,6 @@ from dengine_sm.conformance._key_value.workload import KEYS
 from dengine_sm.conformance._scale import idle_readers
 from dengine_sm.contract import ScanResult, SupportsQueries, Survives
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.node._capabilities import Capabilities
 
 
 class ReadChecks:

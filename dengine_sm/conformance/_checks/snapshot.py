@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._base.processes import anonymous_memory
+from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm.conformance._checks import optional_methods, small_methods
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations
@@ -30,7 +31,6 @@ from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, m
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
-from dengine_sm.node._capabilities import is_reproducible
 from dengine_sm.snapshots import checksum_of
 
 _ITEM_BYTES = (64 << 10, 4 << 10, 400)

@@ -17,6 +17,7 @@ import attrs
 
 from dengine_sm._admin.restore import restore
 from dengine_sm._base.clock import ManualClock
+from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
 from dengine_sm.conformance._harness.driver import Reads
 from dengine_sm.conformance._harness.subject import Subject
@@ -27,7 +28,7 @@ from dengine_sm.log._embedded import FileLog, FileLogOptions
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import Committed
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._lifecycle import MachineSource, format_of, snapshot_into
+from dengine_sm.node._lifecycle import snapshot_into
 from dengine_sm.node._node import Node
 
 _FILE_EVENTS = {"open", "os.rename", "os.remove", "os.truncate", "os.link", "os.mkdir", "os.rmdir"}

@@ -10,6 +10,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.signatures import offered
+from dengine_sm._loader.capabilities import is_reproducible
 from dengine_sm.conformance._harness.case import FIRST_TIME_MS
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.findings import differ, expect, require, shown
@@ -20,7 +21,6 @@ from dengine_sm.conformance._life.node import Action, Host, Report, perform, sou
 from dengine_sm.conformance._life.steps import START, Script, histories
 from dengine_sm.contract import ApplyResult, LogId, SupportsAnswerLimit
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
-from dengine_sm.node._capabilities import is_reproducible
 
 
 def live_beside_a_twin(trial: Trial) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from dengine_sm._base.signatures import (
     ONLY_A_STUB,
@@ -36,7 +36,17 @@ from dengine_sm.contract import (
 )
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import UnsupportedError
-from dengine_sm.kv import Event, KeyValue, Lease, Range, RangeAnswer, Transaction, TransactionAnswer
+
+if TYPE_CHECKING:
+    from dengine_sm.kv import (
+        Event,
+        KeyValue,
+        Lease,
+        Range,
+        RangeAnswer,
+        Transaction,
+        TransactionAnswer,
+    )
 
 _PUBLIC_READS = ("get", "scan_prefix", "handle_query", "query")
 _OPERATIONS = ("open_evaluator", *methods_of(SupportsOperations))

@@ -1,7 +1,4 @@
-"""Checks a node's plugins before it starts: their methods, the engine, and a short run.
-
-This takes milliseconds and finds gross mistakes; the conformance kit finds the others.
-"""
+"""Runs a state machine and its storage engine briefly, in temporary directories."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ import inspect
 import logging
 import shutil
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, suppress
 from hashlib import shake_128
 from pathlib import Path
@@ -19,9 +16,13 @@ from typing import Any
 from dengine_sm._base.frames import current_frames
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.places import defined_at, raised_at, running_at
-from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
+from dengine_sm._base.scratch import scratch_directory
+from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import awaited
 from dengine_sm._identity import create_identity
+from dengine_sm._loader.capabilities import length_of
+from dengine_sm._loader.source import format_of
+from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
 from dengine_sm.contract import (
     Entry,
     LogId,
@@ -30,12 +31,7 @@ from dengine_sm.contract import (
     Survives,
     destroy_method,
 )
-from dengine_sm.errors import ContractViolationError, NotRunningError
-from dengine_sm.log.contract import CommitLog, SharedCommitLog
-from dengine_sm.log.store import LogStore
-from dengine_sm.node._capabilities import check_capabilities, has_other_reads, length_of
-from dengine_sm.node._lifecycle import format_of
-from dengine_sm.node._scratch import scratch_directory
+from dengine_sm.errors import NotRunningError
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
 from dengine_sm.storage.engine import (
@@ -56,29 +52,9 @@ _VALUE_BYTES = 250_000
 _ROOM_BYTES = 16 << 20
 """With less free space, a full disk could be mistaken for a fault of the plugin."""
 
-_STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
-    "name": ("text that is not empty", lambda one: isinstance(one, str) and one != ""),
-    "max_record_bytes": (
-        "an int of at least 32768",
-        lambda one: isinstance(one, int) and one >= 32 << 10,
-    ),
-    "max_bytes": (
-        "at least 32768, or math.inf",
-        lambda one: isinstance(one, int | float) and one >= 32 << 10,
-    ),
-}
-
-_NEEDED: Mapping[type, str] = {
-    StateMachine: "apply_chunk last_applied get generate_snapshot_data apply_snapshot_from_file",
-    SupportsSharedReaders: "open_shared_reader",
-    CommitLog: "append follow bytes_since",
-    SharedCommitLog: "read_barrier",
-    LogStore: "open append read tail write_blob read_blob read_manifest swap_manifest members",
-}
-"""The methods for which a protocol's stub will not do. An engine's are abstract."""
-
 _LAST = LogId(1, 2)
 """The id of the last entry that the machine gets."""
+
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -102,137 +78,23 @@ def check_machine(
     with scratch_directory("dengine-sm-check-") as root:
         try:
             machine = create(root / "structure")
-            findings = _check_and_warn(name, machine)
+            findings = check_and_warn(name, machine)
         except Exception as exc:
             findings = [f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"]
-            _refuse("state machine", name, findings)
-        _refuse("state machine", name, findings, machine)
+            refuse("state machine", name, findings)
+        refuse("state machine", name, findings, machine)
         if not (root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES):
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
             return False, None
-        if _engine_of(machine):
+        if _engine_to_check(machine):
             findings = _EngineRun(create, survives, Path(root, "engine"), machine).check()
         run = _MachineRun(create, survives, Path(root, "machine"), machine)
         findings = findings or run.check()
-    _refuse("state machine", name, findings)
+    refuse("state machine", name, findings)
     return run.shares_state, run.empty_len
 
 
-def check_instance(name: str, machine: object) -> None:
-    """Check the methods of a machine that may hold data; none of them is called.
-
-    Raises:
-        PluginError: `findings` has everything that was found.
-    """
-    _refuse("state machine", name, _check_and_warn(name, machine), machine)
-
-
-def check_shared_reader(name: str, engine: object) -> None:
-    """Check the signature of an engine's `open_shared_reader`, without calling it.
-
-    Raises:
-        PluginError: `findings` has everything that was found.
-    """
-    _refuse("state machine", name, _missing_in(engine, SupportsSharedReaders), engine)
-
-
-def check_log(name: str, log: object, *, is_open: bool = False) -> None:
-    """Check the methods of a commit log and of its store, and their attributes once it is open.
-
-    Raises:
-        PluginError: `findings` has everything that was found.
-    """
-    protocols = (CommitLog, SharedCommitLog) if attribute(log, "is_shared") else (CommitLog,)
-    findings = _missing_in(log, *protocols)
-    names = [
-        name for of in protocols for name, one in vars(of).items() if isinstance(one, property)
-    ]
-    has_store = attribute(type(log), "has_log_store")
-    if has_store and (of_store := _store_findings(attribute(log, "store"), is_open)):
-        findings += [f"store.{finding}" for finding in of_store]
-        names = []  # they are derived from the store's
-    for one in names if is_open else ["is_shared"]:
-        value = attribute(log, one)
-        if value is None or callable(value):
-            findings.append(f"{one}: {'missing' if value is None else 'expected a property'}")
-    _refuse("commit log", name, findings, log)
-    if not is_open:
-        _warn_of_stubs(log, *protocols)
-        _warn_of_stubs(attribute(log, "store"), LogStore)
-
-
-def check_store(store: object, *, is_open: bool = False) -> None:
-    """Check the methods of a `LogStore`, and its limits once it is open.
-
-    Raises:
-        PluginError: `findings` has everything that was found.
-    """
-    _refuse("log store", type(store).__name__, _store_findings(store, is_open), store)
-
-
-def _store_findings(store: object, is_open: bool) -> list[str]:
-    findings = _missing_in(store, LogStore)
-    for name, (expected, is_valid) in _STORE_ATTRIBUTES.items():
-        value = attribute(store, name)
-        if (is_open or name == "name") and not is_valid(value):
-            # Other values may show the store's options.
-            shown = repr(value) if isinstance(value, int | float) else type(value).__name__
-            problem = "missing" if value is None else f"expected {expected}, observed {shown}"
-            findings.append(f"{name}: {problem}")
-    return findings
-
-
-def check_structure(machine: Any) -> list[str]:
-    """Compare a machine's methods with the contract's; return what differs."""
-    findings = check_capabilities(machine)[0] + _missing_in(machine, StateMachine)
-    return [one for one in findings if one != f"get: {ONLY_A_STUB}" or not has_other_reads(machine)]
-
-
-def _check_and_warn(name: str, machine: object) -> list[str]:
-    for finding in check_capabilities(machine)[1]:
-        located = _located(finding, machine)
-        logger.warning("the node ignores a method of the state machine %r: %s", name, located)
-    if not (findings := check_structure(machine)):
-        _warn_of_stubs(machine, StateMachine)
-    return findings
-
-
-def _warn_of_stubs(owner: object, *protocols: type) -> None:
-    if stubs := stubs_in(owner, *protocols):
-        logger.warning(
-            "%s%s inherits only the protocol's stub, which does nothing, for: %s",
-            *(type(owner).__name__, defined_at(owner, ""), ", ".join(stubs)),
-        )
-
-
-def _missing_in(owner: object, *protocols: type) -> list[str]:
-    return [
-        finding
-        for name, expected in methods_of(*protocols).items()
-        for finding in mismatches(expected, attribute(owner, name))
-    ] + [
-        f"{name}: {ONLY_A_STUB}"
-        for protocol in protocols
-        for name in stubs_in(owner, protocol)
-        if name in _NEEDED.get(protocol, "").split()
-    ]
-
-
-def _located(finding: str, owner: object) -> str:
-    """Add the file and line of the member that a finding begins with, such as `store.read`."""
-    part, _, name = finding.partition(":")[0].rpartition(".")
-    return finding + defined_at(attribute(owner, part) if part else owner, name)
-
-
-def _refuse(kind: str, name: str, findings: list[str], owner: object = None) -> None:
-    if findings:
-        places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
-        text = f"the {kind} {name!r} breaks the contract in {places}:"
-        lines = [text, *(_located(finding, owner) for finding in findings)]
-        raise ContractViolationError("\n  - ".join(lines), name=name, findings=findings)
-
-
-def _engine_of(machine: Any) -> Any:
+def _engine_to_check(machine: Any) -> Any:
     """Return the storage engine of a machine, unless its class needs no check; else None."""
     engine = attribute(machine, "storage_engine")
     is_engine = hasattr(engine, "max_key_bytes")  # the machine may mean something else by the name
@@ -343,7 +205,7 @@ class _EngineRun(_Run):
 
     def _open(self, name: str) -> ModelledEngine:
         engine = ModelledEngine(
-            lambda: _engine_of(self._new_machine(name)), self._begin, is_strict=False
+            lambda: _engine_to_check(self._new_machine(name)), self._begin, is_strict=False
         )
         self._engines.append(engine)
         engine.open()
@@ -408,13 +270,13 @@ class _EngineRun(_Run):
 
     def _share(self, writer: ModelledEngine) -> None:
         """Read through a shared reader, before and after a write."""
-        engine, self._when = _engine_of(self._new_machine("first")), ""
+        engine, self._when = _engine_to_check(self._new_machine("first")), ""
         self._begin("shared readers")
         writer.called = engine, "open_shared_reader"
-        if findings := _missing_in(engine, SupportsSharedReaders):
+        if findings := missing_in(engine, SupportsSharedReaders):
             raise TypeError("; ".join(findings))
         reader = writer.method(engine, "open_shared_reader")()
-        if findings := _missing_in(reader, SharedReader):
+        if findings := missing_in(reader, SharedReader):
             raise TypeError("; ".join(findings))
         with closing(reader):
             self._when = " of a shared reader"
