@@ -12,12 +12,12 @@ import pytest
 from support.nodes import JournalEngine
 
 from dengine_sm._base.installation import installed_entry_points
+from dengine_sm._loader.load import backend_source
 from dengine_sm._loader.structure import check_structure
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.contract import BaseStateMachine, Survives
 from dengine_sm.errors import ConfigError, PluginError
 from dengine_sm.kv import KeyValueStateMachine
-from dengine_sm.node._builder import backend_source
 from dengine_sm.plugins import (
     Backend,
     LogBackend,

@@ -12,10 +12,9 @@ from urllib.parse import unquote, urlsplit
 
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._base import inputs
-from dengine_sm._base.places import defined_at
-from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
+from dengine_sm._loader.backup_target import check_strictly, load_target
 from dengine_sm.backup import BackupTarget
-from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
+from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import (
     BUNDLED_SCHEMES,
     BackupBackend,
@@ -53,8 +52,7 @@ def open_target(where: str | os.PathLike[str]) -> BackupTarget:
     try:
         if scheme in ("", "file"):
             return DirectoryTarget(_directory(url if scheme else where))
-        backend = find_by_scheme(BackupBackend, scheme)
-        return checked(backend.name, _constructed(backend, url))
+        return load_target(scheme, url)
     except (ValueError, ConfigError) as exc:
         text = without_secrets(f"the backup target is wrong: {exc}", url)
     raise ConfigError(text)  # raised here, so that it has no context that quotes the URL
@@ -80,36 +78,6 @@ def plugin_name(where: str) -> str:
     return "directory" if scheme in ("", "file") else find_by_scheme(BackupBackend, scheme).name
 
 
-def _constructed(backend: BackupBackend, url: str) -> BackupTarget:
-    try:
-        return backend.factory(url)
-    except (ValueError, OSError, DEngineError):
-        raise
-    except Exception as exc:
-        finding = without_secrets(f"constructing it: {type(exc).__name__}: {exc}", url)
-    raise _violation(backend.name, [finding])
-
-
-def _violation(name: str, findings: list[str], target: object = None) -> ContractViolationError:
-    lines = [
-        one + (defined_at(target, one.partition(":")[0]) if target else "") for one in findings
-    ]
-    text = "\n  - ".join([f"backup target {name!r} breaks the contract:", *lines])
-    return ContractViolationError(text, name=name, findings=findings)
-
-
-def checked(name: str, target: BackupTarget) -> BackupTarget:
-    """Return a target if it has the members of the protocol, and else raise."""
-    findings = [] if isinstance(attribute(target, "name"), str) else ["name: expected a string"]
-    for method, expected in methods_of(BackupTarget).items():
-        findings += mismatches(expected, attribute(target, method))
-    # Without `delete`, a backup only grows; `check_url` reports that.
-    needed = [one for one in stubs_in(target, BackupTarget) if one not in ("delete", "close")]
-    if findings := findings + [f"{one}: {ONLY_A_STUB}" for one in needed]:
-        raise _violation(name, findings, target)
-    return target
-
-
 def check_url(where: str) -> None:
     """Check a target as a node does, and for what a node tolerates: no `delete`, a shown password.
 
@@ -117,8 +85,4 @@ def check_url(where: str) -> None:
         ConfigError, PluginError: see `open_target`.
     """
     with closing(open_target(where)) as target:
-        findings = [f"delete: {ONLY_A_STUB}"] * ("delete" in stubs_in(target, BackupTarget))
-        if (password := re.search("://[^:/@]*(:[^/]+@)", where)) and password[1] in target.name:
-            findings.append("name: shows the password of the URL")
-    if findings:
-        raise _violation(plugin_name(where), findings, target)
+        check_strictly(plugin_name(where), target, where)

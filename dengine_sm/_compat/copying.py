@@ -14,12 +14,13 @@ import attrs
 
 from dengine_sm._base.threads import in_thread
 from dengine_sm._identity import states_under
+from dengine_sm._loader.load import backend_source
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine, Survives
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors, sync_path, sync_tree
-from dengine_sm.node._builder import NodeBuilder, backend_source
+from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._lifecycle import snapshot_into
 from dengine_sm.snapshots import SnapshotStore
 

@@ -14,10 +14,10 @@ from dengine_sm._base.installation import bundled_plugins
 from dengine_sm._compat.contract import Durability, Limits, survives_of
 from dengine_sm._compat.errors import CertificateError
 from dengine_sm._compat.factories import create_file
+from dengine_sm._loader.load import backend_source
 from dengine_sm.contract import StateMachine, Survives
 from dengine_sm.errors import ConfigError, PluginError
 from dengine_sm.files import make_directory, storage_errors
-from dengine_sm.node._builder import backend_source
 from dengine_sm.plugins import Backend, NoOptions, find, installed, structure_options
 
 _NO_OPTIONS = NoOptions()

@@ -34,6 +34,7 @@ from dengine_sm._connect.host_link import HostLink, HostTail
 from dengine_sm._connect.log_follower import LogFollower
 from dengine_sm._connect.replica import HostReplica, PastReplica, Replica
 from dengine_sm._connect.target import Directory
+from dengine_sm._loader.load import ON
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
@@ -49,7 +50,6 @@ from dengine_sm.errors import (
 )
 from dengine_sm.log._embedded import SyncedEnd, Tail
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._internal import SharedRows, machine_of, open_shared_rows
 from dengine_sm.node._reads import contained

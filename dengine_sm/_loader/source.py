@@ -21,7 +21,6 @@ from dengine_sm.files import remove_directory
 _ANSWERS_BYTES = 64 << 20
 """For the large answers of one chunk: a few small commands must not exhaust the memory."""
 
-
 logger = logging.getLogger("dengine_sm.node")
 
 

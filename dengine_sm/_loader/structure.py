@@ -40,7 +40,6 @@ _NEEDED: Mapping[type, str] = {
 }
 """The methods for which a protocol's stub will not do. An engine's are abstract."""
 
-
 logger = logging.getLogger("dengine_sm.node")
 
 

@@ -55,7 +55,6 @@ _ROOM_BYTES = 16 << 20
 _LAST = LogId(1, 2)
 """The id of the last entry that the machine gets."""
 
-
 logger = logging.getLogger("dengine_sm.node")
 
 

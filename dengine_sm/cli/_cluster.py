@@ -11,6 +11,7 @@ import attrs
 import click
 
 from dengine_sm._base.signatures import offered
+from dengine_sm._loader.load import ON
 from dengine_sm.cli._app import command, example, main, run_async
 from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
 from dengine_sm.cli._loading import load_node_config
@@ -23,7 +24,7 @@ from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.log._optional import SupportsSeeding
-from dengine_sm.node._builder import ON, NodeBuilder
+from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._directory import reached_in, stored_by
 from dengine_sm.node._formats import is_first_release, stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import click
 
+from dengine_sm._loader.load import backend_source
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, needs_extra
 from dengine_sm.cli._flags import old_option, without
 from dengine_sm.cli._target import machine_option
 from dengine_sm.cli._types import OutputFile
 from dengine_sm.config import parse_options
-from dengine_sm.node._builder import backend_source
 
 _LIMITS_S = {"quick": 120, "standard": 600, "deep": 7200}
 """The time limit for one call of the plugin, by profile; a check may take any time."""

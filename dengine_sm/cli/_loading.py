@@ -7,11 +7,11 @@ from typing import Any
 
 from dengine_sm._backup.targets import is_backup_url
 from dengine_sm._base import inputs
+from dengine_sm._loader.load import with_installed_names
 from dengine_sm._urls import with_url
 from dengine_sm.cli._types import LogUrl
 from dengine_sm.config import NodeConfig, load_config
 from dengine_sm.errors import ConfigError
-from dengine_sm.node._builder import with_installed_names
 
 
 def load_node_config(

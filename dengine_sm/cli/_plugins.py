@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from dengine_sm._backup.targets import check_url
+from dengine_sm._loader.load import backend_source
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._flags import without
@@ -15,7 +16,6 @@ from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._target import json_option
 from dengine_sm.config import parse_options
 from dengine_sm.errors import PluginError
-from dengine_sm.node._builder import backend_source
 from dengine_sm.plugins import (
     Backend,
     BackupBackend,

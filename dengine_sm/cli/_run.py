@@ -21,6 +21,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.platform import raise_descriptor_limit
+from dengine_sm._loader.load import ON
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._loading import import_machine, load_node_config
 from dengine_sm.cli._output import print_json, print_result
@@ -43,7 +44,6 @@ from dengine_sm.cli._types import InputFile, OutputFile, as_typed
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.plugins import GROUP

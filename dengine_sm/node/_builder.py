@@ -1,43 +1,32 @@
-"""Makes a node of a configuration: finds state machine and log, and checks them."""
+"""Makes a node of a configuration, with the state machine and the log that the loader returns."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import attrs
-
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.deprecation import old_parameters
-from dengine_sm._base.places import raised_at
-from dengine_sm._base.signatures import attribute
-from dengine_sm._loader.capabilities import engine_of
-from dengine_sm._loader.source import MachineSource, format_of
-from dengine_sm._loader.structure import check_instance, check_log
-from dengine_sm._loader.trial_run import check_machine
+from dengine_sm._loader.discovery import installed_spelling
+from dengine_sm._loader.hooks import Backend, LogBackend
+from dengine_sm._loader.load import ON as ON  # `_connect/host.py` imports it from here
+from dengine_sm._loader.load import (
+    checked_log,
+    given_machine,
+    machine_on_storage,
+    named_machine,
+    with_installed_names,
+)
+from dengine_sm._loader.source import MachineSource
 from dengine_sm._urls import with_url
 from dengine_sm.application import Machine, Part
-from dengine_sm.config import NodeConfig, StateMachineSection
-from dengine_sm.contract import (
-    CONTRACT_VERSION,
-    OLDEST_CONTRACT_VERSION,
-    StateMachine,
-    Survives,
-    destroy_method,
-)
-from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
+from dengine_sm.config import NodeConfig
+from dengine_sm.contract import StateMachine
+from dengine_sm.errors import ConfigError
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.node._node import Node
-from dengine_sm.plugins import Backend, LogBackend, find, installed_spelling, structure_options
-
-ON = " on "
-"""Joins the names of a `Machine` and its storage, in the status and in the data directory."""
-_DEFAULT_STORAGE = ("file", "memory", "machine")
-
-logger = logging.getLogger("dengine_sm.node")
 
 
 class NodeBuilder:
@@ -102,134 +91,9 @@ class NodeBuilder:
         """Find and check the state machine alone."""
         machine, section = self._machine, self._config.state_machine
         if isinstance(machine, type) and issubclass(machine, Machine):
-            return self._on_storage(machine.data_name, machine.dengine_sm_backends()[0])
+            return machine_on_storage(machine.data_name, machine.dengine_sm_backends()[0], section)
         if isinstance(machine, type) and issubclass(machine, Part):
             raise ConfigError(f"{machine.__name__} is a Part: expected Machine among its bases")
         if isinstance(machine, str):
-            backend = find(Backend, machine)
-            if backend.on_engine is not None:
-                return self._on_storage(machine, backend)
-            if section.storage:
-                raise ConfigError(
-                    f"state_machine.storage: the backend {machine!r} is no Machine, and has a "
-                    "storage of its own; remove this setting"
-                )
-            return backend_source(machine, section.options if machine == section.backend else {})
-        is_instance = not isinstance(machine, type) and (
-            hasattr(machine, "apply_chunk") or not callable(machine)
-        )
-        name = (
-            type(machine).__name__
-            if is_instance
-            else getattr(machine, "__qualname__", repr(machine))
-        )
-        if section != StateMachineSection():
-            logger.warning("[state_machine] has no effect: the program has chosen %s", name)
-        if is_instance:
-            check_instance(name, machine)
-            return MachineSource(name, lambda _: machine, Survives.NOTHING, is_one_instance=True)
-        declared = attribute(machine, "survives")
-        survives = next((one for one in Survives if declared in (one, one.value)), Survives.NOTHING)
-        return _checked(MachineSource(name, machine, survives))
-
-    def _on_storage(self, name: str, application: Backend) -> MachineSource:
-        """Put a machine on the engine of the configured backend."""
-        section, on_engine = self._config.state_machine, application.on_engine
-        assert on_engine is not None
-        named = section.backend
-        if named in _DEFAULT_STORAGE:
-            named = ""
-        elif (other := find(Backend, named)).on_engine is not None:  # such as its own entry point
-            if len({format_of(one.factory(Path())) for one in (application, other)}) > 1:
-                logger.warning("backend %r has no effect: the program has chosen %s", named, name)
-            named = ""
-        if named and section.storage not in ("", named):
-            raise ConfigError(
-                f"state_machine: backend is {named!r} and storage is {section.storage!r}; expected "
-                f"one storage for {name}"
-            )
-        storage = section.storage or named or "file"
-        backend, options, survives = _configured(storage, section.options)
-        if getattr(options, "history_bytes", None) is not None:
-            logger.warning("state_machine.options.history_bytes has no effect on a Machine")
-
-        def create(directory: Path) -> StateMachine:
-            engine = engine_of(backend.create(directory, options))
-            if engine is None or backend.on_engine is not None:
-                raise ConfigError(
-                    f"the backend {storage!r} has no storage engine that could hold {name}; "
-                    "'dengine-sm backends' lists others"
-                )
-            return on_engine(directory, engine, options)
-
-        if storage in _DEFAULT_STORAGE:
-            return MachineSource(application.name, create, survives)
-        source = MachineSource(f"{name}{ON}{storage}", create, survives)
-        source.formats()  # raises what is wrong with the choice, before the plugin is blamed
-        return _checked(source)
-
-
-def with_installed_names(config: NodeConfig) -> NodeConfig:
-    """Spell the names of plugins as they are installed: a data directory records them."""
-    section, log = config.state_machine, config.log
-    backend = installed_spelling(Backend, section.backend)
-    storage = section.storage and installed_spelling(Backend, section.storage)
-    engine = installed_spelling(LogBackend, log.engine)
-    if (backend, storage, engine) == (section.backend, section.storage, log.engine):
-        return config
-    return attrs.evolve(
-        config,
-        state_machine=attrs.evolve(section, backend=backend, storage=storage),
-        log=attrs.evolve(log, engine=engine),
-    )
-
-
-def backend_source(name: str, table: Any = None) -> MachineSource:
-    """Return the checked state machine of a backend, with options from a table.
-
-    Raises:
-        PluginError, ConfigError: see `NodeBuilder.build`.
-    """
-    backend, options, survives = _configured(name, table)
-
-    return _checked(MachineSource(name, lambda path: backend.create(path, options), survives))
-
-
-def _checked(source: MachineSource) -> MachineSource:
-    shares_state, empty_len = check_machine(source.name, source.create, source.survives)
-    destroys = destroy_method(source.sample()) is not None
-    return attrs.evolve(source, destroys=destroys, shares_state=shares_state, empty_len=empty_len)
-
-
-def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
-    """Return a backend, its options, and what its state survives with these."""
-    backend = find(Backend, name)
-    if backend.contract_version not in range(OLDEST_CONTRACT_VERSION, CONTRACT_VERSION + 1):
-        raise ContractViolationError(
-            f"backend {name!r} was made for version {backend.contract_version} of the contract, "
-            f"this is version {CONTRACT_VERSION}: see its changelog for what changed",
-            name=name,
-        )
-    options = structure_options(backend, table)
-    # In contract 1, this could depend on the options.
-    survives = getattr(backend.factory, "survives_with", lambda _: backend.survives)(options)
-    return backend, options, survives
-
-
-def checked_log(name: str | CommitLog, config: NodeConfig) -> CommitLog:
-    """Construct a log, if its name is given, and check it; nothing is opened."""
-    if not isinstance(name, str):
-        check_log(type(name).__name__, name)
-        return name
-    backend = find(LogBackend, name)
-    options = structure_options(backend, config.log.options if name == config.log.engine else {})
-    try:
-        log = backend.factory(config.node.data_dir / "log", options)
-    except DEngineError:
-        raise
-    except Exception as exc:
-        finding = f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"
-        text = f"the commit log {name!r} breaks the contract: {finding}"
-        raise ContractViolationError(text, name=name, findings=[finding]) from exc
-    check_log(name, log)
-    return log
+            return named_machine(machine, section)
+        return given_machine(machine, section)

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dengine_sm._loader.capabilities import engine_of
+from dengine_sm._loader.load import ON, with_installed_names
 from dengine_sm._loader.structure import check_shared_reader
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import destroy_method
 from dengine_sm.errors import StorageError
 from dengine_sm.files import storage_errors
-from dengine_sm.node._builder import ON, with_installed_names
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.plugins import Backend, find, structure_options
 from dengine_sm.storage._shared import CheckedReader

@@ -35,6 +35,7 @@ from dengine_sm import (
 )
 from dengine_sm._base.signatures import methods_of
 from dengine_sm._loader import trial_run
+from dengine_sm._loader.load import backend_source
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
@@ -42,7 +43,6 @@ from dengine_sm.contract import SupportsScan
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.log._embedded.writer import FileLog, FileLogOptions
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node._builder import backend_source
 from dengine_sm.server import NodeServer
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MismatchError, ModelledEngine
@@ -193,7 +193,7 @@ def test_a_declared_capability_must_fit(builder) -> None:
 
 
 def test_a_later_contract_loads_a_plugin_that_declares_no_version(monkeypatch) -> None:
-    monkeypatch.setattr("dengine_sm.node._builder.CONTRACT_VERSION", 3)
+    monkeypatch.setattr("dengine_sm._loader.load.CONTRACT_VERSION", 3)
 
     assert Backend("plain", Plain).contract_version == 2
     assert backend_source("file").name == "file"

@@ -17,7 +17,7 @@ from dengine_sm import (
     StateMachine,
     UnsupportedError,
 )
-from dengine_sm._backup.targets import checked
+from dengine_sm._loader.backup_target import checked
 from dengine_sm.backup import BackupTarget
 from dengine_sm.config import NodeSection
 from dengine_sm.contract import SupportsDeadlines, SupportsGetMany, SupportsQueries, SupportsScan

@@ -12,10 +12,10 @@ import dengine_sm
 from dengine_sm import Backend, Entry, Node, NodeBuilder, NoOptions, ScanResult, Survives, errors
 from dengine_sm._base.codec import encode
 from dengine_sm._compat import old
+from dengine_sm._loader.load import backend_source
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import DirectoryLock, storage_errors
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, _puts, encode_command
-from dengine_sm.node._builder import backend_source
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 

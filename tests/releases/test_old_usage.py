@@ -10,11 +10,11 @@ import pytest
 from click.testing import CliRunner
 
 from dengine_sm import ClientError, ConfigError, NodeBuilder, load_config
+from dengine_sm._loader.load import backend_source
 from dengine_sm.cli import main
 from dengine_sm.client import Client
 from dengine_sm.config import SnapshotSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.node._builder import backend_source
 from dengine_sm.server import NodeServer
 
 SHOWN = Path(__file__).with_name("interfaces") / "d706cf8.toml"

@@ -27,6 +27,7 @@ from dengine_sm._base.codec import decode, encode
 from dengine_sm._compat.stored import directory
 from dengine_sm._compat.stored.convert import convert
 from dengine_sm._format_names import NEWEST
+from dengine_sm._loader.load import backend_source
 from dengine_sm.cli._backup import verify
 from dengine_sm.cli._load import dump
 from dengine_sm.config import NodeSection
@@ -36,7 +37,6 @@ from dengine_sm.files import DirectoryLock, read_file, write_file
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.node import Node
-from dengine_sm.node._builder import backend_source
 from dengine_sm.snapshots import send_files
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -13,9 +13,9 @@ from support import postgres
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, StorageError, command, query
 from dengine_sm._admin import recover
+from dengine_sm._loader.load import backend_source
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command, state_id
-from dengine_sm.node._builder import backend_source
 
 psycopg = pytest.importorskip("psycopg")
 postgres_dsn = postgres.postgres_dsn

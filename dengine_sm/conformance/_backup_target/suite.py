@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from dengine_sm._backup.targets import checked
+from dengine_sm._loader.backup_target import checked
 from dengine_sm.backup import MAX_OBJECT_BYTES, BackupTarget, ObjectExistsError, ObjectMissingError
 from dengine_sm.conformance._backup_target.life import check_life
 from dengine_sm.conformance._backup_target.subject import Open, Retrying

@@ -1,0 +1,58 @@
+"""Finds, constructs and checks a backup target; none of this touches the network."""
+
+from __future__ import annotations
+
+import re
+
+from dengine_sm._base.places import defined_at
+from dengine_sm._base.signatures import ONLY_A_STUB, attribute, methods_of, mismatches, stubs_in
+from dengine_sm._loader.discovery import find_by_scheme
+from dengine_sm._loader.hooks import BackupBackend
+from dengine_sm._loader.options import without_secrets
+from dengine_sm.backup import BackupTarget
+from dengine_sm.errors import ContractViolationError, DEngineError
+
+
+def load_target(scheme: str, url: str) -> BackupTarget:
+    """Return the checked target of the plugin that takes a scheme."""
+    backend = find_by_scheme(BackupBackend, scheme)
+    return checked(backend.name, _constructed(backend, url))
+
+
+def _constructed(backend: BackupBackend, url: str) -> BackupTarget:
+    try:
+        return backend.factory(url)
+    except (ValueError, OSError, DEngineError):
+        raise
+    except Exception as exc:
+        finding = without_secrets(f"constructing it: {type(exc).__name__}: {exc}", url)
+    raise _violation(backend.name, [finding])
+
+
+def checked(name: str, target: BackupTarget) -> BackupTarget:
+    """Return a target if it has the members of the protocol, and else raise."""
+    findings = [] if isinstance(attribute(target, "name"), str) else ["name: expected a string"]
+    for method, expected in methods_of(BackupTarget).items():
+        findings += mismatches(expected, attribute(target, method))
+    # Without `delete`, a backup only grows; `check_url` reports that.
+    needed = [one for one in stubs_in(target, BackupTarget) if one not in ("delete", "close")]
+    if findings := findings + [f"{one}: {ONLY_A_STUB}" for one in needed]:
+        raise _violation(name, findings, target)
+    return target
+
+
+def check_strictly(name: str, target: BackupTarget, url: str) -> None:
+    """Raise for what a node tolerates: a target without `delete`, or a password in its name."""
+    findings = [f"delete: {ONLY_A_STUB}"] * ("delete" in stubs_in(target, BackupTarget))
+    if (password := re.search("://[^:/@]*(:[^/]+@)", url)) and password[1] in target.name:
+        findings.append("name: shows the password of the URL")
+    if findings:
+        raise _violation(name, findings, target)
+
+
+def _violation(name: str, findings: list[str], target: object = None) -> ContractViolationError:
+    lines = [
+        one + (defined_at(target, one.partition(":")[0]) if target else "") for one in findings
+    ]
+    text = "\n  - ".join([f"backup target {name!r} breaks the contract:", *lines])
+    return ContractViolationError(text, name=name, findings=findings)
