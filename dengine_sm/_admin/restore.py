@@ -12,7 +12,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._backup.ownership import NOTE_FILE, Note, write_note
+from dengine_sm._backup.ownership import NOTE_FILE, Note, takeover_note, write_note
 from dengine_sm._backup.reader import DAMAGE, InContinuousBackup
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.points_in_time import Moment
@@ -211,8 +211,12 @@ def restore_point(
     Returns:
         None unless the data is that of a `Machine`, and can be read without its code.
     """
-    source, pending = log_range.source, None
-    note = _note(log_range, goes_back, bool(bump_revision)) if takes_over else None
+    backup = log_range.source if isinstance(log_range.source, InContinuousBackup) else None
+    note = pending = None
+    if takes_over:
+        index = log_range.last.index
+        branch = backup.branch_at(index) if backup else None
+        note = takeover_note(branch, index, goes_back=goes_back, is_bumped=bool(bump_revision))
     if log_range.data_name is not None:
         try:
             log_range, pending = _pending_after(log_range, timers, scratch, report)
@@ -227,21 +231,11 @@ def restore_point(
     try:
         restore_range(log_range, data_dir, backend, report, since or OLDEST, note)
     except DAMAGE as exc:
-        if isinstance(source, InContinuousBackup) and log_range.snapshot:
+        if backup and log_range.snapshot:
             index = log_range.snapshot.metadata.last_included.index  # later entries were read
             exc.args = (f"{exc}. To restore with less history, add --since {index}",)
         raise
     return pending
-
-
-def _note(log_range: LogRange, goes_back: bool, is_bumped: bool) -> Note:
-    """Let the directory take a backup over, but abandon commits only if that was asked for."""
-    if not isinstance(log_range.source, InContinuousBackup):
-        return Note(may_take_over=True)
-    branch = log_range.source.branch_at(index := log_range.last.index)
-    end = () if goes_back else (branch.number, index)
-    note = Note(may_take_over=True, backup_id=branch.backup_id, end=end)
-    return note if is_bumped else attrs.evolve(note, parent=branch.number, fork=index)
 
 
 def _pending_after(

@@ -1,20 +1,28 @@
-"""What a data directory remembers of its backup, in the file `.backup`.
+"""Decides which data directory may write a backup; others gather the facts, and act on it.
 
-The name begins with a dot, because release 0.3.0 refuses a directory with any other unknown file.
+A directory remembers its backup in the file `.backup`. That name begins with a dot, because release
+0.3.0 refuses a directory with any other unknown file.
 """
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
+from enum import Enum
 from pathlib import Path
 
 import attrs
 
+from dengine_sm._backup.layout import Branch
 from dengine_sm._base.codec import decode, encode
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.files import read_file, write_file
 
 NOTE_FILE = ".backup"
+GONE = (
+    "the records under branches/ are gone: is a volume not mounted? To begin a new backup, name an "
+    "empty target; for the same one, first start with the backup off"
+)
 
 
 @attrs.frozen
@@ -71,3 +79,131 @@ def read_note(directory: Path) -> Note:
 def write_note(directory: Path, note: Note) -> None:
     """Replace the note of a data directory, durably."""
     write_file(directory / NOTE_FILE, encode([1, attrs.asdict(note)]))
+
+
+def takeover_note(source: Branch | None, index: int, *, goes_back: bool, is_bumped: bool) -> Note:
+    """Return the note with which a restored directory may replace the writer of a backup.
+
+    Args:
+        source: the branch that it was restored from; None for any other source.
+        index: the position that it was restored to.
+        goes_back: whether the operator has chosen to abandon the commits after that position.
+        is_bumped: whether its state differs from that of the source, and so continues no history.
+    """
+    if source is None:
+        return Note(may_take_over=True)
+    end = () if goes_back else (source.number, index)
+    note = Note(may_take_over=True, backup_id=source.backup_id, end=end)
+    return note if is_bumped else attrs.evolve(note, parent=source.number, fork=index)
+
+
+@attrs.frozen
+class Seen:
+    """What a target has shown. A fact that was not looked up counts in the directory's favor."""
+
+    outage: str = ""
+    """Why the target could not be read."""
+    has_objects: bool = False
+    """Whether it has any object of a backup; only needed without `newest`."""
+    newest: Branch | None = None
+    end: tuple[int, ...] = ()
+    """The branch and the first index of the newest range or snapshot; needed with `Note.end`."""
+    foreign_index: int | None = None
+    """The position of an entry in the directory's own branch that the local log does not have."""
+    has_gap: bool = False
+    """Whether the local log was purged beyond the end of the directory's own branch."""
+
+
+class Verdict(Enum):
+    """What a directory does with a backup."""
+
+    CONTINUE = "append to the newest branch"
+    BRANCH = "open a new branch"
+    REFUSE = "write nothing, whatever happens later"
+    WAIT = "keep the log, and ask the target again"
+
+
+@attrs.frozen
+class Decision:
+    """A verdict, and the explanation of `REFUSE` and `WAIT`."""
+
+    verdict: Verdict
+    reason: str = ""
+
+
+def decide(
+    note: Note,
+    seen: Seen | None,
+    *,
+    empty_dir: Path | None = None,
+    place: str = "",
+    format: str | None = None,
+) -> Decision:
+    """Decide whether a data directory may write a backup, and where.
+
+    Args:
+        note: of the directory.
+        seen: None if the target has not been asked.
+        empty_dir: the directory's path, if it held nothing at this start.
+        place: the directory's present inode numbers, if they were looked up; see `Note.place`.
+        format: of its state machine, once that is open.
+    """
+    if place not in ("", note.place):
+        return _refuse(f"this is a copy of the directory that is backed up to {note.target}")
+    if note.refusal:
+        return _refuse(note.refusal)
+    if seen is None:
+        return Decision(Verdict.WAIT)
+    if empty_dir is not None:
+        return _for_empty_directory(empty_dir, note.target, seen)
+    if seen.outage:
+        return Decision(Verdict.WAIT, seen.outage)
+    if seen.newest is None:
+        is_gone = note.has_branch or seen.has_objects
+        return Decision(Verdict.WAIT, GONE) if is_gone else Decision(Verdict.BRANCH)
+    if seen.newest.owner != note.owner:
+        return _for_takeover(note, seen.newest, seen.end, format)
+    if seen.foreign_index is not None:
+        return _refuse(
+            f"the backup has an entry at position {seen.foreign_index} that is missing here, so "
+            "this directory is an older copy, or has lost entries"
+        )
+    return Decision(Verdict.BRANCH if seen.has_gap else Verdict.CONTINUE)
+
+
+def _for_empty_directory(path: Path, target: str, seen: Seen) -> Decision:
+    """Start no empty service in the place of one whose disk was lost."""
+    if seen.outage:
+        return _refuse(
+            f"{path}: is empty, and its backup cannot be checked, so this may be a lost disk: "
+            f"{seen.outage}"
+        )
+    if seen.has_objects or seen.newest:
+        return _refuse(
+            f"{path}: is empty, but {target} has a backup. If its writer has lost its disk and has "
+            f"stopped, run: dengine-sm restore {shlex.quote(target)} --data-dir "
+            f"{shlex.quote(str(path))} --take-over\nA new service needs a target of its own"
+        )
+    return Decision(Verdict.BRANCH)
+
+
+def _for_takeover(note: Note, newest: Branch, end: tuple[int, ...], format: str | None) -> Decision:
+    if not note.may_take_over:
+        reason = "another data directory writes this backup"
+        if newest.owner.startswith(f"{note.token}-"):
+            reason += "; this one is a copy of it, or was moved to another file system"
+        return _refuse(reason)
+    if note.backup_id not in ("", newest.backup_id):
+        return _refuse("this directory was restored from another backup")
+    if note.end and end > tuple(note.end):
+        return _refuse(
+            "the backup has grown since this directory was restored; its writer may be live. To "
+            "take over, stop it, and restore again"
+        )
+    if format is not None and newest.format.rpartition("/")[0] != format.rpartition("/")[0]:
+        return _refuse(f"the backup has the format {newest.format!r}")
+    return Decision(Verdict.BRANCH)
+
+
+def _refuse(reason: str) -> Decision:
+    return Decision(Verdict.REFUSE, reason)

@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import secrets
-import shlex
 import shutil
 import threading
 import time
@@ -21,9 +20,9 @@ from typing import Any, Protocol, TypeVar
 import attrs
 
 from dengine_sm._backup.layout import list_branches
-from dengine_sm._backup.ownership import Note, read_note, write_note
+from dengine_sm._backup.ownership import Note, Seen, Verdict, decide, read_note, write_note
 from dengine_sm._backup.targets import open_target
-from dengine_sm._backup.writer import BranchWriter, OtherWriterError, newest_branch
+from dengine_sm._backup.writer import BranchWriter, OtherWriterError, enforce, survey
 from dengine_sm._base import inputs
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.signatures import offered
@@ -192,14 +191,16 @@ class Shipper:
         if self._is_first:
             token = note.token or secrets.token_hex(16)
             note = attrs.evolve(note.with_target(name), token=token, place=place)
-        elif place != old.place:
-            self._refusal = f"this is a copy of the directory that is backed up to {old.target}"
         if self._is_first and not is_new:
             with suppress(StorageError, TimeoutError):  # the thread reports an outage
-                await self._ask(lambda target: newest_branch(target, note), note, _START_S)
+                await self._ask(
+                    lambda target: enforce(decide(note, survey(target, note)), target),
+                    note,
+                    _START_S,
+                )
         if note != old:
             await in_thread(write_note, path, note)
-        self._note, self._refusal = note, self._refusal or note.refusal
+        self._note, self._refusal = note, decide(note, None, place=place).reason
         self._caught_up_s = note.behind_since_ms / 1000 or time.time()
         if self._refusal:
             logger.error("%s: no backup is made: %s", path, self._refusal)
@@ -228,22 +229,13 @@ class Shipper:
 
     async def _refuse_lost_disk(self, note: Note) -> None:
         path = self._node.data_dir
+        cause = None
         try:
-            found = await self._ask(_has_objects, note, _EMPTY_START_S)
+            seen = Seen(has_objects=await self._ask(_has_objects, note, _EMPTY_START_S))
         except (StorageError, TimeoutError) as exc:
-            raise DataLossError(
-                f"{path}: is empty, and its backup cannot be checked, so this may be a lost disk: "
-                f"{str(exc) or f'{note.target} does not answer'}",
-                path=path,
-            ) from exc
-        if found:
-            raise DataLossError(
-                f"{path}: is empty, but {note.target} has a backup. If its writer has lost its "
-                f"disk and has stopped, run: dengine-sm restore {shlex.quote(note.target)} "
-                f"--data-dir {shlex.quote(str(path))} --take-over"
-                "\nA new service needs a target of its own",
-                path=path,
-            )
+            seen, cause = Seen(outage=str(exc) or f"{note.target} does not answer"), exc
+        if (decision := decide(note, seen, empty_dir=path)).verdict is Verdict.REFUSE:
+            raise DataLossError(decision.reason, path=path) from cause
         # A first start looks exactly like a lost disk beside a wrong or unmounted target.
         logger.warning(
             "%s: is empty, and %s has no backup, so a new, empty service starts. To forbid that, "

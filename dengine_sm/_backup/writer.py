@@ -15,9 +15,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import attrs
+
 from dengine_sm._backup import layout
 from dengine_sm._backup.layout import Branch, Listing, Manifest, Parts
-from dengine_sm._backup.ownership import Note
+from dengine_sm._backup.ownership import GONE, Decision, Note, Seen, Verdict, decide
 from dengine_sm.backup import BackupTarget, ObjectMissingError
 from dengine_sm.contract import Entry, LogId
 from dengine_sm.entries import EntryBlock
@@ -44,42 +46,33 @@ class OtherWriterError(ConfigError):
         )
 
 
-def newest_branch(target: BackupTarget, note: Note) -> Branch | None:
-    """Return the newest branch, if a directory may continue it; None if the target has none.
-
-    Raises:
-        OtherWriterError: it may not.
-        StorageError: the target failed, or has lost the backup.
-    """
+def survey(target: BackupTarget, note: Note) -> Seen:
+    """Return the facts about a target that `decide` needs, apart from those about the local log."""
     if not (numbers := layout.list_branches(target, "branches/")):
-        if note.has_branch or layout.list_branches(target):
-            raise _gone(target)
-        return None
-    branch = layout.read_branch(target, max(numbers))
-    if branch.owner == note.owner:
-        return branch
-    if not note.may_take_over:
-        reason = "another data directory writes this backup"
-        if branch.owner.startswith(f"{note.token}-"):
-            reason += "; this one is a copy of it, or was moved to another file system"
-        raise OtherWriterError(target, reason)
-    if note.backup_id not in ("", branch.backup_id):
-        raise OtherWriterError(target, "this directory was restored from another backup")
-    if note.end and any(
-        (number, index) > tuple(note.end)
+        return Seen(has_objects=bool(layout.list_branches(target)))
+    newest = layout.read_branch(target, max(numbers))
+    if newest.owner == note.owner or not note.end:  # listing a whole backup is slow
+        return Seen(newest=newest)
+    lasts = (
+        (number, index)
         for number, found in layout.list_branches(target).items()
         for index in found.ranges[-1:] + found.snapshots[-1:]
-    ):
-        reason = "the backup has grown since this directory was restored; its writer may be live"
-        raise OtherWriterError(target, f"{reason}. To take over, stop it, and restore again")
-    return branch
-
-
-def _gone(target: BackupTarget) -> StorageError:
-    return StorageError(
-        f"{target.name}: the records under branches/ are gone: is a volume not mounted? To begin a "
-        "new backup, name an empty target; for the same one, first start with the backup off"
     )
+    return Seen(newest=newest, end=max(lasts, default=()))
+
+
+def enforce(decision: Decision, target: BackupTarget) -> Verdict:
+    """Return a verdict that lets the directory write.
+
+    Raises:
+        OtherWriterError: it is refused.
+        StorageError: it has to wait.
+    """
+    if decision.verdict is Verdict.REFUSE:
+        raise OtherWriterError(target, decision.reason)
+    if decision.verdict is Verdict.WAIT:
+        raise StorageError(f"{target.name}: {decision.reason}")
+    return decision.verdict
 
 
 class BranchWriter:
@@ -118,15 +111,17 @@ class BranchWriter:
         Raises:
             OtherWriterError: the backup is another directory's, or has other entries.
         """
-        newest = newest_branch(target, note)
+        seen = survey(target, note)
+        newest = seen.newest
         parent, fork = (note.parent, note.fork) if newest else (0, 0)
         if newest and newest.owner == note.owner:
-            end = _matching_end(target, log, newest, last_index)
-            if end.index >= first_id(log).index:
-                return cls(target, log, newest, end)
+            end, is_same = _compare_end(target, log, newest, last_index)
             parent, fork = newest.number, end.index
-        elif newest and newest.format.rpartition("/")[0] != format.rpartition("/")[0]:
-            raise OtherWriterError(target, f"the backup has the format {newest.format!r}")
+            has_gap = fork < first_id(log).index
+            seen = attrs.evolve(seen, foreign_index=None if is_same else fork, has_gap=has_gap)
+        if enforce(decide(note, seen, format=format), target) is Verdict.CONTINUE:
+            assert newest is not None
+            return cls(target, log, newest, end)
         start = new_start()
         if parent and first_id(log).index <= fork < start.index:  # then there need be no gap
             start = LogId(entry.term, fork) if (entry := _entry_at(log, fork)) else first_id(log)
@@ -191,7 +186,7 @@ class BranchWriter:
             reason = f"a restored directory has taken this backup over, with branch {newest}"
             raise OtherWriterError(self._target, reason)
         if newest < self.branch.number:
-            raise _gone(self._target)
+            raise StorageError(f"{self._target.name}: {GONE}")
 
     def upload(self, snapshot: PublishedSnapshot, log_bytes: int, request: Request) -> None:
         """Copy a snapshot that the ranges have reached, read it back, and write its manifest."""
@@ -271,8 +266,10 @@ class BranchWriter:
             request(partial(self._target.delete, name))
 
 
-def _matching_end(target: BackupTarget, log: Path, branch: Branch, last_index: int) -> LogId:
-    """Return the id of a branch's last entry, or raise if the local log has another one."""
+def _compare_end(
+    target: BackupTarget, log: Path, branch: Branch, last_index: int
+) -> tuple[LogId, bool]:
+    """Return a branch's last entry and True, or an entry that the local log lacks and False."""
     # A branch may have millions of ranges, so only those near the local end are listed.
     near, firsts = layout.range_name(branch.number, last_index), list[int]()
     for digits in (3, 4, 5, 6, 7, 20):
@@ -282,26 +279,21 @@ def _matching_end(target: BackupTarget, log: Path, branch: Branch, last_index: i
     if not firsts:
         end = branch.start
         local = _entry_at(log, end.index)
-        _require_same(target, log, end, local is not None and local.term == end.term)
-        return end
+        return end, (local is not None and local.term == end.term) or _is_purged(log, end)
     last = layout.read_range(target, branch.number, firsts[-1])[-1][-1]
     while True:
         end = LogId(last.term, last.index)
-        _require_same(target, log, end, _entry_at(log, end.index) == last)
+        if not (_entry_at(log, end.index) == last or _is_purged(log, end)):
+            return end, False
         try:
             last = layout.read_range(target, branch.number, end.index + 1)[-1][-1]
         except ObjectMissingError:
-            return end
+            return end, True
 
 
-def _require_same(target: BackupTarget, log: Path, end: LogId, has_entry: bool) -> None:
+def _is_purged(log: Path, entry: LogId) -> bool:
     first = first_id(log)
-    if not (has_entry or end == first or end.index < first.index):
-        raise OtherWriterError(
-            target,
-            f"the backup has an entry at position {end.index} that is missing here, so this "
-            "directory is an older copy, or has lost entries",
-        )
+    return entry == first or entry.index < first.index
 
 
 def _entry_at(log: Path, index: int) -> Entry | None:
