@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 from etcd_machinery import ask, fill, read_to, skip_without_etcd, until
-from support.cli import cli
+from support.cli import cli, cli_async
 from support.ports import reserved_ports
 
 from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig
@@ -148,11 +148,11 @@ async def test_a_single_node_seeds_a_cluster(etcd, tmp_path):
     (config := tmp_path / "node.toml").write_text(config_to_toml(etcd.config(tmp_path)))
     seed = "cluster", "seed", "--from", tmp_path / "single", "--config", config
 
-    await asyncio.to_thread(cli, *seed)
+    await cli_async(*seed)
 
     async with etcd.node(tmp_path) as node:
         assert [key for key, _ in (await node.scan()).entries] == [b"key"]
-    assert "is in use" in await asyncio.to_thread(cli, *seed, code=4)
+    assert "is in use" in (await cli_async(*seed, code=4)).output
 
 
 @pytest.mark.slow
