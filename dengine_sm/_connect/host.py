@@ -16,7 +16,6 @@ import json
 import logging
 import math
 import os
-import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -24,6 +23,7 @@ from pathlib import Path
 
 import attrs
 
+from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import sleep
@@ -75,12 +75,12 @@ from dengine_sm.rpc._listener import Listener
 from dengine_sm.server import Access, NodeServer
 from dengine_sm.server._server import configured_server
 
-_RETRY_S = 0.05
-_PAUSES_S = {Action.COMPETE: 0.0, Action.DEFER: 0.5, Action.DEFER_LONGER: 1.0}
-_AFTER_FAILURE_S = _CHECK_SOCKETS_S = 1.0
-_AFTER_LASTING_S = 10.0
+_RETRY_MS = 50
+_PAUSES_MS = {Action.COMPETE: 0, Action.DEFER: 500, Action.DEFER_LONGER: 1000}
+_AFTER_FAILURE_MS = _CHECK_SOCKETS_MS = 1000
+_AFTER_LASTING_MS = 10_000
 """After a lasting failure, only a call that comes so much later causes another start."""
-_RETURN_S = 3.0
+_RETURN_MS = 3000
 """The time that a displaced host of 0.2.0 has to come back as a standby."""
 
 logger = logging.getLogger("dengine_sm.connect")
@@ -118,6 +118,8 @@ class Hosting:
     def __init__(self, machine: AnyMachine, directory: Directory, own: Candidate) -> None:
         self.machine, self.directory = machine, directory
         self._has_feed = not (directory.has_own_log or isinstance(machine, CustomMachine))
+        self.clock: Clock = SystemClock()
+        """Times the election. It is not the directory's clock, which stands still in a sandbox."""
         self.own = own
         """Only the background thread replaces this value, so any thread may read it."""
         self.node: Node | None = None
@@ -136,7 +138,7 @@ class Hosting:
         self.kept_schedules = self.membership.kept_schedules
         self.declarations = self.membership.declarations
         self.have_commanded = self.membership.is_commanded
-        self._unlisted_until_s = 0.0
+        self._unlisted_until_ms = 0.0
         """Until this time, a former host of 0.2.0 may be alive without being connected."""
         self._had_data = False
         """Whether the directory has had data. If it is empty later, no new node may begin there."""
@@ -144,42 +146,74 @@ class Hosting:
         """The identity of the log at the URL, which this process remembers in place of a disk."""
         self._is_outdated = False
         """Whether the last host had a higher version of this custom machine."""
-        self._gave_up_s: float | None = None
+        self._gave_up_ms: int | None = None
         """When a start had a lasting failure, until a call asks for another one."""
         self._peers: set[asyncio.StreamWriter] = set()
         self._leave = asyncio.Event()
-        self._closing = asyncio.Event()
+        self._is_closing = False
+        self._attempt: asyncio.Task[None] | None = None
+        """The current attempt, which lasts for as long as this process hosts or stands by."""
+        self._own_sockets: list[tuple[int, int]] = []
+        self._due_ms = -math.inf
+        """When `step` has work again."""
+        self._rescheduled = asyncio.Event()
 
     async def run(self) -> None:
         """Host or stand by, until `close`."""
         try:
             if self.directory.host:
                 self.note_command()
-            await self._compete()
+            while not self._is_closing:
+                self._rescheduled.clear()
+                await sleep(self.step(), self._rescheduled)
         finally:
-            self.membership.leave()
+            self.close()  # after a cancellation too, the attempt has to end
+            try:
+                if self._attempt is not None:
+                    await self._attempt
+            finally:
+                self.membership.leave()
+
+    def step(self) -> float:
+        """Do what is due: begin an attempt to stand by or to host, or check the host's sockets.
+
+        Returns:
+            The seconds until more is due; infinity while only an event can change that.
+        """
+        if not self._is_closing and self.clock.boot_ms() >= self._due_ms:
+            self._due_ms = math.inf
+            if self._attempt is None:
+                self._attempt = asyncio.create_task(self._compete())
+            elif self.node is not None:
+                self._check_sockets()
+        return max(0, self._due_ms - self.clock.boot_ms()) / 1000
+
+    def _schedule(self, delay_ms: int) -> None:
+        self._due_ms = self.clock.boot_ms() + delay_ms
+        self._rescheduled.set()
 
     async def _compete(self) -> None:
-        while not self._closing.is_set():
-            pause_s = _RETRY_S
-            try:
-                # Standing by comes first: the kernel ends the connection even if the host is
-                # killed, so the lock is polled only while a host starts or stops.
-                if await self._stand_by() or await self._host():
-                    pause_s = _PAUSES_S[self.report(Happened.NODE_FREE)]
-            except StorageLockedError as exc:
-                self.obstacle = str(exc)
-            except Exception as exc:
-                if str(exc) != str(self.own.failure):  # log each failure once, not each attempt
-                    logger.error("%s: cannot host the node: %s", self.directory.path, exc)
-                self.report(Failed(exc))
-                if self._is_lasting(exc):
-                    self._gave_up_s = time.monotonic()
-                else:
-                    pause_s = _AFTER_FAILURE_S
-                self._notify()
-            self.has_looked.set()
-            await sleep(pause_s, self._closing)
+        """Make one attempt, and schedule the next one."""
+        pause_ms = _RETRY_MS
+        try:
+            # Standing by comes first: the kernel ends the connection even if the host is killed,
+            # so the lock is polled only while a host starts or stops.
+            if await self._stand_by() or await self._host():
+                pause_ms = _PAUSES_MS[self.report(Happened.NODE_FREE)]
+        except StorageLockedError as exc:
+            self.obstacle = str(exc)
+        except Exception as exc:
+            if str(exc) != str(self.own.failure):  # log each failure once, not each attempt
+                logger.error("%s: cannot host the node: %s", self.directory.path, exc)
+            self.report(Failed(exc))
+            if self._is_lasting(exc):
+                self._gave_up_ms = self.clock.boot_ms()
+            else:
+                pause_ms = _AFTER_FAILURE_MS
+            self._notify()
+        self.has_looked.set()
+        self._attempt = None
+        self._schedule(pause_ms)
 
     def _is_lasting(self, error: Exception) -> bool:
         """Tell whether a custom machine's code has failed, so that each replay would fail alike."""
@@ -192,9 +226,10 @@ class Hosting:
         error = self.own.failure
         if error is None or not self._is_lasting(error):
             return None
-        is_due = self._gave_up_s and time.monotonic() >= self._gave_up_s + _AFTER_LASTING_S
+        since_ms = self._gave_up_ms
+        is_due = since_ms is not None and self.clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
         if is_due and not isinstance(error, UpgradeRequiredError):
-            self._gave_up_s = None
+            self._gave_up_ms = None
         return error
 
     def awaits_newer_version(self) -> bool:
@@ -206,8 +241,9 @@ class Hosting:
 
     def close(self) -> None:
         """Make `run` stop the node and return."""
-        # `run` may be in a pause, hosting or standing by: each line ends one of these waits.
-        self._closing.set()
+        self._is_closing = True
+        # This process may be in a pause, hosting or standing by: each line ends one of these waits.
+        self._rescheduled.set()
         self._leave.set()
         self._hang_up()
 
@@ -265,7 +301,7 @@ class Hosting:
         """Tell whether a live process has, or may have, another schema or other schedules."""
         # Processes of 0.2.0 keep no membership file, so their schema is not known.
         return (
-            time.monotonic() < self._unlisted_until_s
+            self.clock.boot_ms() < self._unlisted_until_ms
             or len(self._peers) > max(0, self.membership.count() - 1)
             or self.membership.has_other_schema()
         )
@@ -304,7 +340,7 @@ class Hosting:
         self.has_looked.set()  # before the greeting: the host may be stopped, or busy
         try:
             # A `close` during the connect could not hang up on this writer yet.
-            if not self._closing.is_set() and (host := await _receive(reader)):
+            if not self._is_closing and (host := await _receive(reader)):
                 self._meet(host, writer)
                 # The successor's code decides whether this process gives it a head start.
                 while successor := await _receive(reader):
@@ -323,7 +359,7 @@ class Hosting:
             )
         self.membership.enter()
         self._note_data()
-        self._unlisted_until_s = 0.0 if CLASS in host.modules else math.inf
+        self._unlisted_until_ms = 0.0 if CLASS in host.modules else math.inf
         is_custom = isinstance(self.machine, CustomMachine)
         self._is_outdated = is_custom and host.version > self.machine.version
         action = self.report(HostMet(host))
@@ -344,12 +380,12 @@ class Hosting:
         if self.own.is_client:
             self.obstacle = f"no service runs on {self.directory.path}, and host=False starts none"
             return False
-        if self._gave_up_s and self.own.failure:
+        if self._gave_up_ms is not None and self.own.failure:
             return False
         if self._is_outdated and self.membership.has_higher_version():
             self.obstacle = "a process with a higher version has not taken over yet"
             return False
-        self._gave_up_s = None
+        self._gave_up_ms = None
         if not self.own.may_host:
             self.obstacle = (
                 "no process hosts the node, and this one cannot: it was forked while its parent "
@@ -359,33 +395,33 @@ class Hosting:
         async with AsyncExitStack() as stack:
             node = await self._start(stack)
             if not self._leave.is_set():
-                self.node = node
+                self.node, self._own_sockets = node, self._sockets()
+                self._schedule(_CHECK_SOCKETS_MS)
                 self.report(Happened.NODE_SERVING)
                 self._offer_retention()
                 logger.info("%s: process %d hosts the node", self.directory.path, os.getpid())
                 self._notify()
-            waits = self._leave.wait(), node.wait_stopped(), self._until_sockets_go()
+            waits = self._leave.wait(), node.wait_stopped()
             ends = [asyncio.create_task(one) for one in waits]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             # Before the node stops: new calls wait for the next host instead of failing here.
             self.node, self.obstacle = None, "the node has stopped, and no process has taken over"
             await cancel_all(ends)  # the node logs its failure
         # Clear it only now, because a second successor may have asked while the node stopped.
-        if not self._closing.is_set():
+        if not self._is_closing:
             self._leave.clear()
         # No restart: code that can read the newer version would roll it back.
         if isinstance(failure := core_of(node).failure, UpgradeRequiredError):
             raise failure
         return True
 
-    async def _until_sockets_go(self) -> None:
-        """Return when no other process can reach this host; a new start makes new sockets."""
-        own = self._sockets()
-        while True:
-            await asyncio.sleep(_CHECK_SOCKETS_S)
-            if not own or self._sockets() != own:
-                break
+    def _check_sockets(self) -> None:
+        """Stop the node if no other process can reach it; a new start makes new sockets."""
+        if self._own_sockets and self._sockets() == self._own_sockets:
+            self._schedule(_CHECK_SOCKETS_MS)
+            return
         logger.warning("%s: its sockets were replaced; the node starts again", self.directory.path)
+        self._leave.set()
 
     def _socket_paths(self) -> tuple[Path, ...]:
         directory = self.directory
@@ -426,7 +462,7 @@ class Hosting:
         if self.directory.is_visitor and versions is not None and not versions.is_own:
             raise not_deployed(versions.own, versions.current)
         self._note_data()
-        self._unlisted_until_s = min(self._unlisted_until_s, time.monotonic() + _RETURN_S)
+        self._unlisted_until_ms = min(self._unlisted_until_ms, self.clock.boot_ms() + _RETURN_MS)
         if self._leave.is_set():  # it gives way, and must answer no call
             return node
         # The node holds the lock now, so any socket file is that of a dead host.

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+from connect.hosts import hosting, pause_of, step
 from connect.test_urls import url as url
 from support.cli import cli
 from support.polling import until
@@ -31,7 +32,6 @@ from dengine_sm import (
     connect_async,
     sandbox,
 )
-from dengine_sm._connect import host as hosting_module
 from dengine_sm._connect.command_socket import CommandClient
 from dengine_sm.client import Client
 from dengine_sm.config import (
@@ -73,10 +73,6 @@ def installed(tmp_path, monkeypatch):
 def configured(data, **section):
     machine, server = StateMachineSection(**section), ServerSection(enabled=False)
     return NodeConfig(NodeSection(data_dir=data), state_machine=machine, server=server)
-
-
-def hosting(connection):
-    return connection._opener.dispatcher().hosting
 
 
 def test_the_host_and_another_worker_get_the_same_answers(where, opened):
@@ -341,16 +337,24 @@ def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opene
 
 
 def test_a_later_call_retries_a_start_whose_failure_has_passed(data, opened, monkeypatch):
-    one = opened(Hundreds, data)
+    step(one := opened(Hundreds, data))
     with monkeypatch.context() as patch:
         patch.setattr(Hundreds, "factor", None)
         with pytest.raises(ClientError, match="NoneType"):
             one.execute(b"add 1")
         until(lambda: hosting(one).own.failure)
-    monkeypatch.setattr(hosting_module, "_AFTER_LASTING_S", 0)
 
-    with pytest.raises(ClientError, match="NoneType"):
-        one.query(b"total")
+    def call_after(seconds):
+        step(one, seconds)
+        pause_of(one)  # the attempt that was due has ended
+        with pytest.raises(ClientError, match="NoneType"):
+            one.query(b"total")
+        step(one, pause_of(one))
+
+    call_after(9)
+    pause_of(one)
+    assert hosting(one).node is None
+    call_after(1)
 
     until(lambda: hosting(one).node)
     assert one.query(b"total") == b"100"

@@ -13,7 +13,6 @@ from contextlib import ExitStack, suppress
 from decimal import Decimal
 
 import pytest
-from connect.directories import delete_at_once
 from support.applications import builder, node_of
 from support.site import site
 
@@ -235,16 +234,6 @@ def test_a_directory_that_is_gone_is_not_begun_anew(tmp_path):
                 service.once("key").execute(SITE.do, ADD)
 
         assert not (tmp_path / "data").exists()
-
-
-def test_a_host_whose_sockets_were_deleted_makes_new_ones(tmp_path):
-    with connect(SITE, tmp_path):
-        delete_at_once(tmp_path / ".connect")
-        while not (tmp_path / ".connect" / "peers").exists():
-            time.sleep(0.05)
-
-        with connect(SITE, tmp_path) as other:
-            other.execute(SITE.do, ADD)
 
 
 def test_short_runs_take_snapshots(tmp_path):

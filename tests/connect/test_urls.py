@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from connect.directories import delete_at_once
+from connect.hosts import hosting, until_stepped
 from support.polling import until
 
 from dengine_sm import (
@@ -111,7 +112,7 @@ def delete_log(tmp_path):
 
 
 def core(connection):
-    return core_of(connection._opener.dispatcher().hosting.node)
+    return core_of(hosting(connection).node)
 
 
 def test_hosts_and_workers_share_a_url_and_need_no_disk(on, tmp_path, caplog):
@@ -202,7 +203,7 @@ def test_a_running_process_begins_no_other_log_without_its_cache(on, tmp_path, i
     if is_replaced:
         on("b").open()
     delete_at_once(tmp_path / "a")
-    until(lambda: running._opener.dispatcher().hosting.own.failure)
+    until_stepped(running, lambda: hosting(running).own.failure)
     with pytest.raises(DataLossError, match="deleted or replaced"):
         running.execute(Counter.add)
     assert (tmp_path / "log.db").exists() == is_replaced
