@@ -10,7 +10,7 @@ from dengine_sm.snapshots import PublishedSnapshot
 
 
 class Shipped:
-    """Implements `ShippedNode` of `_backup/shipper.py`."""
+    """Implements `ShippedNode` of `_backup/protocols.py`."""
 
     def __init__(
         self, directory: DataDirectory, log: CommitLog, snapshotter: Snapshotter, applier: Applier

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 
 import pytest
 from admin.test_past import cli, files_in, status
+from backup.clock import virtual_clocks
 from support.counter import InMemory
 from support.journal import Journal
 from support.polling import until, until_async
@@ -50,6 +51,12 @@ def restore(backup, data, *options, code=0):
 
 def objects(backup, kind):
     return sorted(str(path.relative_to(backup)) for path in files_in(backup / kind))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def clocks():
+    with virtual_clocks():
+        yield
 
 
 @pytest.fixture(scope="module")

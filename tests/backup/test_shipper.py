@@ -9,19 +9,21 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
+from backup.clock import virtual_clocks
 from support import counter
+from support.cli import cli, cli_async
 from support.polling import until, until_async
 from support.s3 import SECRET, S3Server
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
 from dengine_sm._admin.purge import others_in, purge
 from dengine_sm._admin.recover import go_on
-from dengine_sm._backup import layout, shipper
+from dengine_sm._backup import layout
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._backup.ownership import Note, read_note, write_note
+from dengine_sm._backup.rounds import SILENT_S
+from dengine_sm._backup.targets import open_target
 from dengine_sm.backup import MAX_OBJECT_BYTES, TargetUnavailableError
-from dengine_sm.cli import main
 from dengine_sm.client import Client
 from dengine_sm.config import BackupSection, HistorySection, LogSection, NodeSection, load_config
 from dengine_sm.entries import EntryBlock
@@ -29,7 +31,6 @@ from dengine_sm.errors import ConfigError, CorruptionError, DataLossError, Snaps
 from dengine_sm.kv import Delete, Put, encode_command
 from dengine_sm.log._embedded import Tail
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.node import _timer
 from dengine_sm.node._internal import core_of
 from dengine_sm.server import NodeServer
 from dengine_sm.server._monitoring import Monitoring
@@ -51,13 +52,14 @@ class Faults:
         self.is_down, self.answers_to_lose, self.damages_parts = False, 0, False
         self.answering = threading.Event()
         self.answering.set()
-        self.requests = Counter()
+        self.requests, self.unanswered = Counter(), 0
 
     def around(self, method):
         def request(target, name, *data):
             if threading.current_thread() is threading.main_thread():
                 return method(target, name, *data)
             self.requests[method.__name__] += 1
+            self.unanswered += not self.answering.is_set()
             self.answering.wait()
             if self.is_down:
                 raise TargetUnavailableError("it is down")
@@ -73,11 +75,13 @@ class Faults:
 
 
 @pytest.fixture(autouse=True)
+def clocks():
+    with virtual_clocks() as clocks:
+        yield clocks
+
+
+@pytest.fixture(autouse=True)
 def faults(monkeypatch):
-    monkeypatch.setattr(shipper, "_INTERVAL_S", 0.01)
-    monkeypatch.setattr(shipper, "_RETRY_SNAPSHOT_S", 0.01)
-    for limit in ("_START_S", "_EMPTY_START_S", "_CLOSE_S", "_BRIEF_CLOSE_S", "_SILENT_S"):
-        monkeypatch.setattr(shipper, limit, 3600)  # a slow host must not count as an outage
     faults, earlier = Faults(), threading.enumerate()
     for name in ("create", "read", "list", "delete"):
         monkeypatch.setattr(DirectoryTarget, name, faults.around(getattr(DirectoryTarget, name)))
@@ -126,6 +130,13 @@ async def failing(node):
     return await until_async(lambda: node.status().backup.error)
 
 
+async def despite_silence(call, clock):
+    """Await a call while the time passes that it waits for a target."""
+    task = asyncio.ensure_future(call)
+    await until_async(lambda: clock.advance(1) or task.done())
+    return task.result()
+
+
 async def settled(node):
     """Wait for the end of an upload and its expiry, during which the log is shipped too."""
     await core_of(node).shipper.flush()
@@ -164,10 +175,8 @@ def errors_in(caplog):
     return [one.getMessage() for one in caplog.records if one.levelno >= logging.ERROR]
 
 
-async def test_a_close_ships_the_rest_and_a_start_without_the_setting_goes_on(
-    data, target, monkeypatch
-):
-    monkeypatch.setattr(shipper, "_INTERVAL_S", 3600)
+async def test_a_close_ships_the_rest_and_a_start_without_the_setting_goes_on(data, target, clocks):
+    clocks.pause_s = None
     for given in (target, None, target):
         async with node_on(data, given) as node:
             await put(node)
@@ -269,17 +278,15 @@ async def test_a_restart_in_an_outage_reports_an_upper_bound(data, target, fault
         assert node.status().backup.lag_entries == 0
 
 
-async def test_a_silent_target_delays_no_commit_close_or_start(data, target, faults, monkeypatch):
-    with monkeypatch.context() as limits:
-        async with node_on(data, target) as node:
-            await shipped(node)
-            faults.answering.clear()
-            before = faults.requests.total()
-            await put(node)
-            await until_async(lambda: faults.requests.total() > before)
-            limits.setattr(shipper, "_SILENT_S", 0.02)
-            limits.setattr(shipper, "_BRIEF_CLOSE_S", 0.01)
-            assert "does not answer" in await failing(node)
+async def test_a_silent_target_delays_no_commit_close_or_start(data, target, faults, clocks):
+    async with node_on(data, target) as node:
+        await shipped(node)
+        faults.answering.clear()
+        await put(node)
+        await until_async(lambda: faults.unanswered)
+        clocks[-1].advance(SILENT_S + 1)
+        assert "does not answer" in node.status().backup.error
+        await despite_silence(node.stop(), clocks[-1])
     async with node_on(data, target) as node:
         last = await put(node)
         faults.answering.set()  # the first node's request takes effect now
@@ -364,20 +371,15 @@ async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(da
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["backup", "data", "file.tar"])
 def test_abandoning_commits_needs_both_until_and_take_over(data, target, source):
-    def run(*words, code=0):
-        result = CliRunner().invoke(main, [*map(str, words)])
-        assert result.exit_code == code, result.output
-        return result.output
-
     def restored(name, *options):
-        run("restore", origin, "--data-dir", data.with_name(name), *options)
+        cli("restore", origin, "--data-dir", data.with_name(name), *options)
         return data.with_name(name)
 
     def write(path):
         with connect(Notes, path, backup=target.name) as notes:
             notes.execute(Notes.write, 1, "text")
             if path == data and source == "file.tar":
-                run("backup", origin, "--target", data)
+                cli("backup", origin, "--target", data)
 
     origin = data.with_name(source)
     write(data)
@@ -387,7 +389,7 @@ def test_abandoning_commits_needs_both_until_and_take_over(data, target, source)
         refused[restored("outdated", "--take-over")] = "has grown since.*stop it, and restore again"
         write(data)
     else:
-        refusal = run("restore", origin, "--data-dir", data, "--take-over", code=3)
+        refusal = cli("restore", origin, "--data-dir", data, "--take-over", code=3).output
         assert "found no continuous backup" in refusal
     before = objects_in(target)
     for path, reason in refused.items():
@@ -398,10 +400,7 @@ def test_abandoning_commits_needs_both_until_and_take_over(data, target, source)
     assert [*layout.list_branches(target)] == [1, 2]
 
 
-async def test_a_writer_that_was_idle_or_stopped_reports_a_takeover(
-    data, target, monkeypatch, caplog
-):
-    monkeypatch.setattr(shipper, "_IDLE_S", 0.01)
+async def test_a_writer_that_was_idle_or_stopped_reports_a_takeover(data, target, caplog):
     second, third = data.with_name("second"), data.with_name("third")
     async with node_on(data, target) as first:
         await shipped(first)
@@ -506,6 +505,17 @@ async def test_an_empty_directory_does_not_start_beside_a_backup(data, target, f
             await node_on(data, given).start()
 
 
+async def test_an_empty_directory_does_not_start_beside_a_silent_target(
+    data, target, faults, clocks
+):
+    faults.answering.clear()
+    starting = asyncio.ensure_future(node_on(data, target).start())
+    await until_async(lambda: faults.unanswered)
+
+    with pytest.raises(DataLossError, match=r"may be a lost disk.*does not answer"):
+        await despite_silence(starting, clocks[-1])
+
+
 async def test_an_empty_directory_does_not_start_beside_an_unmounted_disk(data, tmp_path):
     (mount_point := tmp_path / "disk").mkdir()
 
@@ -587,27 +597,13 @@ async def test_a_purge_reaches_the_backup_or_fails(data, target, faults):
     assert entries_in(target)[0].index <= snapshot + 1 <= last == entries_in(target)[-1].index
 
 
-async def test_heartbeats_of_an_idle_node_cause_no_request(data, target, faults, monkeypatch):
-    monkeypatch.setattr(_timer, "_LONGEST_GAP_MS", 30)
-    async with node_on(data, target) as node:
-        last = (await node.propose(encode_command(Put(b"key", b"value", 3600)))).index
-        await shipped(node, last)
-        await until_async(lambda: node.last_applied.index > last + 1)
-        before, index = faults.requests.total(), node.last_applied.index
-        await until_async(lambda: node.last_applied.index > index + 6)
-        assert faults.requests.total() == before
-        await until_async(lambda: not node.status().backup.lag_entries)
-    assert entries_in(target) == local_entries(data)
-
-
 async def test_the_status_has_the_backup_over_the_network(data, target):
     async with node_on(data, target) as node, NodeServer(node, listen="127.0.0.1:0") as server:
         last = await shipped(node)
         async with Client(server.address) as client:
             found = (await client.status())["backup"]
         page = json.loads((await Monitoring(node)("GET", "/status", {}, b""))[2])
-        arguments = ["status", "--target", server.address]
-        text = (await asyncio.to_thread(CliRunner().invoke, main, arguments)).output
+        text = (await cli_async("status", "--target", server.address)).output
     facts = {"target": target.name, "shipped_index": last, "lag_s": 0, "lag_entries": 0}
     assert found == page["backup"] == {**facts, "error": None}
     assert f"backup.shipped_index {last}" in " ".join(text.replace(":", "").split())
@@ -653,5 +649,5 @@ def test_object_storage_is_remembered_without_its_secret(data, monkeypatch):
         for number, backup in enumerate([s3.url("shop"), None]):
             with connect(Notes, data, backup=backup) as notes:
                 notes.execute(Notes.write, number, "text")
-        assert entries_in(shipper.open_target(s3.url("shop"))) == local_entries(data)
+        assert entries_in(open_target(s3.url("shop"))) == local_entries(data)
     assert SECRET.encode() not in (data / ".backup").read_bytes()

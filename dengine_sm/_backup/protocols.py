@@ -1,0 +1,71 @@
+"""What the continuous backup needs from outside: a node, and a clock."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Protocol
+
+from dengine_sm.log.contract import CommitLog
+from dengine_sm.snapshots import PublishedSnapshot
+
+
+class ShippedNode(Protocol):
+    """What the shipper needs of a node."""
+
+    @property
+    def data_dir(self) -> Path: ...
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the data directory held nothing at this start."""
+
+    @property
+    def log(self) -> CommitLog: ...
+
+    @property
+    def heartbeats(self) -> range:
+        """The indexes of the latest consecutive entries that only note the time."""
+
+    @property
+    def newest_snapshot(self) -> PublishedSnapshot | None: ...
+
+    async def take_snapshot(self) -> PublishedSnapshot: ...
+
+    def kept_count(self, starts: Iterable[tuple[float, int]]) -> int:
+        """Return how many starts are retained now; see `_retention.kept_count`."""
+
+
+class BackupClock(Protocol):
+    """All times and waits of the backup. The node's clock will not do: its users may stop it."""
+
+    def now(self) -> float:
+        """Return monotonic seconds."""
+
+    def wall(self) -> float:
+        """Return seconds since 1970."""
+
+    def sleep(self, seconds: float, wake: threading.Event) -> None:
+        """Block until the time has passed, or the event is set."""
+
+    async def wait(self, seconds: float, future: asyncio.Future[Any]) -> None:
+        """Return when the time has passed, or the future is done; never cancel it."""
+
+
+class RealClock:
+    """Implements `BackupClock` with the host's time."""
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def wall(self) -> float:
+        return time.time()
+
+    def sleep(self, seconds: float, wake: threading.Event) -> None:
+        wake.wait(seconds)
+
+    async def wait(self, seconds: float, future: asyncio.Future[Any]) -> None:
+        await asyncio.wait([future], timeout=seconds)
