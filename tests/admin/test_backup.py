@@ -9,22 +9,18 @@ import shutil
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from support.cli import cli
 from support.damage import damages, lay_out, read_tree
 from support.nodes import node_on
 
 from dengine_sm._admin.restore import restore
 from dengine_sm._admin.verify import verify_directory
-from dengine_sm.cli import _exit_codes, main
+from dengine_sm.cli import _exit_codes
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node import Node
 from dengine_sm.node._directory import stored_by
 from dengine_sm.snapshots import verify_archive
-
-
-def dengine_sm(*arguments: object) -> Result:
-    return CliRunner().invoke(main, [str(one) for one in arguments])
 
 
 async def put(node: Node, start: int, count: int = 12) -> None:
@@ -105,14 +101,14 @@ async def test_what_is_verified_as_sound_starts_with_everything(tmp_path: Path) 
 def test_commands(tmp_path: Path, backup: bytes) -> None:
     first, second, file = tmp_path / "first", tmp_path / "second", tmp_path / "monday.tar"
 
-    written = dengine_sm("backup", file, "--data-dir", first)
+    written = cli("backup", file, "--data-dir", first)
     mode = file.stat().st_mode
-    dumped = dengine_sm("dump", "1", "--from", file)
-    restored = dengine_sm("restore", file, "--data-dir", second)
-    sound = [dengine_sm("verify", path) for path in (file, first, second)]
+    dumped = cli("dump", "1", "--from", file)
+    restored = cli("restore", file, "--data-dir", second)
+    sound = [cli("verify", path) for path in (file, first, second)]
     file.write_bytes(backup[:2000])
-    cut = dengine_sm("verify", file, "--json")
-    missing = dengine_sm("backup", file, "--data-dir", tmp_path / "third")
+    cut = cli("verify", file, "--json", code=None)
+    missing = cli("backup", file, "--data-dir", tmp_path / "third", code=None)
 
     assert mode & 0o777 == 0o600
     assert [one.exit_code for one in (written, dumped, restored, *sound)] == [0] * 6
@@ -141,7 +137,7 @@ def stopped(tmp_path: Path) -> Path:
 def test_a_stopped_node_keeps_its_state_though_the_backend_is_not_named(stopped: Path) -> None:
     state = (stopped / "state-1").stat()
 
-    written = dengine_sm("backup", stopped.with_name("monday.tar"), "--data-dir", stopped)
+    written = cli("backup", stopped.with_name("monday.tar"), "--data-dir", stopped)
 
     assert written.exit_code == _exit_codes.OK
     assert stored_by(stopped) == "sqlite"
@@ -154,9 +150,9 @@ def test_recover_finds_the_state_though_the_backend_is_not_named(stopped: Path) 
     data[2500] ^= 1
     log.write_bytes(data)
 
-    shown = dengine_sm("recover", "--data-dir", stopped)
+    shown = cli("recover", "--data-dir", stopped, code=None)
     (stopped / "STATE").unlink()
-    lost = dengine_sm("recover", "--data-dir", stopped)
+    lost = cli("recover", "--data-dir", stopped, code=None)
 
     assert "--from state: reaches entry 12" in shown.stdout
     assert "--from state: reaches entry 12" not in lost.stdout

@@ -10,8 +10,9 @@ from itertools import count
 from random import Random
 
 import pytest
-from admin.test_past import cli, status
+from admin.test_past import status
 from support import journal
+from support.cli import cli
 from support.effort import EFFORT
 from support.journal import Journal
 from support.polling import until

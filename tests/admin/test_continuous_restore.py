@@ -12,8 +12,9 @@ import sys
 from datetime import UTC, datetime
 
 import pytest
-from admin.test_past import cli, files_in, status
+from admin.test_past import files_in, status
 from backup.clock import virtual_clocks
+from support.cli import cli
 from support.counter import InMemory
 from support.journal import Journal
 from support.polling import until, until_async

@@ -12,24 +12,18 @@ from zoneinfo import ZoneInfo
 
 import attrs
 import pytest
-from click.testing import CliRunner
 from support.applications import Inventory, config_of, program
+from support.cli import cli
+from support.polling import until
 from support.site import site
 
 from dengine_sm import ConfigError, ManualClock, NodeBuilder, connect
 from dengine_sm._base.points_in_time import Moment, moment
-from dengine_sm.cli import main
 from dengine_sm.config import HistorySection, ServerSection
 from dengine_sm.kv import Put, encode_command
 
 SITE = site()
 DAY_S = 86_400
-
-
-def cli(*words, code=0):
-    result = CliRunner().invoke(main, [*map(str, words)])
-    assert result.exit_code == code, (result.output, result.exception)
-    return result
 
 
 def status(directory):
@@ -83,7 +77,7 @@ def test_a_script_puts_lost_rows_back_from_the_past(tmp_path):
     with connect(SITE, tmp_path) as live:
         live.execute(SITE.do, "self.users[1] = User('ada')")
         position, then = status(tmp_path)["commit_index"], datetime.now(UTC)
-        time.sleep(0.002)
+        until(lambda: datetime.now(UTC) > then + timedelta(milliseconds=2))
         live.execute(SITE.do, "self.users.clear()")
         for at in (position, str(position), then, then.isoformat()):
             with connect(SITE, tmp_path, readonly=True, at=at) as past:
@@ -248,5 +242,4 @@ def test_a_node_that_writes_little_takes_snapshots_so_that_old_history_goes(tmp_
         live.execute(SITE.do, "pass")
         os.utime(tmp_path / "snapshots", (0, time.time() - DAY_S))
 
-        while status(tmp_path)["snapshot"] is None:
-            time.sleep(0.05)
+        until(lambda: status(tmp_path)["snapshot"])

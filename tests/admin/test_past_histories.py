@@ -11,8 +11,8 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from admin.test_past import cli
 from admin.test_purge import ENGINES
+from support.cli import cli
 from support.effort import EFFORT
 from support.etcd import run_etcd
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture

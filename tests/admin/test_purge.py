@@ -12,9 +12,10 @@ from pathlib import Path
 
 import attrs
 import pytest
-from admin.test_past import cli, files_in
+from admin.test_past import files_in
 from conformance.stores import Unsynced
 from support.applications import builder, config_of, python
+from support.cli import cli
 from support.nodes import BACKENDS
 from support.polling import until
 from support.site import site

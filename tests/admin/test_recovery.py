@@ -17,6 +17,7 @@ from support import disk as crash
 from support.damage import damages, lay_out, read_tree, sampled
 from support.disk import Disk, newest, oldest, torn
 from support.nodes import node_on
+from support.polling import until_async
 
 from dengine_sm._admin.recover import go_on
 from dengine_sm._admin.verify import verify_directory
@@ -184,8 +185,7 @@ async def test_a_state_without_room_goes_on_when_there_is_some(tmp_path: Path) -
                 await node.wait_ready()
             await check(node, 1, "on the full disk")
             disk.refuse(0, 0)
-        while not node.status().running:
-            await asyncio.sleep(0.1)
+        await until_async(lambda: node.status().running)
         await put(node, 2)
         await check(node, 3, "with room again")
 
@@ -301,9 +301,8 @@ async def test_damaged_snapshots_are_replaced_after_a_start(tmp_path: Path) -> N
     for path in [*tmp_path.glob("snapshots/*/rows.cbor"), tmp_path / "snapshots" / ".stray"]:
         path.write_bytes(b"")
 
-    async with node_on(tmp_path, "journal") as node, asyncio.timeout(30):
-        while not any(tmp_path.glob("snapshots/*0400")):
-            await asyncio.sleep(0.05)
+    async with node_on(tmp_path, "journal") as node:
+        await until_async(lambda: any(tmp_path.glob("snapshots/*0400")))
         await put(node, 200)
         await node.take_snapshot()  # deletes older ones
     async with node_on(tmp_path, "file") as node:

@@ -9,23 +9,22 @@ import io
 import json
 import os
 import struct
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
-from admin.test_backup import dengine_sm, put
-from click.testing import CliRunner
+from admin.test_backup import put
+from support.cli import cli
 from support.etcd import run_etcd
 from support.nodes import node_on
+from support.polling import until
 
 from dengine_sm._admin.restore import restore
 from dengine_sm._admin.verify import check_backup
 from dengine_sm._base.clock import ManualClock
 from dengine_sm._history.bolt import database
-from dengine_sm.cli import main
 from dengine_sm.errors import RevisionError, SnapshotError
 from dengine_sm.etcd._kv import key_value
 from dengine_sm.etcd._snapshot import snapshot
@@ -113,12 +112,12 @@ def of_etcd(tmp_path: Path) -> bytes:
             assert response.status == 200, response.read()
             return [json.loads(line) for line in response]
 
+    def grant():
+        with suppress(ConnectionError):  # until the server listens
+            return call("lease/grant", ID=9, TTL=600)
+
     with run_etcd(tmp_path / "etcd") as address:
-        for _ in range(600):
-            with suppress(ConnectionError):
-                call("lease/grant", ID=9, TTL=600)
-                break
-            time.sleep(0.05)
+        until(grant)
         for key, value, lease in (
             ("a", "1", 0),
             ("b", "1", 0),
@@ -191,17 +190,16 @@ def test_backups_go_through_pipes_and_a_plain_restore_warns(tmp_path: Path) -> N
     restore(io.BytesIO(exported([KeyValue(b"a", b"1", 2, 2, 1, 0)], [], 2)), tmp_path / "first")
     os.mkfifo(pipe := tmp_path / "pipe")
 
-    printed = dengine_sm("backup", "-", "--data-dir", tmp_path / "first").stdout_bytes
+    printed = cli("backup", "-", "--data-dir", tmp_path / "first").stdout_bytes
     with ThreadPoolExecutor() as pool:
         piped = pool.submit(pipe.read_bytes)
-        dengine_sm("backup", pipe, "--data-dir", tmp_path / "first")
+        cli("backup", pipe, "--data-dir", tmp_path / "first")
     plain, bumped = (
-        CliRunner().invoke(main, ["restore", "-", "--data-dir", str(tmp_path / name), *more], data)
+        cli("restore", "-", "--data-dir", tmp_path / name, *more, input=data)
         for name, more, data in (("a", [], printed), ("b", ["--bump-revision=5"], piped.result()))
     )
 
     assert pipe.is_fifo()
-    assert (plain.exit_code, bumped.exit_code) == (0, 0)
     assert "--bump-revision" in plain.stderr
     assert bumped.stderr == ""
 
@@ -225,7 +223,7 @@ def test_dump_reads_a_snapshot_of_etcd(tmp_path: Path) -> None:
     entries = [KeyValue(b"a", b"1", 2, 2, 1, 0), KeyValue(b"b", b"2", 3, 3, 1, 9)]
     (file := tmp_path / "etcd.db").write_bytes(exported(entries, [Lease(9, 60_000, 1, ())], 3))
 
-    dumped = dengine_sm("dump", "--from", file)
+    dumped = cli("dump", "--from", file)
 
     assert [*map(json.loads, dumped.stdout.splitlines())] == [
         {"op": "put", "key": "a", "value": "1"},

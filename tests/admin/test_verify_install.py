@@ -5,7 +5,8 @@ import json
 import re
 
 import pytest
-from admin.test_past import cli, files_in
+from admin.test_past import files_in
+from support.cli import cli
 from support.counter import InMemory, OnDisk
 from support.journal import Journal
 

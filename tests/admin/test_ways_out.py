@@ -4,7 +4,7 @@ import asyncio
 import uuid
 
 import pytest
-from admin.test_past import cli
+from support.cli import cli
 from support.counter import InMemory
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 

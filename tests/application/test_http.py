@@ -15,9 +15,10 @@ from typing import Any
 
 import attrs
 import pytest
-from click.testing import CliRunner
 from support.applications import application_of, config_of, program
 from support.browser import page_in_browser
+from support.cli import cli_async
+from support.polling import until_async
 from support.shell import Shell
 
 from dengine_sm import NodeBuilder
@@ -26,7 +27,6 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._inspect import browse
 from dengine_sm.application._inspect import dump as dumping
 from dengine_sm.application._model.tasks import TASK_REPORT
-from dengine_sm.cli import main
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.server import NodeServer
@@ -145,12 +145,15 @@ class Served:
 
     async def cli(self, *words: Any) -> Any:
         variables = {"DENGINE_SM_TARGET": self.address, "DENGINE_SM_TOKEN": self.token}
-        return await asyncio.to_thread(CliRunner(env=variables).invoke, main, [*map(str, words)])
+        return await cli_async(*words, code=None, env=variables)
 
     async def fail_a_task(self, email: str) -> None:
         await self.ask("commands/place", {"order": {"email": email}, "mails": True})
-        while not (await self.ask("tasks"))[1]["failing"]:
-            await asyncio.sleep(0.01)
+
+        async def failing():
+            return (await self.ask("tasks"))[1]["failing"]
+
+        await until_async(failing)
 
 
 @asynccontextmanager

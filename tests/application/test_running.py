@@ -16,6 +16,7 @@ from support.applications import (
     builder,
     node_of,
 )
+from support.polling import until, until_async
 
 from dengine_sm import (
     CommandFailed,
@@ -126,8 +127,7 @@ async def test_a_query_sees_one_state_while_commands_go_on(tmp_path: Path) -> No
     async with builder(Slow, tmp_path).build() as node:
         await node.execute(Slow.add, 0)
         looking = asyncio.create_task(node.query(Slow.look_twice))
-        while not Slow.looked_once:
-            await asyncio.sleep(0)
+        await until_async(lambda: Slow.looked_once)
         await node.execute(Slow.add, 1)
         Slow.may_go_on = True
 
@@ -150,8 +150,7 @@ class Slow(Machine):
     def look_twice(self) -> tuple[int, int]:
         first = len(self.items)
         Slow.looked_once = True
-        while not Slow.may_go_on:
-            pass
+        until(lambda: Slow.may_go_on)
         return first, len(self.items)
 
 

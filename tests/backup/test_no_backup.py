@@ -5,14 +5,12 @@ import shutil
 from contextlib import closing
 
 import pytest
-from admin.test_past import cli
-from click.testing import CliRunner
+from support.cli import cli
 from support.journal import Journal
 from support.s3 import S3Server
 
 from dengine_sm import DEngineError, connect
 from dengine_sm._backup.targets import open_target
-from dengine_sm.cli import main
 
 
 def errors_of(where, new, with_options=False):
@@ -22,7 +20,7 @@ def errors_of(where, new, with_options=False):
     if with_options:
         commands += [[*restore, "--take-over"], ["verify", where, "--branch", 1]]
         commands += [[*restore, option, 1] for option in ("--since", "--until", "--branch")]
-    results = [CliRunner().invoke(main, [*map(str, words)]) for words in commands]
+    results = [cli(*words, code=None) for words in commands]
     assert all(one.exit_code in (3, 4) for one in results)
     assert not new.exists()
     with pytest.raises(DEngineError) as caught, connect(Journal, where, readonly=True) as reader:

@@ -1,21 +1,19 @@
 """The directory target, the loader of targets, and the kit that checks them."""
 
 import errno
-import json
 import os
 import threading
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
+from support.cli import cli_json
 
 from dengine_sm import plugins
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._backup.targets import is_backup_url, open_target
 from dengine_sm._loader import discovery
 from dengine_sm.backup import ObjectExistsError, TargetUnavailableError
-from dengine_sm.cli import main
 from dengine_sm.conformance import BackupTargetTests
 from dengine_sm.errors import (
     BackendNotFoundError,
@@ -276,7 +274,7 @@ def test_a_plugin_that_quotes_its_url_reveals_no_secret():
 
 @pytest.mark.usefixtures("vault")
 def test_backends_lists_the_targets():
-    rows = map(json.loads, CliRunner().invoke(main, ["backends", "--json"]).stdout.splitlines())
+    rows = cli_json("backends")
 
     targets = {row["name"]: row["summary"] for row in rows if row["setting"] == "backup"}
     assert targets["vault"] == "a safe place (safe://)"

@@ -14,7 +14,7 @@ from typing import Annotated
 
 import pytest
 from admin.test_past import files_in
-from click.testing import CliRunner
+from support.cli import cli
 from support.counter import InMemory
 from support.etcd import run_etcd
 from support.polling import until
@@ -38,7 +38,6 @@ from dengine_sm._admin.purge import purge
 from dengine_sm._history.shared_log import OnServers
 from dengine_sm.application._runtime import maintenance
 from dengine_sm.application._runtime.state import ApplicationState
-from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._snapshotter import Snapshotter
@@ -88,12 +87,6 @@ class Club2(Club, version=2):
 
 class Other(Machine):
     count: int = 0
-
-
-def cli(*words, code=0):
-    result = CliRunner().invoke(main, [*map(str, words)], catch_exceptions=False)
-    assert result.exit_code == code, result.output
-    return result
 
 
 def lines(*words):
@@ -158,7 +151,7 @@ def data():
 def test_a_url_in_the_wrong_place_is_refused_without_its_password(line, scheme, secret, caplog):
     url = f"{scheme}://user:{secret}@127.0.0.1:1/db"
 
-    result = CliRunner().invoke(main, [word.replace("URL", url) for word in line.split()])
+    result = cli(*(word.replace("URL", url) for word in line.split()), code=None)
 
     assert result.exit_code in (2, 3)
     assert PASSWORD not in result.output + caplog.text + str([*Path().rglob("*")])
@@ -178,7 +171,7 @@ def test_a_url_in_the_wrong_place_is_refused_without_its_password(line, scheme, 
 def test_a_mistyped_url_is_not_taken_for_a_directory(line, value, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", value)
 
-    result = CliRunner().invoke(main, [*line.split(), "$DATABASE_URL"])
+    result = cli(*line.split(), "$DATABASE_URL", code=None)
 
     assert result.exit_code in (2, 3)
     assert "URL of a log" in result.output

@@ -10,19 +10,17 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from conformance.stores import PLUGIN
+from support.cli import cli
 
 from dengine_sm._loader.trial_run import check_machine
-from dengine_sm.cli import main
 
 
 def test_a_new_engine_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
-    result = CliRunner().invoke(main, ["new", "my-engine", "--engine"])
+    cli("new", "my-engine", "--engine")
 
-    assert result.exit_code == 0, result.output
     monkeypatch.syspath_prepend(tmp_path / "dengine-sm-my-engine")
     (backend,) = importlib.import_module("dengine_sm_my_engine").dengine_sm_backends()
     assert backend.name == "my-engine"
@@ -37,16 +35,15 @@ def test_a_new_engine_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_new_application_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
-    result = CliRunner().invoke(main, ["new", "my-shop"])
+    cli("new", "my-shop")
 
-    assert result.exit_code == 0, result.output
     subprocess.run([sys.executable, "-m", "pytest", "-k", "snapshot", "my-shop"], check=True)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--custom", "--log", "--backup"])
 def test_a_new_plugin_is_found_by_name_and_passes_its_kit(tmp_path, flag):
-    result = CliRunner().invoke(main, ["new", "mine", flag, "--directory", str(tmp_path)])
+    result = cli("new", "mine", flag, "--directory", str(tmp_path))
     project = tomllib.loads((tmp_path / "pyproject.toml").read_text())["project"]
     (info := tmp_path / "dengine_sm_mine-0.dist-info").mkdir()
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: 0\n")
@@ -65,14 +62,14 @@ def test_a_new_plugin_is_found_by_name_and_passes_its_kit(tmp_path, flag):
 
 
 def test_a_new_log_is_the_store_of_the_how_to(tmp_path):
-    CliRunner().invoke(main, ["new", "sqlite-log", "--log", "--directory", str(tmp_path)])
+    cli("new", "sqlite-log", "--log", "--directory", str(tmp_path))
 
     assert (tmp_path / "dengine_sm_sqlite_log.py").read_text().endswith(PLUGIN)
 
 
 @pytest.mark.parametrize("flags", ["--log --custom", "--log --engine", "--custom --engine"])
 def test_two_kinds_are_refused(tmp_path, flags):
-    result = CliRunner().invoke(main, ["new", "x", *flags.split(), "--directory", str(tmp_path)])
+    result = cli("new", "x", *flags.split(), "--directory", tmp_path, code=None)
 
     assert "expected only one of" in result.output
     assert (result.exit_code, [*tmp_path.iterdir()]) == (2, [])
@@ -85,7 +82,7 @@ def test_a_name_that_is_taken_or_odd_is_refused(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "dengine-sm-there").mkdir()
 
-    result = CliRunner().invoke(main, ["new", name, "--engine"])
+    result = cli("new", name, "--engine", code=None)
 
     assert result.exit_code != 0
     assert name in result.output

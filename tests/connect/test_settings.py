@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from click.testing import CliRunner
 from conformance.stores import Unsynced
 from support.applications import program
+from support.cli import cli
 from support.polling import until
 
 from dengine_sm import NodeBuilder, NodeConfig, connect
@@ -14,7 +14,6 @@ from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.target import resolve
 from dengine_sm._retention import covering
 from dengine_sm.application._model import periodic
-from dengine_sm.cli import main
 from dengine_sm.config import HistorySection, NodeSection
 from dengine_sm.errors import ClientError, ConfigError
 from dengine_sm.files import write_file
@@ -280,7 +279,7 @@ def test_plan_lists_schedules_and_the_retention(tmp_path):
     config.write_text(f"[node]\ndata_dir = '{tmp_path}/data'\n[history]\nmax_age_s = 60\n")
     file.write_text(f"from {jobs(MONTHLY).__name__} import Jobs")
 
-    result = CliRunner().invoke(main, ["plan", "--machine", f"{file}:Jobs", str(config)])
+    result = cli("plan", "--machine", f"{file}:Jobs", config, code=None)
 
     assert result.output.splitlines() == [
         "Changes:",

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from support.applications import Inventory, node_of
 from support.nodes import BACKENDS, JournalEngine, node_on
+from support.polling import until_async
 
 from dengine_sm import snapshots
 from dengine_sm._admin.verify import check_backup
@@ -137,8 +138,7 @@ async def test_a_backup_that_overlaps_the_switch_of_states_succeeds(
     monkeypatch.setattr(MachineManager, "_replace", replace_during_a_backup)
     async with node_on(tmp_path, "journal") as node:
         old, defragmenting = node._core.manager.machine, asyncio.create_task(node.defragment())
-        while node._core.manager.machine is old and not defragmenting.done():
-            await asyncio.wait([defragmenting], timeout=0.01)
+        await until_async(lambda: node._core.manager.machine is not old or defragmenting.done())
         await asyncio.wait([defragmenting], timeout=0.1)  # room to stop the old state too early
         may_write.set()
 

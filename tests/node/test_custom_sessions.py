@@ -16,9 +16,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from conformance.stores import Unsynced
 from support import counter, postgres
+from support.cli import cli_async
 from support.counter import InMemory, OnDisk
 from support.polling import until
 from support.ports import free_port
@@ -38,7 +38,6 @@ from dengine_sm._admin import purge, recover
 from dengine_sm._admin.restore import restore, seed_log
 from dengine_sm._base.clock import ManualClock
 from dengine_sm._history.archive import unpack_backup
-from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.files import storage_errors
@@ -184,9 +183,7 @@ async def test_sessions_travel_with_the_data(tmp_path, way):
     if way == "backup":
         restore(archive, new)
     elif way == "until":
-        arguments = ["restore", str(old), "--until", str(last), "--data-dir", str(new)]
-        result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
-        assert result.exit_code == 0, result.output
+        await cli_async("restore", old, "--until", last, "--data-dir", new)
     elif way == "seed":
         store = tmp_path / "log.db"
         snapshot = unpack_backup(archive, tmp_path / "unpacked")
@@ -370,7 +367,7 @@ async def test_history_shows_the_commands(tmp_path: Path):
         await node.propose(b"fetch https://ann:s3@example.org")
 
         async def history(*flags):
-            return (await asyncio.to_thread(CliRunner().invoke, main, ["history", *flags])).stdout
+            return (await cli_async("history", *flags)).stdout
 
         text = await history("--from", str(tmp_path))
         lines = (await history("--target", server.address, "--json")).splitlines()

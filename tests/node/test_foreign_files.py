@@ -9,7 +9,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from admin.test_backup import dengine_sm, put
+from admin.test_backup import put
+from support.cli import cli
 from support.damage import lay_out
 from support.nodes import node_on
 
@@ -75,7 +76,7 @@ def test_a_foreign_directory_is_left_alone(tmp_path: Path, names: list[str], com
     lay_out(tmp_path, dict.fromkeys(names, b"foreign"))
     before = everything(tmp_path)
 
-    done = dengine_sm(*command.split(), "--data-dir", tmp_path)
+    done = cli(*command.split(), "--data-dir", tmp_path, code=None)
 
     assert "not a data directory" in done.output
     assert everything(tmp_path) == before
@@ -97,13 +98,13 @@ def test_log_and_snapshots_may_be_on_other_volumes(tmp_path: Path, is_restored: 
         (data / name).symlink_to(tmp_path / name)
     if is_restored:
         asyncio.run(fill(tmp_path / "first", rounds=1))
-        dengine_sm("backup", tmp_path / "backup", "--data-dir", tmp_path / "first")
+        cli("backup", tmp_path / "backup", "--data-dir", tmp_path / "first")
         with pytest.raises(Exception, match="not a whole snapshot"):
             restore(io.BytesIO(b"damaged"), data)
-        dengine_sm("restore", tmp_path / "backup", "--data-dir", data)
+        cli("restore", tmp_path / "backup", "--data-dir", data)
 
     asyncio.run(fill(data))
-    recovered = dengine_sm("recover", "--from", "log", "--data-dir", data)
+    recovered = cli("recover", "--from", "log", "--data-dir", data)
 
     assert recovered.exit_code == _exit_codes.OK
     assert asyncio.run(count(data)) == 36 + 12 * is_restored
@@ -141,7 +142,7 @@ def test_commands_that_read_change_nothing(tmp_path: Path, backend: str, command
     (tmp_path / "LOCK").unlink()
     before = everything(tmp_path)
 
-    done = dengine_sm(*command.split(), tmp_path)
+    done = cli(*command.split(), tmp_path, code=None)
 
     assert done.exit_code == _exit_codes.OK
     assert everything(tmp_path) == before
@@ -153,7 +154,7 @@ def test_root_recovers_for_the_owner_of_the_directory(tmp_path: Path) -> None:
     for path in everything(tmp_path):
         os.chown(path, 65534, 65534)
 
-    dengine_sm("recover", "--from", "log", "--data-dir", tmp_path)
+    cli("recover", "--from", "log", "--data-dir", tmp_path)
 
     files = [*tmp_path.glob("log/*"), *tmp_path.glob("snapshots/*/*")]
     assert {path.stat().st_uid for path in files} == {65534}

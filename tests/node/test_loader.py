@@ -18,6 +18,7 @@ from conformance.broken_engines import SharesAStaleState
 from conformance.engines import OnDisk
 from conformance.stores import SqliteStore
 from support.nodes import JournalEngine
+from support.polling import until_async
 
 from dengine_sm import (
     ApplyResult,
@@ -257,8 +258,7 @@ async def test_several_keys_are_read_between_two_chunks(builder) -> None:
         read = asyncio.create_task(node.read_many([b"a", b"pause"]))
         await asyncio.to_thread(reading.wait, 20)
         write = node.submit(b"x")
-        while not node.status().commit_index:
-            await asyncio.sleep(0.001)
+        await until_async(lambda: node.status().commit_index)
         await asyncio.wait([write], timeout=0.05)  # lets a wrong node apply it
         proposed.set()
 

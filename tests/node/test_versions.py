@@ -1,19 +1,17 @@
 """The versions of a custom machine on a node with its own log."""
 
-import asyncio
 import json
 import shutil
 from contextlib import closing
 
 import pytest
-from click.testing import CliRunner
+from support.cli import cli_async
 from support.counter import InMemory
 from support.polling import until_async
 from support.wallets import crash, node_of, rows, total, wallet
 
 from dengine_sm import DataLossError, Survives
 from dengine_sm._admin import recover
-from dengine_sm.cli import main
 from dengine_sm.config import BackupSection
 from dengine_sm.errors import SnapshotError, StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._embedded.writer import FileLog
@@ -38,9 +36,7 @@ async def run(machine, path, *commands, **settings):
 
 
 async def printed(*arguments):
-    result = await asyncio.to_thread(CliRunner().invoke, main, [*map(str, arguments)])
-    assert result.exit_code == 0, result.output
-    return result.output
+    return (await cli_async(*arguments)).output
 
 
 async def purged(machine, path):

@@ -7,11 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
+from support.cli import cli_async
 
 from dengine_sm import ClientError, ConfigError, NodeBuilder, load_config
 from dengine_sm._loader.load import backend_source
-from dengine_sm.cli import main
 from dengine_sm.client import Client
 from dengine_sm.config import SnapshotSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command
@@ -35,8 +34,7 @@ async def address():
 
 
 async def call(line, code=0):
-    result = await asyncio.to_thread(CliRunner().invoke, main, line.split(), catch_exceptions=False)
-    assert result.exit_code == code, result.output
+    result = await cli_async(*line.split(), code=code)
     return result.stderr if code else json.loads(result.stdout.splitlines()[-1])
 
 

@@ -13,11 +13,11 @@ import zlib
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from dengine_sm.kv.memory import MemoryEngine
 from releases.data import read_6286cdb, read_d706cf8
 from releases.data.raffle import NewRaffle
 from support import damage, disk
+from support.cli import cli
 
 from dengine_sm import ManualClock, NodeBuilder, NodeConfig
 from dengine_sm._admin.recover import go_on, survey
@@ -28,8 +28,6 @@ from dengine_sm._compat.stored import directory
 from dengine_sm._compat.stored.convert import convert
 from dengine_sm._format_names import NEWEST
 from dengine_sm._loader.load import backend_source
-from dengine_sm.cli._backup import verify
-from dengine_sm.cli._load import dump
 from dengine_sm.config import NodeSection
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError, SnapshotError, StorageError
@@ -131,7 +129,7 @@ def test_dumps_an_applications_backup_of_6286cdb(stored):
     stored("6286cdb/machine-backup")
 
     words = ["--from", "backup.tar", "--machine", "releases.data.raffle:NewRaffle"]
-    head, *lines = map(json.loads, CliRunner().invoke(dump, words).stdout.splitlines())
+    head, *lines = map(json.loads, cli("dump", *words).stdout.splitlines())
 
     assert head["last_applied"] > 0
     assert len(lines) == sum(head["fields"].values()) > len(head["fields"])
@@ -334,9 +332,9 @@ async def assert_refused(text, machine="file", without=""):
         await go_on(CONFIG, given, from_state=False)
     with pytest.raises(StorageError, match="holds data"):
         restore(io.BytesIO(), DATA)
-    result = CliRunner().invoke(verify, [str(DATA)])
+    result = cli("verify", DATA, code=None)
     assert result.exit_code
-    assert text in f"{result.output} {result.exception}"
+    assert text in result.output
     assert before == tree(without=without)
 
 
