@@ -55,9 +55,13 @@ class RunningNode:
 
 @contextmanager
 def running(
-    data_dir: Path, *options: str, ulimit: str = "-c 0", **variables: str
+    data_dir: Path,
+    *options: str,
+    ulimit: str = "-c 0",
+    program: list[str] = DENGINE_SM,
+    **variables: str,
 ) -> Iterator[RunningNode]:
-    command = [*DENGINE_SM, "run", "--json", "--data-dir", str(data_dir), "--listen", "127.0.0.1:0"]
+    command = [*program, "run", "--json", "--data-dir", str(data_dir), "--listen", "127.0.0.1:0"]
     command += options
     with subprocess.Popen(
         ["sh", "-c", f'ulimit {ulimit}; exec "$@"', "sh", *command],
@@ -272,14 +276,16 @@ async def test_a_stop_under_load_leaves_clients_certain(tmp_path: Path) -> None:
                 except ClientError as exc:
                     return exc
 
-    with running(tmp_path) as node:
+    # The server answers for a while after the node has stopped; here, until every client has asked.
+    patient = "patch('dengine_sm.cli._run._FAREWELL_S', 3600).start(); main()"
+    imports = "from unittest.mock import patch; from dengine_sm.cli import main"
+    with running(tmp_path, program=[sys.executable, "-c", f"{imports}; {patient}"]) as node:
         clients = [asyncio.create_task(write(number)) for number in range(64)]
         await until_async(lambda: len(writing) == len(clients))
         node.process.terminate()
         errors = await asyncio.gather(*clients)
 
-    # A client that is slow to get a turn may call when the connection is closed.
-    assert sum(not error.outcome_known for error in errors) <= 8
+    assert [error for error in errors if not error.outcome_known] == []
 
 
 @pytest.mark.slow

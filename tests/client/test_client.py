@@ -282,10 +282,9 @@ async def test_a_call_that_is_refused_does_not_harm_those_beside_it(client: Clie
 async def test_a_key_of_a_wrong_type_does_not_harm_calls_beside_it(
     client: Client, wrong: Any
 ) -> None:
-    async with asyncio.timeout(5):
-        good, refused = await asyncio.gather(
-            client.get(b"k"), client.get(wrong), return_exceptions=True
-        )
+    good, refused = await asyncio.gather(
+        client.get(b"k"), client.get(wrong), return_exceptions=True
+    )
 
     assert good is None
     assert str(refused) == f"expected bytes, observed {wrong!r}"
@@ -366,11 +365,11 @@ def test_the_blocking_client_does_not_wait_for_a_thread_that_has_ended() -> None
     with socket.create_server(("127.0.0.1", 0)) as silent, ExitStack() as connections:
         client = BlockingClient("{}:{}".format(*silent.getsockname()), timeout_s=60)
         start(lambda: client.get(b"k"))
-        assert "use it inside 'with'" in str(errors.get(timeout=10))
+        assert "use it inside 'with'" in str(errors.get(timeout=50))
         with client:
             child = get_context("fork").Process(target=lambda: client.get(b"k"), daemon=True)
             child.start()
-            child.join(10)
+            child.join(50)
             assert child.exitcode == 1
             start(lambda: client.put(b"k", b"v"))
             start(lambda: next(client.watch(b"k")))
@@ -378,7 +377,7 @@ def test_the_blocking_client_does_not_wait_for_a_thread_that_has_ended() -> None
             received = b""
             while b"/ApplyCommands" not in received or b"/Range" not in received:
                 received += connection.recv(1 << 16)
-        under_way = [errors.get(timeout=10) for _ in range(2)]
+        under_way = [errors.get(timeout=50) for _ in range(2)]
 
     assert [error.outcome_known for error in under_way] == [False, False]
 

@@ -23,7 +23,7 @@ from conformance.stores import (
     Unsynced,
 )
 from conformance.test_doors import run
-from support.polling import until_async
+from support.polling import skip_time, until_async
 
 from dengine_sm import ConfigError
 from dengine_sm.conformance import LogStoreTests
@@ -207,10 +207,9 @@ def test_a_long_blob_that_never_gets_through_is_not_tested(tmp_path, monkeypatch
 @pytest.mark.parametrize(("pause_s", "found"), [(10, []), (3600, ["store1.write_blob(...)"])])
 def test_the_time_limit_is_for_one_chunk_of_a_blob(tmp_path, pause_s, found):
     async def chunks():
-        loop = asyncio.get_running_loop()
         for _ in range(30):
             yield b"chunk"
-            loop.time = lambda earlier=loop.time: earlier() + pause_s
+            skip_time(pause_s)
             await asyncio.sleep(0.001)  # a time limit that is due now expires first
 
     async def check(trial):

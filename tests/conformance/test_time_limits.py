@@ -21,7 +21,7 @@ import os, threading, time
 from dengine_sm import Survives, hookimpl
 from dengine_sm.kv import MemoryEngine, key_value_backend
 
-pauses_s = [0.25] * 16
+pauses_s = [0.25] * 24
 
 class Mine(MemoryEngine):
     def write(self, rows):
@@ -71,7 +71,7 @@ SqliteStore.trim = trim
 
 def kit(directory, target, selection):
     command = f"dengine-sm conformance {target} --profile quick --json out.json"
-    limit = f"-k {selection} --conformance-timeout 2"
+    limit = f"-k {selection} --conformance-timeout 5"
     finished = run(f"TMPDIR={directory} {command} -- {limit}", directory)
     assert (directory / "out.json").exists(), finished.stdout + finished.stderr
     return finished, json.loads((directory / "out.json").read_text())
@@ -84,7 +84,7 @@ def test_a_check_may_take_longer_than_the_limit(tmp_path):
 
     (clause,) = result["clauses"]
     assert (finished.returncode, clause["outcome"]) == (0, "passed"), finished.stdout
-    assert clause["seconds"] >= 4  # the sum of the pauses, which no host can shorten
+    assert clause["seconds"] >= 6  # the sum of the pauses, which no host can shorten
     assert "test_apply_1_each_entry_has_its_result is still running" in finished.stderr
 
 

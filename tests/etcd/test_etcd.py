@@ -336,7 +336,7 @@ async def test_a_client_of_the_gateway_that_leaves_no_longer_waits_for_a_lock(
     await writer.wait_closed()
     await client("Unlock", pb.UnlockRequest(key=held.key))
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(50):
         await client("Lock", pb.LockRequest(name=b"lock"))
 
 

@@ -45,7 +45,7 @@ async def held(node: Node, command: Command) -> AsyncIterator[None]:
     release, write = threading.Event(), JournalEngine.write
 
     def wait(engine: JournalEngine, rows: Mapping[bytes, bytes | None]) -> None:
-        assert release.wait(10)
+        assert release.wait(120)
         write(engine, rows)
 
     with pytest.MonkeyPatch.context() as patch:

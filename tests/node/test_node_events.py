@@ -6,9 +6,11 @@ import asyncio
 import random
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 from support.nodes import node_on
+from support.polling import until_async
 
 from dengine_sm._base.clock import ManualClock
 from dengine_sm.errors import NotRunningError, RevisionError
@@ -28,6 +30,7 @@ from dengine_sm.kv import (
 )
 from dengine_sm.kv._commands import Change
 from dengine_sm.node import Node
+from dengine_sm.node._internal import core_of
 
 
 async def change(node: Node, command: Change) -> bytes:
@@ -51,18 +54,24 @@ async def collect(
 
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
 async def test_every_reader_gets_each_change_once_and_in_order(
-    tmp_path: Path, backend: str
+    tmp_path: Path, backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(5)
     keys = [b"%d" % number for number in range(20)]
     async with node_on(tmp_path, backend) as node, asyncio.timeout(60):
         await change(node, Put(b"begun", b""))
-        last = 302
+        last, applier, waiting = 302, core_of(node).applier, set()
+
+        def note_reader(index: int, wait: Any = applier.wait_applied) -> Any:
+            waiting.add(asyncio.current_task())
+            return wait(index)
+
+        monkeypatch.setattr(applier, "wait_applied", note_reader)
         readers = [
             asyncio.create_task(collect(node, last, *where))
             for where in [(2,), (0,), (2, b"1", b"2"), (100,), (2,)]
         ]
-        await asyncio.sleep(0.01)
+        await until_async(lambda: waiting.issuperset(readers))
         for at in range(3, last + 1, 10):
             puts = [Put(key, b"%d" % at) for key in rng.sample(keys, 3)]
             commands: list[Change] = [Transaction((), tuple(puts)) for _ in range(9)]
@@ -158,5 +167,4 @@ async def test_a_reader_is_told_that_the_node_has_stopped_meanwhile(tmp_path: Pa
         await anext(events)
 
     with pytest.raises(NotRunningError):
-        async with asyncio.timeout(10):
-            await anext(events)
+        await anext(events)

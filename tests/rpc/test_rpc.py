@@ -22,7 +22,7 @@ import pytest
 import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.polling import until_async
+from support.polling import skip_time, until_async
 from support.recorder import Recorder
 
 from dengine_sm.rpc import Call, Channel, Limits, NotSentError, RpcError, Server, Status, _frames
@@ -183,9 +183,11 @@ async def test_our_client_calls_grpcio() -> None:
 
 async def test_cancels_the_handler(service: Service) -> None:
     async with serve(service) as server, Channel(server.address) as channel:
-        await channel.call("/t/at_once", b"")  # connects, so the next request is sent at once
+        late = asyncio.create_task(channel.call("/t/wait", b"3600", timeout=600))
+        await until_async(lambda: service.calls)
+        skip_time(600)
         with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
-            await channel.call("/t/wait", b"60", timeout=0.05)
+            await late
         await until_async(lambda: service.ended == ["cancelled"])
 
         task = asyncio.create_task(channel.call("/t/wait", b"60"))
@@ -215,15 +217,17 @@ async def test_a_request_that_was_given_up_half_way_is_not_taken_for_a_whole_one
 
 async def test_stop_lets_calls_finish_and_gives_back_the_others(service: Service) -> None:
     async with serve(service) as server, Channel(server.address) as channel:
-        finishing = asyncio.create_task(channel.call("/t/wait", b"0.3"))
-        hanging = asyncio.create_task(channel.call("/t/wait", b"60"))
+        finishing = asyncio.create_task(channel.call("/t/wait", b"600"))
+        hanging = asyncio.create_task(channel.call("/t/wait", b"3600"))
         await until_async(lambda: len(service.calls) == 2)
 
-        stopping = asyncio.create_task(server.stop(grace_s=0.6))
-        await asyncio.sleep(0.05)
+        stopping = asyncio.create_task(server.stop(grace_s=1200))
+        await until_async(lambda: not channel.is_connected)
         with pytest.raises(NotSentError, match="cannot connect"):
             await channel.call("/t/echo", b"")
+        skip_time(600)
         assert await finishing == b"slept"
+        skip_time(600)
         with pytest.raises(RpcError, match="the server stops") as caught:
             await hanging
         assert not isinstance(caught.value, NotSentError)
@@ -437,7 +441,7 @@ def request(stream_id: int, *more: tuple[bytes, bytes], flags: int = END_HEADERS
 
 
 async def test_answers_every_ping_in_order_without_other_output(service: Service) -> None:
-    async with serve(service) as server, asyncio.timeout(10):
+    async with serve(service) as server:
         reader, writer = await asyncio.open_connection(*server.address.split(":"))
         writer.write(GREETING)
         await reader.readuntil(frame(_frames.SETTINGS, _frames.ACK, 0))

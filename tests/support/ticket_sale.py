@@ -75,8 +75,12 @@ class Server:
     def try_to_book(self, buyer: Buyer) -> Answer | None:
         booking = {"show": "2030-01-01", "seat": buyer.seat, "email": buyer.email}
         headers = {"Idempotency-Key": buyer.key, "Content-Type": "application/json"}
+        # The reloader keeps the socket open without a worker, so `edit` needs its requests to end.
+        timeout_s = 10 if self.kind == "reload" else PATIENCE_S
         try:
-            with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=10)) as link:
+            with closing(
+                http.client.HTTPConnection("127.0.0.1", self.port, timeout=timeout_s)
+            ) as link:
                 link.request("POST", "/tickets", json.dumps(booking), headers)
                 response = link.getresponse()
                 body = response.read()
@@ -155,6 +159,8 @@ def serving(
 ) -> Iterator[Server]:
     shutil.copytree(source, directory / "tickets")
     settings = {"TICKETS_DATA": "data/", "TICKETS_MAIL": "mail", "XDG_RUNTIME_DIR": str(directory)}
+    # By default, uvicorn kills a worker that takes 5 s to start or to answer it. gunicorn waits 30.
+    settings["UVICORN_TIMEOUT_WORKER_HEALTHCHECK"] = "30"
     with socket.create_server(("127.0.0.1", 0)) as listener, (directory / "log").open("w") as log:
         arguments = SERVERS[kind].format(fd=listener.fileno(), workers=workers).split()
         process = subprocess.Popen(
