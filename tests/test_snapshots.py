@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.nodes import node_on
+from support.polling import until_async
 
 from dengine_sm.errors import SnapshotError
 from dengine_sm.kv import Put, encode_command
@@ -49,8 +50,7 @@ async def test_lost_snapshots_are_replaced_at_once(tmp_path: Path) -> None:
             await fill(node, start)
     shutil.rmtree(tmp_path / "snapshots")
     async with node_on(tmp_path, "journal") as node, asyncio.timeout(30):
-        while node.status().snapshot is None:
-            await asyncio.sleep(0.02)
+        await until_async(lambda: node.status().snapshot is not None)
     shutil.rmtree(next(tmp_path.glob("state-*")))
     async with node_on(tmp_path, "journal") as node:
         assert await node.count() == 60

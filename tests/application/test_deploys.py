@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import re
 import sys
@@ -14,6 +13,7 @@ from uuid import UUID
 
 import pytest
 from support.applications import application_of, builder, node_of, program, rows_of
+from support.polling import until_result
 from support.site import run, site, version_2
 
 from dengine_sm import CommandFailed, ManualClock, UniqueViolation
@@ -546,8 +546,7 @@ async def test_a_task_is_found_in_a_module_that_no_command_has_imported_yet(
 
     async with builder(new, tmp_path / "data").clock(clock).build() as node:
         clock.advance(60)
-        while "tasks" in await node.describe_machine():
-            await asyncio.sleep(0.001)
+        await until_result(node.describe_machine, lambda one: "tasks" not in one)
 
     assert sys.modules.pop(modules[1]).sent == [1]
 
@@ -578,8 +577,7 @@ async def test_the_argument_of_a_task_survives_an_edit(tmp_path, monkeypatch, be
     Task._known.pop("edited_job")
 
     async with node_of(new := site(more=JOB % after), tmp_path) as node:
-        while "tasks" in await node.describe_machine():
-            await asyncio.sleep(0.001)
+        await until_result(node.describe_machine, lambda one: "tasks" not in one)
 
         assert await node.query(new.show, f"seen == [{value}]") == "True"
     Task._known.pop("edited_job")
@@ -593,8 +591,7 @@ async def test_a_task_is_not_mistaken_for_a_namesake_that_existed_beside_it(tmp_
     del Task._known["edited_job"][new.__module__]
 
     async with node_of(old, tmp_path) as node:
-        while "waiting_for_code" not in (await node.describe_machine())["tasks"]:
-            await asyncio.sleep(0.001)
+        await until_result(node.describe_machine, lambda one: "waiting_for_code" in one["tasks"])
 
         assert await node.query(old.show, "seen") == "[]"
     Task._known.pop("edited_job")

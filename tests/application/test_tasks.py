@@ -10,6 +10,7 @@ from datetime import timedelta
 import attrs
 import pytest
 from support.applications import application_of, builder, config_of, node_of, program
+from support.polling import until_async, until_result
 
 from dengine_sm import (
     Machine,
@@ -137,8 +138,7 @@ async def test_an_unfinished_task_runs_again_after_a_restart(tmp_path, monkeypat
     monkeypatch.setattr(scheduler, "_FINISH_S", 0)
     async with node_of(Mail, tmp_path) as node:
         id = await node.execute(Mail.post, "wait")
-        while not attempts:
-            await asyncio.sleep(0.001)
+        await until_async(lambda: attempts)
     released.set()
 
     async with node_of(Mail, tmp_path) as node:
@@ -168,12 +168,13 @@ async def test_a_stored_task_meets_edited_code(tmp_path):
     old.greet_edited._known.pop("greet_edited")
 
     async with node_of(old.App, tmp_path) as node:
-        while "waiting_for_code" not in (status := (await node.describe_machine())["tasks"]):
-            await asyncio.sleep(0.001)
+        described = await until_result(
+            node.describe_machine, lambda one: "waiting_for_code" in one["tasks"]
+        )
+        status = described["tasks"]
         [waiting] = pending_tasks(application_of(node).machine)
         new = program(source % ", loud: bool = False")
-        while "tasks" in await node.describe_machine():
-            await asyncio.sleep(0.001)
+        await until_result(node.describe_machine, lambda one: "tasks" not in one)
 
     assert status.items() >= {"pending": 1, "failing": 0}.items()
     assert status["waiting_for_code"] == "greet_edited"

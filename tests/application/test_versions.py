@@ -17,6 +17,7 @@ from support.applications import (
     node_of,
     program,
 )
+from support.polling import until_result
 
 from dengine_sm import (
     CommandFailed,
@@ -138,8 +139,7 @@ async def test_an_idle_node_finishes_converting(tmp_path: Path) -> None:
         await asyncio.gather(*(node.execute(Stock.put, str(n), n) for n in range(600)))
 
     async with node_of(NewStock, tmp_path) as node:
-        while await described(node, "oldest_needed") == 1:
-            await asyncio.sleep(0.001)
+        await until_result(lambda: described(node, "oldest_needed"), lambda version: version != 1)
 
         assert [(str(n), str(n)) for n in range(600)] == field(node, "stock")
 

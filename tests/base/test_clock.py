@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.nodes import node_on, source_of
+from support.polling import until_result
 
 from dengine_sm._base.clock import ManualClock
 from dengine_sm.contract import Entry
@@ -65,8 +66,7 @@ async def test_an_idle_node_expires_by_itself(tmp_path: Path) -> None:
     async with node_on(tmp_path) as node, asyncio.timeout(30):
         await put(node, b"long", 1000)
         last = await put(node, b"short", 0.05)
-        while await node.read(b"short") is not None:
-            await asyncio.sleep(0.005)
+        await until_result(lambda: node.read(b"short"), lambda value: value is None)
         assert await node.read(b"long") == b"1"
         assert last < node.status().last_applied.index < last + 10
 

@@ -20,9 +20,10 @@ from functools import partial
 from itertools import count
 
 import attrs
-from faults import NODES, main, until_answered
+from faults import NODES, PATIENCE_S, main, until_answered
 from linearizability import Operation
 from registers import Plain as Registers
+from support.polling import until_async, until_result
 
 from dengine_sm import UniqueViolation
 from dengine_sm.client import Client
@@ -118,8 +119,7 @@ async def kill_in_its_turn(cluster, told, _hold):
         await seen.until_written()
         stall = partial(client.once(note.name).execute, Registers.stall_soon, str(note))
         stalling = asyncio.create_task(until_answered(stall))
-        while not (note.exists() and note.read_text()):
-            await asyncio.sleep(0.01)
+        await until_async(lambda: note.exists() and note.read_text(), "the timer that stalls")
         await asyncio.sleep(0.3)  # for the answers that are on their way
         nodes.kill(number := int(note.read_text()))
         killed_s = time.monotonic()
@@ -139,8 +139,8 @@ async def is_any_starved(seen):
 
 async def judge(cluster, client, told):
     """Compare the state with what clients were told, and with the tasks that ran."""
-    while not (end := await until_answered(client.query, Registers.summary)).is_idle:
-        await asyncio.sleep(0.2)
+    summary = partial(until_answered, client.query, Registers.summary)
+    end = await until_result(summary, lambda one: one.is_idle, timeout_s=PATIENCE_S, interval_s=0.2)
     answered = [one for one in cluster.seen.history if one.returned < math.inf]
     written = {one.value for one in answered if one.kind != "read" and one.matched}
     tickets = {one.buyer: (number, one.stamp) for number, one in end.tickets}

@@ -11,6 +11,7 @@ from functools import partial
 
 from dengine_sm_etcd._local import LocalCluster
 from network import HOST
+from support.polling import until_async, until_result
 
 
 class EtcdServers:
@@ -56,14 +57,15 @@ class EtcdServers:
         return found and self.names[self._etcd.peer_urls.index(found[1].decode())]
 
     async def _until(self, call):
-        while not (result := await asyncio.to_thread(call)):
-            await asyncio.sleep(0.2)
-        return result
+        return await until_async(lambda: asyncio.to_thread(call), call, interval_s=0.2)
 
     async def _leader(self):
-        while (number := await asyncio.to_thread(self._etcd.leader)) is None:
-            await asyncio.sleep(0.2)
-        return number
+        return await until_result(
+            lambda: asyncio.to_thread(self._etcd.leader),
+            lambda one: one is not None,
+            "a leader",
+            interval_s=0.2,
+        )
 
     async def _any(self):
         """Choose a member; the leader more often than the others."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import math
 import random
 import re
 import shutil
@@ -39,6 +40,7 @@ from dengine_sm.log.store import Place, StoreUnavailableError
 from dengine_sm.plugins import LogBackend, find, structure_options
 
 sys.path.append(str(Path(__file__).parents[1]))
+from support.polling import until_async
 from support.ports import reserved_ports
 
 PATIENCE_S = 180
@@ -139,8 +141,7 @@ class Observer:
 
     async def follow(self):
         try:
-            while not await self._has_opened():
-                await asyncio.sleep(0.2)
+            await until_async(self._has_opened, "the log", timeout_s=math.inf, interval_s=0.2)
             while True:
                 with suppress(StoreUnavailableError):
                     await self._read()
@@ -214,9 +215,11 @@ class Seen:
     async def until_written(self, nodes=NODES, writes=1):
         """Wait until each of some nodes has acknowledged more writes."""
         before = self.writes.copy()
-        async with patience(f"writes at the nodes {sorted(nodes)}"):
-            while any(self.writes[node] < before[node] + writes for node in nodes):
-                await asyncio.sleep(0.02)
+        await until_async(
+            lambda: all(self.writes[node] >= before[node] + writes for node in nodes),
+            f"writes at the nodes {sorted(nodes)}",
+            timeout_s=PATIENCE_S,
+        )
 
 
 @asynccontextmanager
@@ -331,9 +334,9 @@ class Cluster:
 
     async def _until_any_write(self):
         before = self.seen.writes.total()
-        async with patience("a write at any node"):
-            while self.seen.writes.total() == before:
-                await asyncio.sleep(0.05)
+        await until_async(
+            lambda: self.seen.writes.total() != before, "a write at any node", timeout_s=PATIENCE_S
+        )
 
     def _note(self, text):
         with (self.directory / "faults.log").open("a") as log:

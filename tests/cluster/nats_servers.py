@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 from network import HOST
+from support.polling import until_async
 
 sys.path.append(str(Path(__file__).parents[2] / "plugins/dengine-sm-nats/tests"))
 from nats_machinery import Servers
@@ -73,8 +75,8 @@ class NatsServers:
 
     async def _until_healthy(self):
         for number in range(3):
-            while not await asyncio.to_thread(self._servers.is_healthy, number):
-                await asyncio.sleep(0.5)
+            is_healthy = partial(asyncio.to_thread, self._servers.is_healthy, number)
+            await until_async(is_healthy, f"server {number}", interval_s=0.5)
 
     async def _partition(self, hold):
         """Nodes still reach the server, and for a while it believes that it leads."""

@@ -10,6 +10,7 @@ from functools import partial
 
 from dengine_sm_postgres._local import LocalServer
 from network import HOST
+from support.polling import until_async
 
 from dengine_sm import DEngineError
 
@@ -93,11 +94,12 @@ class PostgresServers:
 
     async def _until_standby(self, condition):
         found = f"SELECT 1 FROM pg_stat_replication WHERE state = 'streaming' AND {condition}"
-        while True:
+
+        async def is_found():
             with suppress(DEngineError):  # commits that wait may have taken all connections
-                if await self._sql(found):
-                    return
-            await asyncio.sleep(0.1)
+                return await self._sql(found)
+
+        await until_async(is_found, f"a standby with {condition}", interval_s=0.1)
 
     async def _rebuild_standby(self):
         """Replace the standby with a copy of the primary, and wait until it may be promoted."""

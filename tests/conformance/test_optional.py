@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 from hypothesis import strategies as st
 from log.test_cut_off import Cable
+from support.polling import until_async
 
 from dengine_sm import (
     ApplyResult,
@@ -206,8 +207,7 @@ def checksums_in(records):
 
 
 async def told(records, count):
-    while len(checksums_in(records)) < count:
-        await asyncio.sleep(0.01)
+    await until_async(lambda: len(checksums_in(records)) >= count)
 
 
 class Miscounts(Tally):

@@ -9,7 +9,6 @@ import os
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing
@@ -19,6 +18,7 @@ from typing import Any
 import psutil
 import pytest
 from support import tickets as program
+from support.polling import until
 from support.ports import reserved_ports
 from support.tickets import SoldOut, Tickets
 
@@ -326,8 +326,7 @@ def test_timers_and_tasks_continue_without_a_call(start: Start, tmp_path: Path) 
 
     host.kill()
     gate.touch()
-    while not file.exists():
-        time.sleep(0.02)
+    until(lambda: file.exists() and file.read_text())
 
     assert int(file.read_text()) == standby.pid
 
@@ -386,8 +385,7 @@ def test_the_exit_of_a_child_leaves_the_host_running(start: Start, data: Path) -
         host = start(pass_fds=[reading])
         host.ask("sell", 1)
         child = psutil.Process(host.ask("fork", reading))
-    while child.status() != psutil.STATUS_ZOMBIE:
-        time.sleep(0.02)
+    until(lambda: child.status() == psutil.STATUS_ZOMBIE)
 
     with connect(Tickets, data) as tickets:
         assert tickets.execute(Tickets.sell, 1) == 2

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sys
-import time
 from contextlib import suppress
 from decimal import Decimal
 
 import pytest
 from support.applications import program
+from support.polling import until
 from support.site import site, source, version_2
 
 from dengine_sm import IdempotencyKeyReused, Rejected, UniqueViolation, UnreadableResult, connect
@@ -144,8 +144,7 @@ def test_the_tasks_that_a_script_runs_deploy_nothing(data):
 
     with script, connect(old, data) as service:
         sys.modules[old.__module__].has_service.set()
-        while show(service, "self.users[1].age") != "9":
-            time.sleep(0.01)
+        until(lambda: show(service, "self.users[1].age") == "9")
 
     with connect(site(), data) as service:
         do(service, "pass")

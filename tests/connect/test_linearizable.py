@@ -17,6 +17,7 @@ import random
 import signal
 import time
 from contextlib import ExitStack, suppress
+from functools import partial
 from importlib import import_module
 
 import attrs
@@ -24,6 +25,7 @@ import pytest
 from cluster.linearizability import Operation, first_contradiction
 from support.effort import EFFORT
 from support.etcd import run_etcd
+from support.polling import until
 
 from dengine_sm import ClientError, Machine, NodeConfig, command, connect, query
 from dengine_sm.client import BlockingClient
@@ -151,12 +153,14 @@ def check_history(tmp_path, data_dirs, log, backend):
         stack.callback(process.kill)
         return process, tmp_path / f"{name}.history"
 
+    def has_written(process, file, size):
+        assert process.is_alive()
+        return file.exists() and file.stat().st_size >= size
+
     def progress():
         for process, file in workers:
             size = file.stat().st_size if file.exists() else 0
-            while not file.exists() or file.stat().st_size < size + 1000:
-                assert process.is_alive()
-                time.sleep(0.01)
+            until(partial(has_written, process, file, size + 1000))
 
     def is_hosting(slot):
         return str(workers[slot][0].pid) in (data_dirs[slot] / "LOCK").read_text()

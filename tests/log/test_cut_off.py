@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from urllib.request import Request, urlopen
 
 import pytest
+from support.polling import until_async, until_result
 from support.tickets import Tickets
 
 from dengine_sm import NodeBuilder
@@ -96,8 +97,7 @@ class Cluster:
 
     async def cut(self, is_cut=True):
         self.cables[0].is_cut = is_cut
-        while bool(self.nodes[0].outage) != is_cut:  # the log has no event
-            await asyncio.sleep(0.01)
+        await until_async(lambda: bool(self.nodes[0].outage) == is_cut)
 
 
 @pytest.fixture
@@ -234,8 +234,7 @@ async def test_etcd_calls_answer_as_without_a_leader(cluster_of):
             answer = await channel.call("/etcdserverpb.Cluster/MemberList", b"")
             return pb.MemberListResponse.FromString(answer).members
 
-        while len(before := await members()) < 2:  # until both are announced
-            await asyncio.sleep(0.01)
+        before = await until_result(members, lambda announced: len(announced) >= 2)
         read = pb.RangeRequest(key=b"k", serializable=True).SerializeToString()
         url = f"http://{cluster.addresses[0]}/v3/kv/range"
         request = Request(url, b'{"key": "aw=="}', {"Grpc-Metadata-Hasleader": "true"})

@@ -11,6 +11,7 @@ from dengine_sm_etcd._endpoint import Endpoint
 from dengine_sm_etcd._identity import Survey
 from dengine_sm_etcd._link import Link
 from etcd_machinery import ask, fill, one_member, read_to, shorten_searches, until
+from support.polling import until_async
 
 from dengine_sm import CommitLogError, DataLossError, Machine, command, connect
 from dengine_sm.etcd.messages import pb
@@ -48,8 +49,7 @@ def endpoints(*clusters):
 async def follow(store, place):
     """Start the watch of a store that has read up to a place, and let it deliver one record."""
     reading = asyncio.create_task(read_to(store, place.position + 1, place))
-    while store._watch is None:
-        await asyncio.sleep(0.01)
+    await until_async(lambda: store._watch is not None)
     ((position, tag),) = (await fill(store, [place.tag + 1])).items()
     assert await reading == {position: tag}
     return Place(position, tag)

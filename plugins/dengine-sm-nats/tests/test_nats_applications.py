@@ -163,12 +163,6 @@ async def writing(node):
         await task
 
 
-async def until(is_true):
-    async with asyncio.timeout(60):
-        while not await is_true():
-            await asyncio.sleep(0.02)
-
-
 @pytest.mark.slow
 async def test_a_slow_command_keeps_its_turn_among_quick_ones(start):
     slow, quick = await start("slow"), await start("quick")
@@ -318,9 +312,9 @@ async def test_a_deploy_that_meets_a_late_duplicate_is_tried_again(start, monkey
     with pytest.raises(SchemaError, match="an index cannot be built"):
         await start("b", new)
     monkeypatch.setattr(schema_agreement, "_SILENT_MS", -1)  # the last node has not come back
-    await until(lambda: status_has("deploy_error"))
+    await until_async(lambda: status_has("deploy_error"))
     await node.execute(new.do, "del self.users[2]")
-    await until(is_deployed)
+    await until_async(is_deployed)
 
     with pytest.raises(UniqueViolation):
         await node.execute(new.do, "self.users[3] = User('ann')")
@@ -355,7 +349,7 @@ async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
         return "parked_timers" in await stuck.describe_machine()
 
     await stuck.execute(Notes.hang_soon)
-    await until(is_parked)
+    await until_async(is_parked)
     await asyncio.wait_for(stuck.execute(Notes.add, "goes on"), 30)
     again = await start("stuck")
     await again.tick()
@@ -373,7 +367,7 @@ async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
         return "hang" in evaluated
 
     await stuck.execute(Notes.hang_soon)
-    await until(hangs)
+    await until_async(hangs)
     await asyncio.wait_for(stuck.stop(), 20)
     released.set()
 
@@ -415,7 +409,7 @@ async def test_a_periodic_command_runs_once_in_a_cluster(start):
     async def has_run():
         return len(await second.query(Beating.all)) > before + 5
 
-    await until(has_run)
+    await until_async(has_run)
 
     beats = await second.query(Beating.all)
     assert len(beats) == len({*beats})

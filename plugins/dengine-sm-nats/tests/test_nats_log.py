@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from functools import partialmethod
+from functools import partial, partialmethod
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,7 @@ from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers as Connection
 from nats.aio.client import Client
 from nats_machinery import Servers, give_up_at_the_first_refusal, jetstream
+from support.polling import until_async, until_result
 
 from dengine_sm._base.clock import LogClock, ManualClock
 from dengine_sm.api.cluster_pb2 import ClusterMembership
@@ -206,13 +207,15 @@ async def test_a_node_stops_cleanly_while_it_takes_snapshots(
 
 async def when_there_is_room(call: Callable[..., Awaitable[Any]], argument: bytes) -> Any:
     """Repeat a call while the stream is full; a snapshot has to make room."""
-    async with asyncio.timeout(60):
-        while True:
-            try:
-                return await call(argument)
-            except CommitLogError as exc:
-                assert "is full" in str(exc)
-                await asyncio.sleep(0.05)
+
+    async def attempt() -> list[Any]:
+        try:
+            return [await call(argument)]
+        except CommitLogError as exc:
+            assert "is full" in str(exc)
+            return []
+
+    return (await until_async(attempt, "room in the stream"))[0]
 
 
 @pytest.mark.slow
@@ -293,16 +296,20 @@ async def test_every_node_names_all_members_to_clients_of_d_engine(
     server: Servers, tmp_path: Path
 ) -> None:
     path = "/d_engine.server.cluster.ClusterManagementService/GetClusterMetadata"
+
+    async def membership(channel: Channel) -> Any:
+        return ClusterMembership.FromString(await channel.call(path, b""))
+
     async with AsyncExitStack() as stack:
         nodes = await start(stack, *(server.node(tmp_path, f"n{i}") for i in range(3)))
         serving = [await stack.enter_async_context(NodeServer(node)) for node in nodes]
         addresses = sorted(one.address for one in serving)
         for own in serving:
             channel = await stack.enter_async_context(Channel(own.address))
-            members: list[Any] = []
-            while len(members) < 3:  # until the other nodes' consumers are there
-                answer = ClusterMembership.FromString(await channel.call(path, b"", 10))
-                members = list(answer.nodes)
+            answer = await until_result(
+                partial(membership, channel), lambda one: len(one.nodes) >= 3
+            )
+            members = list(answer.nodes)
 
             assert sorted(member.address for member in members) == addresses
             leaders = [member for member in members if member.role == 3]
@@ -445,8 +452,7 @@ async def test_a_cluster_begins_with_the_state_of_a_node(server: Servers, tmp_pa
         assert [await node.read(b"k") for node in (first, second)] == [b"1", b"1"]
         assert (await second.propose(put(b"more"))).index > 2
         assert await second.read(b"short") == b"1"  # time stood still while no node ran
-        while await first.read(b"short"):
-            await asyncio.sleep(0.1)
+        await until_result(lambda: first.read(b"short"), lambda value: value is None)
         shutil.copytree(tmp_path / "a", tmp_path / "away")
         for _ in range(2):
             await second.propose(put(b"while one is away"))

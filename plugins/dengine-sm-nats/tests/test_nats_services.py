@@ -7,6 +7,7 @@ import threading
 
 import attrs
 import pytest
+from support.polling import until_async
 
 from dengine_sm import (
     Machine,
@@ -74,8 +75,7 @@ async def test_one_node_runs_a_task_and_another_takes_over(node_of, monkeypatch)
         monkeypatch.setattr(module, "LEASE_MS", 2000)
     async with asyncio.timeout(60), node_of("a", Post) as first:
         id = await first.once("key").execute(Post.add, "Oslo")
-        while not attempts:
-            await asyncio.sleep(0.01)
+        await until_async(lambda: attempts)
         async with node_of("b", Post) as second:
             assert await second.once("key").execute(Post.add, "Oslo") == id
             await first.stop()
