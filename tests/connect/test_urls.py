@@ -23,12 +23,12 @@ from dengine_sm import (
     NodeConfig,
     PluginError,
     StorageError,
-    _urls,
     command,
     connect,
     query,
 )
 from dengine_sm._connect.target import resolve
+from dengine_sm._loader import discovery
 from dengine_sm._urls import with_url
 from dengine_sm.config import HistorySection, LogSection, load_config
 from dengine_sm.log.shared import SharedLog
@@ -310,9 +310,7 @@ def test_a_wrong_url_is_refused_without_its_password(url, where, cause):
 
 
 def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
-    points = _urls.find_by_scheme.__globals__["installed_entry_points"]("dengine_sm")
-    monkeypatch.setattr(
-        "dengine_sm.plugins.installed_entry_points", lambda _: points.select(name="file")
-    )
+    points = discovery.installed_entry_points("dengine_sm").select(name="file")
+    monkeypatch.setattr(discovery, "installed_entry_points", lambda _: points)
     with pytest.raises(PluginError, match=r"pip install .*plugins/dengine-sm-postgres"):
         connect(Counter, "postgresql+psycopg://here/shop")
