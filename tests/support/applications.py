@@ -8,10 +8,12 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from importlib.util import module_from_spec
 from itertools import count
 from pathlib import Path
 from textwrap import dedent
-from types import ModuleType
 from typing import Any
 
 import attrs
@@ -79,7 +81,8 @@ class Inventory(Machine, version=1):
 
 def program(*sources: str) -> Any:
     """Return a new module, so that a test can edit the text of its classes."""
-    module = ModuleType(f"program_{next(_numbers)}")
+    # Since Python 3.15, a traceback warns of a module without a loader.
+    module = module_from_spec(ModuleSpec(f"program_{next(_numbers)}", Loader()))
     sys.modules[module.__name__] = module
     text = "\n".join([IMPORTS, *map(dedent, sources)])
     exec(compile(text, "program.py", "exec", dont_inherit=True), vars(module))
