@@ -21,7 +21,7 @@ PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS)
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-slow bytecode test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
+.PHONY: run test test-slow test-python bytecode test-all test-latest test-lowest docs bench mutants lint format lock upgrade proto clean
 
 # `make run BACKEND=lmdb` for another backend.
 run: $(INSTALLED)
@@ -33,6 +33,11 @@ test: lint
 
 test-slow: $(INSTALLED)
 	$(PYTEST) -m slow
+
+# The fast tests that depend most on the interpreter, for a look at another Python:
+# `make test-python PYTHON=python3.14 VENV=.venv-3.14`.
+test-python: $(INSTALLED)
+	$(PYTEST) -m 'not slow' tests/application tests/connect
 
 # Compiles what the tests import; otherwise every worker does, at the same time.
 bytecode: $(INSTALLED)
