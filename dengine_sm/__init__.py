@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from dengine_sm._base import platform as _platform  # noqa: F401 - it refuses Windows
 from dengine_sm._base.lazy import import_on_use
 from dengine_sm._compat.api import install
 

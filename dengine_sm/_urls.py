@@ -8,26 +8,43 @@ import re
 import secrets
 import socket
 import tempfile
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import attrs
 
-from dengine_sm._base import inputs
-from dengine_sm.config import LogSection, NodeConfig, NodeSection
+from dengine_sm._base import inputs, location_text
+from dengine_sm._base.defaults import DATA_DIR, is_given
+from dengine_sm._base.log_once import warn_once
+from dengine_sm.config import LogSection, NodeConfig
 from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import LogBackend, find_by_scheme, structure_options, without_secrets
 
 CACHE_NAME = re.compile(r"cache-[0-9a-f]{20}(-.+)?")
 """The names of cache directories. A node may empty or delete only these."""
 
-_ADDRESS_SCHEMES = ("http", "https", "grpc", "tcp", "dns", "unix")
+
+def located(config: NodeConfig) -> NodeConfig:
+    """Resolve the places that a configuration names; a second call changes nothing.
+
+    Raises:
+        ConfigError, PluginError: one of them is malformed; see also `with_url`.
+    """
+    with _of_setting("node.data_dir"):
+        location_text.directory_path(os.fspath(config.node.data_dir))
+    with _of_setting("backup.target"):
+        if inputs.scheme(target := location_text.expanded(config.backup.target)):
+            config = attrs.evolve(config, backup=attrs.evolve(config.backup, target=target))
+    return with_url(config)
 
 
-def is_url(text: object) -> bool:
-    """Tell whether a text names a shared log, rather than a path or the address of a server."""
-    scheme = inputs.scheme(text) if isinstance(text, str) else ""
-    return bool(re.fullmatch("[a-z][a-z0-9+._-]*", scheme)) and scheme not in _ADDRESS_SCHEMES
+@contextmanager
+def _of_setting(name: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as exc:
+        raise ConfigError(f"{name}: {exc}") from None
 
 
 def is_cache(config: NodeConfig) -> bool:
@@ -47,7 +64,9 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     log, node = config.log, config.node
     if not (url := inputs.unquote(url or log.url)):
         return config
-    if not is_url(url):
+    with _of_setting("log.url"):
+        url = location_text.expanded(url)
+    if not location_text.is_url(url):
         raise ConfigError("log.url: expected a URL such as postgresql://HOST/DATABASE")
     backend = find_by_scheme(LogBackend, inputs.scheme(url).partition("+")[0])
     options = _options_of(backend, url)
@@ -56,11 +75,20 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     if both := [name for name, value in options.items() if log.options.get(name, value) != value]:
         raise ConfigError(f"log.options: the URL has another value for {', '.join(both)}")
     log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
-    if node.data_dir == NodeSection().data_dir:
+    if not is_given(node.data_dir) or _is_earlier_directory(node.data_dir):
         node = attrs.evolve(node, data_dir=_cache_of(log))
-    if node.name == NodeSection().name:  # all hosts have the same configuration
+    if not is_given(node.name):  # all hosts have the same configuration
         node = attrs.evolve(node, name=socket.gethostname() or node.name)
     return attrs.evolve(config, log=log, node=node)
+
+
+def _is_earlier_directory(data_dir: Path) -> bool:
+    """Tell whether a file from `config show` still names the directory from before its URL."""
+    if data_dir != DATA_DIR or not location_text.has_own_log(data_dir):
+        return False
+    text = "node.data_dir: %s has a log of its own, so the node uses a cache; remove this setting"
+    warn_once(inputs.logger.name, text, str(data_dir))
+    return True
 
 
 def _options_of(backend: LogBackend, url: str) -> dict[str, object]:

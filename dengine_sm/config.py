@@ -10,14 +10,17 @@ import json
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import attrs
 from attrs.validators import ge, lt, min_len
 
-from dengine_sm._base import inputs
+from dengine_sm._base import inputs, location_text
+from dengine_sm._base.defaults import DATA_DIR, DefaultFloat, DefaultInt, DefaultText, is_given
 from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm._base.structuring import HIDDEN, masked, number_of, observed_text, structure
 from dengine_sm.errors import ConfigError
@@ -34,6 +37,15 @@ def _names_only(options: Any) -> str:
     if not isinstance(names, Mapping):
         return "..."
     return "{" + ", ".join(f"{name!r}: ..." for name in names) + "}"
+
+
+def _data_dir(text: str) -> Path:
+    try:
+        if location_text.is_url(text := location_text.expanded(text)) and not inputs.has_data(text):
+            raise ValueError("expected a directory, observed a URL; that belongs in [log] url")
+        return location_text.directory_path(text)
+    except ConfigError as exc:
+        raise ValueError(str(exc)) from None
 
 
 _BATCHES = "the node sizes its queue and batches itself"
@@ -59,9 +71,9 @@ def _no_certificate(profile: object) -> None:
 class NodeSection:
     """`[node]`: the node itself."""
 
-    name: str = attrs.field(default="node-1", validator=min_len(1))
+    name: str = attrs.field(default=DefaultText("node-1"), validator=min_len(1))
     """Shown in messages and in `status`."""
-    data_dir: Path = Path("dengine-data")
+    data_dir: Path = attrs.field(default=DATA_DIR, metadata={"parse": _data_dir})
     """Holds log, state and snapshots; a relative path starts at the working directory."""
     require_data: bool = False
     """Refuse to start in an empty `data_dir`, so that an unmounted volume is noticed."""
@@ -78,7 +90,7 @@ class NodeSection:
 class StateMachineSection:
     """`[state_machine]`: which backend."""
 
-    backend: str = "file"
+    backend: str = DefaultText("file")
     """Name of an installed backend; `dengine-sm backends` lists them."""
     options: dict[str, Any] = attrs.field(factory=dict, repr=_names_only)
     """The backend's own options; with `storage`, those of that one."""
@@ -119,6 +131,8 @@ class SnapshotSection:
 
 def _limit(value: object, field: Any) -> Any:
     """Return the number that a limit of the history stands for."""
+    if not is_given(value):
+        return value
     try:
         return number_of(field.name, value) + field.default  # adding 0 refuses what is no number
     except (TypeError, ValueError) as exc:
@@ -133,9 +147,9 @@ _LIMIT: Any = {"converter": attrs.Converter(_limit, takes_field=True), "validato
 class HistorySection:
     """`[history]`: how far back snapshots and log reach; without a limit, two snapshots."""
 
-    max_age_s: float = attrs.field(default=0.0, **_LIMIT)
+    max_age_s: float = attrs.field(default=DefaultFloat(0), **_LIMIT)
     """Keep the history so long, such as `30d` or a `timedelta`, unless it exceeds `max_bytes`."""
-    max_bytes: int = attrs.field(default=0, **_LIMIT)
+    max_bytes: int = attrs.field(default=DefaultInt(0), **_LIMIT)
     """Keep so much of snapshots and log, such as `10GB`, unless it is older than `max_age_s`."""
 
 
@@ -302,11 +316,15 @@ def load_config(
     """
     document = {} if path is None else _read(path)
     sources = [] if path is None else [str(path)]
-    for name, text in sorted((os.environ if environ is None else environ).items()):
-        if name.startswith(ENV_PREFIX):
-            place = name.removeprefix(ENV_PREFIX).lower().split("__")
-            _put(document, place, _of_variable(place, text))
-            sources.append(name)
+    cancels_log = ""
+    for name, place, text in _variables(environ):
+        if not inputs.unquote(text) and overrides.get(dotted := ".".join(place)) is None:
+            if dotted == "log.url" and _value_at(document, place):
+                cancels_log = name
+            elif not _may_empty(name, dotted, _value_at(document, place)):
+                continue
+        _put(document, place, _of_variable(place, text))
+        sources.append(name)
     for name, value in overrides.items():
         if value is not None:
             _put(document, name.split("."), value)
@@ -319,11 +337,74 @@ def load_config(
         _refuse_hidden(document)
         config = structure(NodeConfig, document, where="")
         _check_scheme(document.get("server", {}).get("listen", ""), config.server)
+        if cancels_log and not only:
+            _check_cancelled_log(cancels_log, config.node.data_dir)
     except ConfigError as exc:
         where = f" ({', '.join(sources)})" if sources else ""
         text = "\n  - ".join([f"the configuration{where} is wrong:", *exc.problems])
         raise ConfigError(text, problems=exc.problems) from None
     return config
+
+
+def _variables(environ: Mapping[str, str] | None = None) -> Iterator[tuple[str, list[str], str]]:
+    """Yield the name, the place in the configuration and the text of each of our variables."""
+    for name, text in sorted((os.environ if environ is None else environ).items()):
+        if name.startswith(ENV_PREFIX):
+            yield name, name.removeprefix(ENV_PREFIX).lower().split("__"), text
+
+
+def _value_at(table: Any, place: list[str]) -> Any:
+    for name in place:
+        table = table.get(name) if isinstance(table, dict) else None
+    return table
+
+
+def _may_empty(variable: str, dotted: str, in_file: object) -> bool:
+    """Tell whether an empty variable counts. Shells and Compose make one of an unset variable."""
+    if dotted == "backup.target" and in_file:
+        text = "%s is empty, so the backup.target of the file holds; 'off' ends a backup"
+        warn_once(inputs.logger.name, text, variable)
+        return False
+    if dotted in ("log.url", "backup.target") or (in_file and dotted.startswith("log.")):
+        warn_once(inputs.logger.name, "%s is empty, so there is no %s", variable, dotted)
+    return True
+
+
+def _check_cancelled_log(variable: str, data_dir: Path) -> None:
+    """Refuse a new local directory in place of the file's log; one with data opens as it did."""
+    text = f"{variable} is empty, and cancels the log.url of the file"
+    if not location_text.has_own_log(data_dir):
+        raise ConfigError(f"{text}; set the variable to a URL, or unset it")
+    warn_once(inputs.logger.name, "%s; using the local data in %s", text, str(data_dir))
+
+
+def with_task_switch(config: NodeConfig) -> NodeConfig:
+    """Apply `DENGINE_SM__NODE__RUN_TASKS=false`, which holds for any configuration."""
+    for name, place, text in _variables():
+        if place == ["node", "run_tasks"] and inputs.unquote(text):
+            try:
+                if not inputs.boolean(text):
+                    return attrs.evolve(config, node=attrs.evolve(config.node, run_tasks=False))
+            except ValueError as exc:
+                raise ConfigError(f"{name}: {exc}") from None
+    return config
+
+
+def unused_variables(config: NodeConfig) -> Iterator[str]:
+    """Yield the names of the variables that say something else than a configuration."""
+
+    def built(document: dict[str, Any]) -> NodeConfig | None:
+        with suppress(ConfigError):
+            return structure(NodeConfig, document, where="")
+        return None
+
+    for name, place, text in _variables():
+        changed = attrs.asdict(config)
+        with suppress(ConfigError):
+            _put(changed, place, _of_variable(place, text))
+            if (found := built(changed)) and found == built(attrs.asdict(config)):
+                continue
+        yield name
 
 
 def hidden_in(table: Mapping[str, Any], *above: str) -> Iterator[tuple[str, str]]:
@@ -427,10 +508,13 @@ def config_to_toml(config: NodeConfig) -> str:
 
 def sections_to_toml(document: Mapping[str, Any]) -> str:
     """Return the text of a configuration, given as a table for each section."""
-    lines = []
+    lines, has_url = [], bool(document.get("log", {}).get("url"))
     for section, fields in document.items():
         lines.append(f"\n[{section}]")
-        lines += [f"{name} = {_toml(value)}" for name, value in fields.items()]
+        for name, value in fields.items():
+            # Beside a URL, these two mean something else when they are given.
+            is_unset = has_url and section == "node" and not is_given(value)
+            lines.append(f"{'# ' * is_unset}{name} = {_toml(value)}")
     return "\n".join(lines).lstrip() + "\n"
 
 

@@ -44,7 +44,7 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
         if is_member and not unopened_log(config, directory.log)[0].is_shared:
             raise ConfigError(
                 f"{directory.path}: belongs to a node of a cluster, whose entries are in a shared "
-                "log; add --config with the node's configuration, or back up a running node"
+                "log; give the node's .toml file as --target, or back up a running node"
             )
         await in_thread(_copy_directory, directory, scratch)
         on_copy = attrs.evolve(config, node=attrs.evolve(config.node, data_dir=scratch))

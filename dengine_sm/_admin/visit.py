@@ -1,9 +1,12 @@
-"""Runs a temporary node on a shared log, for an operator whose computer runs none."""
+"""Runs a temporary node, for an operator whose computer runs none on the data."""
 
 from __future__ import annotations
 
+import math
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import attrs
@@ -11,7 +14,7 @@ import attrs
 from dengine_sm._admin.recover import scratch_for
 from dengine_sm._history.source import data_name_in
 from dengine_sm.application._internal import stand_in
-from dengine_sm.config import NodeConfig
+from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._internal import core_of
 
@@ -27,18 +30,34 @@ def machine_for(format: str) -> Any:
 
 
 @asynccontextmanager
-async def visiting(config: NodeConfig, machine: Any) -> AsyncIterator[Node]:
+async def visiting(
+    config: NodeConfig, machine: Any, filled: Path | None = None
+) -> AsyncIterator[Node]:
     """Yield a node that deploys nothing, runs no timers or tasks, and leaves no files behind.
 
     Args:
         config: names the log, which must exist.
         machine: as for `NodeBuilder.state_machine`.
+        filled: a restored directory, which becomes the node's own.
     """
     with scratch_for(NodeBuilder(config).state_machine(machine).source()) as scratch:
+        if filled is not None:
+            shutil.move(filled, scratch / VISITOR)
         section = attrs.evolve(config.node, name=VISITOR, data_dir=scratch / VISITOR)
         section = attrs.evolve(section, require_data=False)
-        config = attrs.evolve(config, node=section, log=attrs.evolve(config.log, create=False))
-        node = NodeBuilder(config).state_machine(machine).build()
-        core_of(node).is_visitor = True
-        async with node:
+        config = attrs.evolve(
+            config, node=section, log=attrs.evolve(config.log, create=bool(filled))
+        )
+        async with _visitor(config, machine) as node:
             yield node
+
+
+def visiting_in_place(config: NodeConfig, machine: Any) -> Node:
+    """Return such a node in the directory of a stopped one; it keeps all history but in a purge."""
+    return _visitor(attrs.evolve(config, history=HistorySection(max_age_s=math.inf)), machine)
+
+
+def _visitor(config: NodeConfig, machine: Any) -> Node:
+    node = NodeBuilder(config).state_machine(machine).build()
+    core_of(node).is_visitor = True
+    return node

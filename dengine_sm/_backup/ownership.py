@@ -181,7 +181,7 @@ def _for_empty_directory(path: Path, target: str, seen: Seen) -> Decision:
     if seen.has_objects or seen.newest:
         return _refuse(
             f"{path}: is empty, but {target} has a backup. If its writer has lost its disk and has "
-            f"stopped, run: dengine-sm restore {shlex.quote(target)} --data-dir "
+            f"stopped, run: dengine-sm restore {shlex.quote(target)} --target "
             f"{shlex.quote(str(path))} --take-over\nA new service needs a target of its own"
         )
     return Decision(Verdict.BRANCH)

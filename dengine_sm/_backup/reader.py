@@ -14,10 +14,10 @@ from typing import TypeVar
 import attrs
 
 from dengine_sm._backup import layout
-from dengine_sm._backup.detect import no_backup
 from dengine_sm._backup.targets import open_target
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._format_names import check_known
+from dengine_sm._location import no_backup
 from dengine_sm.backup import BackupTarget, ObjectMissingError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from contextvars import ContextVar
@@ -12,30 +11,18 @@ from urllib.parse import unquote, urlsplit
 
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._base import inputs
+from dengine_sm._base.location_text import directory_path, expanded
 from dengine_sm._loader.backup_target import check_strictly, load_target
 from dengine_sm.backup import BackupTarget
 from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import (
-    BUNDLED_SCHEMES,
     BackupBackend,
     find_by_scheme,
-    installed,
     without_secrets,
 )
 
 SUPPLIED: ContextVar[Mapping[str, Callable[[], BackupTarget]]] = ContextVar("SUPPLIED")
 """Targets by URL that no plugin registers; the kit gives a node those of a test's fixture."""
-
-
-def is_backup_url(text: object) -> bool:
-    """Tell whether a text is the URL of a backup, rather than a path, a log or a server."""
-    if not isinstance(text, str) or not (scheme := inputs.scheme(text).partition("+")[0]):
-        return False
-    if scheme == "file" or scheme in BUNDLED_SCHEMES[BackupBackend]:
-        return True
-    if any(scheme in schemes for schemes in BUNDLED_SCHEMES.values()):
-        return False  # without importing every plugin
-    return any(one.plug and scheme in one.plug.schemes for one in installed(BackupBackend))
 
 
 def open_target(where: str | os.PathLike[str]) -> BackupTarget:
@@ -66,10 +53,7 @@ def _directory(text: str) -> Path:
         return Path(unquote(url.path))
     if not inputs.unquote(text):
         raise ValueError("expected a directory or a URL, observed an empty text")
-    # `Path("s3://bucket")` drops a slash. A backup must not land on the local disk for that.
-    if found := re.match(r"(\w[\w+]+):[/\\]", inputs.unquote(text)):
-        raise ValueError(f"expected {found[1]}:// in a string, or ./{found[0]} for a directory")
-    return Path(inputs.path(text))
+    return directory_path(expanded(text))
 
 
 def plugin_name(where: str) -> str:

@@ -19,6 +19,8 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from dengine_sm._base.log_once import warn_once
+
 _BOM = "\ufeff"
 _NUMBER = r"(?:[0-9][0-9_]*\.?[0-9]*|\.[0-9]+)"
 _UNITS_MS = {"ms|msecs?|milliseconds?": 1, "s|secs?|seconds?": 1000, "m|mins?|minutes?": 60_000}
@@ -33,12 +35,15 @@ _SPELLINGS = {
 }
 """Other spellings of numbers with units: `an hour`, `1,5h`, `1:30:00` and ISO 8601."""
 _AMBIGUOUS = {
-    r"([0-9._]+) *M": "{0} minutes or {0} months; write {0}m, or days",
     r"([0-9]+):([0-9]{2})": "{0}h{1}m or {0}m{1}s; write one of these",
     r"([0-9]+),([0-9]{3}) *(\w*)": "{0}{1}{2} or {0}.{1}{2}; write one of these",
     r"(?i).*[0-9 ](?:mo|mos|mons?|months?)\b.*|P[0-9]+M": "months of 28 or 31 days; write days",
     r"(?i).*[0-9 ](?:y|yrs?|years?)\b.*": "years of 365 or 366 days; write days",
 }
+_MINUTES_OR_MONTHS = re.compile(
+    rf"^({_NUMBER}) *M$|({_NUMBER}) *M(?=(?i:(?![a-z]).*[0-9.] *[hdw]))"
+)
+"""A number with a capital M that stands alone or before a larger unit, as in `30M` and `1M2d`."""
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True}
 _BOOLEANS |= {"false": False, "no": False, "off": False, "0": False}
 _URL = re.compile(r"(?:(?:https?|grpc|tcp)://|dns:///)?([^\s/@,]*):([0-9]{1,5})/?", re.IGNORECASE)
@@ -90,7 +95,9 @@ def size_bytes(text: str) -> int:
     return int(Decimal(found[1]) * (1024 if found[3] else 1000) ** power)
 
 
-def duration(text: str, unit: str | None = "s", *, is_wait: bool = False) -> Decimal:
+def duration(
+    text: str, unit: str | None = "s", *, is_wait: bool = False, is_retention: bool = False
+) -> Decimal:
     """Read a duration such as `1h30m` or `2 weeks`, as a number of `unit`.
 
     Args:
@@ -98,16 +105,21 @@ def duration(text: str, unit: str | None = "s", *, is_wait: bool = False) -> Dec
         unit: `s` or `ms`, in which a plain number counts. With None, a plain number is refused,
             and the result is in seconds.
         is_wait: it is a timeout or the like. Nobody waits for months, so `5M` is five minutes.
+        is_retention: `5M` is five months, because the longer reading deletes nothing too early.
+            Elsewhere it is five minutes. Both come with a warning.
     """
     clean = " ".join(unquote(text).split()) if len(text) < 200 else ""
     sign, clean = -1 if clean.startswith("-") else 1, re.sub("^[-+]", "", clean)
     for pattern, readings in _AMBIGUOUS.items():
         if found := re.fullmatch(pattern, clean.lower() if is_wait else clean):
             raise AmbiguousError(f"{text!r:.80} may mean {readings.format(*found.groups())}")
-    # An M before a larger unit, as in 1M2d, is no more clear than one that stands alone.
-    clean = (
-        clean.lower() if is_wait or not re.search(r"M(?i:(?![a-z]).*[0-9.] *[hdw])", clean) else ""
-    )
+    if not is_wait and (found := _MINUTES_OR_MONTHS.search(clean)) and clean[0] not in "Pp":
+        number = Decimal(found[1] or found[2])
+        reading = f"{number * 31}d" if is_retention else f"{number}m"
+        clean = clean[: found.start()] + reading + clean[found.end() :]
+        warning = "the M in %s may mean minutes or months, and is read as %s; write m, or days"
+        warn_once(logger.name, warning, repr(text), reading)
+    clean = clean.lower()
     for pattern, replacement in _SPELLINGS.items():
         clean = re.sub(pattern, replacement, clean)
     if unit and re.fullmatch(rf"{_NUMBER}(e[-+]?[0-9]{{1,3}})?|inf(inity)?", clean):
@@ -130,7 +142,7 @@ def path(text: str) -> str:
     clean = unquote(text)
     if clean == text and not text.startswith("~") and not _VARIABLE.search(text):
         return text
-    if _has_data(text):
+    if has_data(text):
         logger.warning("using %r, which exists under this literal name", os.path.abspath(text))
         return text
     expanded = os.path.expanduser(clean)
@@ -139,7 +151,8 @@ def path(text: str) -> str:
     return _VARIABLE.sub(_variable, expanded)
 
 
-def _has_data(name: str) -> bool:
+def has_data(name: str) -> bool:
+    """Tell whether a path is a file, or a directory that is not empty."""
     try:
         return bool(os.listdir(name))
     except OSError:

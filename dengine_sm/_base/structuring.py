@@ -85,6 +85,8 @@ def masked(value: Any, cls: Any = None) -> Any:
     if isinstance(value, list | tuple):
         items = [masked(one, cls) for one in value]
         return items if isinstance(value, list) else tuple(items)
+    if isinstance(value, Path) and (text := masked(str(value))) != str(value):
+        return text
     if isinstance(value, str):
         for pattern in _CREDENTIALS:
             value = re.sub(pattern, HIDDEN, value)
@@ -276,7 +278,8 @@ def number_of(name: str, value: Any) -> Any:
     elif isinstance(value, str) and unit == "bytes":
         value = inputs.size_bytes(value)
     elif isinstance(value, str | time) and unit != "bytes":  # TOML reads 01:30:00 as a time
-        value = float(inputs.duration(str(value), unit, is_wait=bool(_WAIT.search(name))))
+        uses = {"is_wait": bool(_WAIT.search(name)), "is_retention": name == "max_age_s"}
+        value = float(inputs.duration(str(value), unit, **uses))
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 

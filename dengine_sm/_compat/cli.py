@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import attrs
 import click
 
 from dengine_sm._base.retired_settings import warn_operator
-from dengine_sm.config import parse_options
 
 
 def _place(text: str) -> tuple[str, Path]:
@@ -39,7 +37,10 @@ def copy(
 
     Deprecated: a node converts its state when it starts with another backend.
     """
+    import asyncio
+
     from dengine_sm._compat.copying import BackendDirectory, copy_state
+    from dengine_sm.config import parse_options
 
     warn_operator("copy is deprecated; a node converts its state when it starts with --backend NEW")
     report = asyncio.run(

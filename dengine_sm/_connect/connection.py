@@ -31,7 +31,7 @@ from dengine_sm._connect.custom_connection import AsyncCustomConnection, CustomC
 from dengine_sm._connect.custom_machine import find_custom, is_custom
 from dengine_sm._connect.errors import NotLocalError
 from dengine_sm._connect.opener import Opener
-from dengine_sm._connect.target import Directory, Where, resolve
+from dengine_sm._connect.target import Directory, Where, resolve, warn_of_variables
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application._internal import (
     CURRENT,
@@ -76,6 +76,8 @@ class _Options(TypedDict, total=False):
     create: bool
     max_staleness_s: float
     backup: str | os.PathLike[str] | Literal[False] | None
+    backend: str | None
+    run_tasks: bool | None
 
 
 @overload
@@ -100,6 +102,8 @@ def connect(
     create: bool = True,
     max_staleness_s: float = 0.0,
     backup: str | os.PathLike[str] | Literal[False] | None = None,
+    backend: str | None = None,
+    run_tasks: bool | None = None,
 ) -> Connection[Any] | CustomConnection:
     """Return a blocking connection to a state machine; it opens at its first use.
 
@@ -109,7 +113,7 @@ def connect(
         where: a data directory, which several processes may share; the URL of a shared log, such
             as `postgresql://...`, which several hosts may share; a `NodeConfig` or a `.toml` file,
             which names either; or the addresses of servers. Any other string is an address if it
-            has a colon, and a path if it has a slash.
+            has a colon, and a path if it has a slash. A string may have `~` and variables.
         timeout_s: for each call, including the wait for a restart or takeover.
         token: for servers, as for `Client`.
         user: for servers, as for `Client`.
@@ -129,6 +133,8 @@ def connect(
             so many seconds, which saves its round trip. Elsewhere, queries are never stale.
         backup: a directory or a URL such as `s3://bucket/shop`, to which the data directory is
             backed up continuously. It remembers that for all its processes, until this is False.
+        backend: the storage backend of a `Machine`, such as `"sqlite"`. A directory remembers it.
+        run_tasks: False keeps this process from running tasks, as on a copy of production's data.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
@@ -148,6 +154,8 @@ def connect(
         create=create,
         max_staleness_s=max_staleness_s,
         backup=backup,
+        backend=backend,
+        run_tasks=run_tasks,
     )
     if isinstance(machine, type) and issubclass(machine, Machine):
         return Connection(machine, opener, timeout_s)
@@ -178,6 +186,8 @@ def connect_async(
     create: bool = True,
     max_staleness_s: float = 0.0,
     backup: str | os.PathLike[str] | Literal[False] | None = None,
+    backend: str | None = None,
+    run_tasks: bool | None = None,
 ) -> AsyncConnection[Any] | AsyncCustomConnection:
     """Return a connection whose calls are awaited, in any event loop; see `connect`."""
     login = {"token": token, "user": user, "ssl_context": ssl_context}
@@ -194,6 +204,8 @@ def connect_async(
         create=create,
         max_staleness_s=max_staleness_s,
         backup=backup,
+        backend=backend,
+        run_tasks=run_tasks,
     )
     if isinstance(machine, type) and issubclass(machine, Machine):
         return AsyncConnection(machine, opener, timeout_s)
@@ -214,6 +226,8 @@ def _opener(
     create: bool,
     max_staleness_s: float,
     backup: object,
+    backend: object,
+    run_tasks: object,
 ) -> Opener:
     """Check the arguments of `connect`."""
     if is_custom(machine):
@@ -223,6 +237,11 @@ def _opener(
             local_queries=local_queries,
             max_staleness_s=max_staleness_s,
         )
+        if backend is not None or run_tasks is not None:
+            raise ConfigError(
+                f"{'run_tasks' if backend is None else 'backend'}: only for a Machine; a custom "
+                "state machine has its own storage, and no tasks"
+            )
     elif not (isinstance(machine, type) and issubclass(machine, Machine) and machine.data_name):
         raise TypeError(
             f"expected a subclass of Machine, observed {machine!r:.80}; give a custom state "
@@ -230,7 +249,7 @@ def _opener(
         )
     if not 0 < timeout_s < threading.TIMEOUT_MAX:
         raise ConfigError(f"timeout_s: expected a finite, positive number, observed {timeout_s!r}")
-    place = _with_past(resolve(where, may_be_file=readonly), readonly, at, history)
+    place = _with_past(resolve(where, is_readonly=readonly), readonly, at, history)
     if not isinstance(local_queries, bool | None) or (readonly and local_queries is False):
         expected = "True or None with readonly=True" if readonly else "True, False or None"
         raise ConfigError(f"local_queries: expected {expected}, observed {local_queries!r:.80}")
@@ -249,10 +268,8 @@ def _opener(
         raise ConfigError("history: a connection with host=False changes no retention")
     if not isinstance(create, bool):
         raise ConfigError(f"create: expected True or False, observed {create!r:.80}")
-    if backup is not None:
-        if readonly or host is False or not isinstance(place, Directory):
-            raise ConfigError("backup: only for a directory, without readonly or host=False")
-        place = place.with_backup(backup)
+    place = _with_settings(place, not readonly and host is not False, backup, backend, run_tasks)
+    warn_of_variables(place)
     if isinstance(place, Directory):
         place = place.with_roles(host, create)
     if is_custom(machine):
@@ -288,6 +305,30 @@ def _opener(
     )
 
 
+def _with_settings(
+    place: Directory | tuple[str, ...],
+    may_host: bool,
+    backup: object,
+    backend: object,
+    run_tasks: object,
+) -> Directory | tuple[str, ...]:
+    """Apply the arguments that configure the node which this process may run."""
+    if not isinstance(run_tasks, bool | None):
+        raise ConfigError(f"run_tasks: expected True, False or None, observed {run_tasks!r:.80}")
+    if not (may_host and isinstance(place, Directory)):
+        if backup is not None:
+            raise ConfigError("backup: only for a directory, without readonly or host=False")
+        if backend is not None or run_tasks:  # it runs no tasks anyway
+            name = "run_tasks" if backend is None else "backend"
+            raise ConfigError(
+                f"{name}: only for a directory or a URL, without readonly or host=False"
+            )
+        return place
+    place = place if backup is None else place.with_backup(backup)
+    place = place if backend is None else place.with_backend(backend)
+    return place if run_tasks is None else place.with_tasks(run_tasks)
+
+
 def _refuse_for_custom(**options: object) -> None:
     if given := [name for name, value in options.items() if value]:
         raise ConfigError(
@@ -303,7 +344,9 @@ def _with_past(
         raise ConfigError("at: expected readonly=True as well")
     if not isinstance(history, HistorySection | None):
         raise ConfigError(f"history: expected a HistorySection, observed {history!r:.80}")
-    if history and (readonly or not isinstance(place, Directory) or place.history):
+    # `config show` writes limits of 0 into every file; the argument takes precedence over those.
+    is_free = isinstance(place, Directory) and place.history in (None, HistorySection())
+    if history and (readonly or not is_free):
         raise ConfigError(
             "history: only for a directory, without readonly or [history] in its configuration"
         )

@@ -138,7 +138,8 @@ def fingerprint_of(machine: AnyMachine, directory: Directory) -> CodeFingerprint
     settings = repr((directory.config, directory.config.server.root_token, backup)).encode()
     if isinstance(machine, CustomMachine):  # and so are the values of the options
         settings += repr(machine.section.options).encode()
-    digest = _digest(settings) if directory.is_configured or backup else ""
+    has_settings = directory.is_configured or backup or not directory.config.node.run_tasks
+    digest = _digest(settings) if has_settings else ""
     return CodeFingerprint(
         machine.data_name, machine.version, boot_time_ns(), modules, digest, has_commanded=False
     )

@@ -14,7 +14,6 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from dengine_sm._backup.reader import in_target
 from dengine_sm._base.greenlets import separate_loops
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signals import raise_interruption
@@ -23,8 +22,9 @@ from dengine_sm._connect.follower_view import LogTail
 from dengine_sm._connect.host_link import HostLink, HostTail
 from dengine_sm._connect.target import Directory
 from dengine_sm._history import source as past
+from dengine_sm._history.open import open_source
 from dengine_sm._history.replay import replay
-from dengine_sm._history.shared_log import configured_source
+from dengine_sm._location import parse
 from dengine_sm.application import Application, Machine
 from dengine_sm.application._internal import ApplicationState
 from dengine_sm.entries import EntryBlock
@@ -148,8 +148,7 @@ class Replica:
     def _load(self) -> _Loaded:
         path = self._path
         DataDirectory(path).refuse_moved()
-        with scratch_directory() as scratch:
-            source = past.source_at(path, scratch)
+        with scratch_directory() as scratch, open_source(parse(path), scratch) as source:
             start, snapshot = past.sound_start(source, source.starts())
             tail = Tail(path / "log", start, has_node=self._has_node) if path.is_dir() else None
             blocks = tail.read() if tail else ()
@@ -197,11 +196,8 @@ class PastReplica(Replica):
 
     def _load(self) -> _Loaded:
         path, at, config = self._path, self._directory.at, self._directory.config
-        where = self._directory.read_backup
-        with (
-            scratch_directory() as scratch,
-            in_target(where, scratch) if where else configured_source(config, scratch) as source,
-        ):
+        where = self._directory.read_backup or config
+        with scratch_directory() as scratch, open_source(where, scratch) as source:
             found = past.range_of(source, None, at)
             position = found.last.shown(at.zone if at else None)
             logger.info("%s: %s is %s", path, at or "the end of the backup", position)

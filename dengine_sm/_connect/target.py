@@ -1,11 +1,10 @@
-"""Tells addresses, URLs, data directories and configurations apart."""
+"""Turns the location and the arguments of `connect` into a directory, or into addresses."""
 
 from __future__ import annotations
 
 import logging
 import math
 import os
-import re
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
@@ -13,16 +12,19 @@ from typing import TypeAlias
 
 import attrs
 
-from dengine_sm._backup.detect import is_continuous
 from dengine_sm._backup.shipper import checked_target
 from dengine_sm._backup.targets import open_target
 from dengine_sm._base import inputs
 from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.defaults import is_given
+from dengine_sm._base.location_text import expanded
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import masked
+from dengine_sm._location import Kind, Location, parse
 from dengine_sm._retention import covering
-from dengine_sm._urls import is_cache, is_url, with_url
+from dengine_sm._urls import is_cache, located, with_url
 from dengine_sm.config import (
     HistorySection,
     NodeConfig,
@@ -30,9 +32,12 @@ from dengine_sm.config import (
     ServerSection,
     SnapshotSection,
     load_config,
+    unused_variables,
+    with_task_switch,
 )
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import read_file, write_file
+from dengine_sm.plugins import Backend, find, installed_spelling
 
 _REPLAYED_BYTES = 16 << 20
 """A takeover replays the log since the last snapshot; this amount takes about a second."""
@@ -53,7 +58,7 @@ class Directory:
 
     config: NodeConfig
     is_configured: bool
-    """False if the caller gave only the path."""
+    """False if the caller gave only the path, so that the directory keeps its storage backend."""
     at: Moment | None = None
     """The point in time that a read-only connection shows in place of the present."""
     history: HistorySection | None = None
@@ -64,7 +69,7 @@ class Directory:
     """The source of the time for its node and for local queries; a test may move it."""
     is_visitor: bool = False
     """Whether its node deploys nothing and runs no timers or tasks: `host=False` on a URL."""
-    read_backup: str = attrs.field(default="", repr=False)
+    read_backup: Location | None = None
     """The continuous backup that a read-only connection reads; `path` then only names it."""
 
     def with_roles(self, host: bool | None, create: bool) -> Directory:
@@ -89,11 +94,36 @@ class Directory:
         if self.config.backup.target:
             raise ConfigError("backup: the configuration has a [backup] target already")
         config = attrs.evolve(self.config, backup=attrs.evolve(self.config.backup, target=target))
+        config = located(config)
         if name := checked_target(config, self.has_own_log):
             # The working directory may change before this process hosts.
             where = config.backup.target if inputs.scheme(name) else name
             config = attrs.evolve(config, backup=attrs.evolve(config.backup, target=where))
         return attrs.evolve(self, config=config)
+
+    def with_backend(self, name: object) -> Directory:
+        """Apply this argument of `connect`, or raise `ConfigError` or `PluginError`."""
+        if not isinstance(name, str):
+            raise ConfigError(f"backend: expected the name of a backend, observed {name!r:.80}")
+        section, name = self.config.state_machine, installed_spelling(Backend, name)
+        if find(Backend, name).on_engine is not None:
+            raise ConfigError(f"backend: expected a storage backend, observed the Machine {name!r}")
+        named = section.storage or (section.backend if is_given(section.backend) else name)
+        if installed_spelling(Backend, named) != name:
+            raise ConfigError(f"backend: is {name!r}, but the configuration has {named!r}")
+        if not section.storage:
+            section = attrs.evolve(section, backend=name)
+        config = attrs.evolve(self.config, state_machine=section)
+        return attrs.evolve(self, config=config, is_configured=True)
+
+    def with_tasks(self, run_tasks: bool) -> Directory:
+        """Apply this argument of `connect`; False from any source holds."""
+        node = self.config.node
+        if run_tasks and not node.run_tasks:
+            text = "run_tasks=True has no effect: the configuration or a variable says false"
+            warn_once(logger.name, text)
+        node = attrs.evolve(node, run_tasks=run_tasks and node.run_tasks)
+        return attrs.evolve(self, config=attrs.evolve(self.config, node=node))
 
     @property
     def path(self) -> Path:
@@ -155,62 +185,67 @@ def socket_of(data_dir: Path) -> Path:
     return data_dir.absolute() / _PRIVATE / "node"
 
 
-def resolve(where: Where, *, may_be_file: bool = False) -> Directory | tuple[str, ...]:
+def resolve(where: Where, *, is_readonly: bool = False) -> Directory | tuple[str, ...]:
     """Return the directory or the addresses that are meant, or raise `ConfigError`."""
     if isinstance(where, NodeConfig):
         return _configured(where)
-    if isinstance(where, str):
-        if is_continuous(where):
-            return _in_backup(where, may_be_file)
-        if is_url(where):
-            return _configured(with_url(_unconfigured(NodeSection()), where))
-        if ":" in where and not where.startswith(("/", "./", "../")):
-            return (where,)
-        where = Path(where) if may_be_file and os.path.isfile(where) else _path(where)
-    if isinstance(where, os.PathLike):
-        path = Path(where)
-        if path.suffix.lower() == ".toml":
-            return _configured(load_config(path))
-        if re.match(r"[a-z+]+:/[^/]*@", str(path)):  # do not create a directory with a password
-            raise ConfigError("expected a URL as a str, observed one that was made a Path")
-        if is_continuous(path):
-            return _in_backup(str(path.absolute()), may_be_file)
-        return Directory(_unconfigured(NodeSection(data_dir=path.absolute())), False)
-    if isinstance(where, Sequence) and where and all(isinstance(one, str) for one in where):
-        return tuple(where)
-    raise TypeError(
-        f"expected a path, a URL, addresses or a NodeConfig, observed {masked(repr(where)):.80}"
-    )
+    if not isinstance(where, str | os.PathLike):
+        if isinstance(where, Sequence) and where and all(isinstance(one, str) for one in where):
+            return tuple(where)
+        raise TypeError(
+            f"expected a path, a URL, addresses or a NodeConfig, observed {masked(repr(where)):.80}"
+        )
+    location = parse(where)
+    match location.kind:
+        case Kind.SERVERS:
+            return (location.text,)
+        case Kind.LOG:
+            return _configured(with_url(_unconfigured(NodeSection()), location.text))
+        case Kind.CONFIG:
+            return _configured(load_config(location.path))
+        case Kind.BACKUP:
+            return _in_backup(location, is_readonly)
+        case Kind.ARCHIVE if not is_readonly:
+            raise ConfigError(
+                f"{location}: is a file, expected a data directory; read a backup with "
+                "readonly=True, or restore it"
+            )
+    if isinstance(where, str) and "/" not in expanded(where) and not location.path.exists():
+        raise ConfigError(
+            f"{where!r} could be a directory or an address: expected a path such as './data', or "
+            "HOST:PORT such as 127.0.0.1:9081"
+        )
+    config = _unconfigured(NodeSection(data_dir=location.path.absolute()))
+    return Directory(with_task_switch(config), False)
 
 
-def _in_backup(where: str, is_readonly: bool) -> Directory:
-    with closing(open_target(where)) as target:
+def warn_of_variables(place: Directory | tuple[str, ...]) -> None:
+    """Name the `DENGINE_SM__` variables that a connection does not follow."""
+    is_local = isinstance(place, Directory)
+    config = place.config if isinstance(place, Directory) else with_task_switch(NodeConfig())
+    if names := ", ".join(unused_variables(config)):
+        remedy = "they apply to a .toml file, also an empty one, and to load_config()"
+        if not is_local:
+            remedy = "they configure a node, and this connection is to a server"
+        warn_once(logger.name, "connect ignores %s: %s", names, remedy)
+
+
+def _in_backup(location: Location, is_readonly: bool) -> Directory:
+    if location.is_local:
+        location = attrs.evolve(location, text=str(location.path.absolute()))
+    with closing(open_target(location.text)) as target:
         if not is_readonly:
             raise ConfigError(
                 f"{target.name}: is a backup, expected a data directory; read it with "
                 "readonly=True, restore it, or pass it as backup="
             )
         config = _unconfigured(NodeSection(data_dir=Path(target.name)))
-    return Directory(config, False, read_backup=where)
+    return Directory(config, False, read_backup=location)
 
 
 def _unconfigured(node: NodeSection) -> NodeConfig:
     snapshot = SnapshotSection(min_log_bytes=_REPLAYED_BYTES)
     return NodeConfig(node, snapshot=snapshot, server=ServerSection(enabled=False))
-
-
-def _path(text: str) -> Path:
-    try:
-        path = inputs.path(text)
-    except ValueError as exc:
-        raise ConfigError(str(exc)) from None
-    is_clear = "/" in path or path.lower().endswith(".toml") or os.path.isdir(path)
-    if not is_clear or re.match(r"(https?|grpc|tcp)//", path):
-        raise ConfigError(
-            f"{text!r} could be a directory or an address: expected a path such as './data', or "
-            "HOST:PORT such as 127.0.0.1:9081"
-        )
-    return Path(path)
 
 
 def _configured(config: NodeConfig) -> Directory:
@@ -219,7 +254,8 @@ def _configured(config: NodeConfig) -> Directory:
             "server.quota_bytes: connect cannot limit the calls of the hosting process; remove "
             "the setting, or use 'dengine-sm run' and connect to its address"
         )
-    config = with_url(config)
+    config = with_task_switch(located(config))
     node = attrs.evolve(config.node, data_dir=Path(config.node.data_dir).absolute())
-    history = None if config.history == HistorySection() else config.history
+    has_history = any(map(is_given, attrs.astuple(config.history)))
+    history = config.history if has_history else None
     return Directory(attrs.evolve(config, node=node), True, history=history)

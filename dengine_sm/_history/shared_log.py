@@ -13,35 +13,24 @@ from typing import Any
 
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.signatures import offered
-from dengine_sm._history.source import NoHistoryError, Source, source_at
+from dengine_sm._history.source import NoHistoryError
 from dengine_sm._urls import is_cache
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import CommitLogError, ConfigError, SnapshotError
+from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._optional import SupportsIdentity, SupportsLogStore
 from dengine_sm.log._records import SEAL, Position, RecordDecoder, format_in
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.contract import CommitLog, Committed, PurgedError
-from dengine_sm.log.store import LogStore, Member, Place, Record
+from dengine_sm.log.store import LogStore, Member, MissingLogError, Place, Record
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.plugins import LogBackend, find, structure_options
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0
-
-
-@contextmanager
-def configured_source(config: NodeConfig, scratch: Path) -> Iterator[Source]:
-    """Yield the history of a node, whichever log it has; not in a running event loop."""
-    directory = config.node.data_dir
-    if not unopened_log(config, directory / "log")[0].is_shared:
-        yield source_at(directory, scratch)
-        return
-    with on_servers(config, scratch) as source:
-        yield source
 
 
 @contextmanager
@@ -68,7 +57,7 @@ def on_servers(
                 if not (
                     identity := loop.run_until_complete(asked.find_identity()) if asked else ""
                 ):
-                    raise CommitLogError(f"{shared.store.name} does not exist; check the URL")
+                    raise MissingLogError(f"{shared.store.name} does not exist; check the URL")
             yield OnServers(shared.store, identity, format, scratch, loop)
         finally:
             loop.run_until_complete(shared.store.close())

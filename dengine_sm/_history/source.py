@@ -16,7 +16,6 @@ from typing import Protocol
 
 import attrs
 
-from dengine_sm._backup.detect import why_no_data
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._format_names import is_built_in
 from dengine_sm._history.archive import open_backup, unpack_backup
@@ -256,8 +255,7 @@ class InDirectory:
         self._log = path / "log"
         if not segment_paths(self._log):
             raise NoHistoryError(
-                why_no_data(path)
-                or f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
+                f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
                 "cluster, name a running node or its configuration"
             )
         self.format = stored_formats(path).get(path / "STATE", "")
@@ -307,10 +305,3 @@ class InBackup:
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield nothing."""
         return iter(())
-
-
-def source_at(path: Path, scratch: Path) -> Source:
-    """Return the history in a data directory or a backup, which is unpacked into `scratch`."""
-    if not path.exists():
-        raise NoHistoryError(f"{path}: does not exist; expected a data directory or a backup")
-    return InDirectory(path) if path.is_dir() else InBackup(path, scratch)

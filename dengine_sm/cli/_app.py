@@ -16,7 +16,7 @@ from dengine_sm._base import inputs
 from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
 from dengine_sm.cli import _exit_codes, _index
 from dengine_sm.cli._types import as_typed
-from dengine_sm.errors import ConfigError, DEngineError, PluginError
+from dengine_sm.errors import ConfigError, DEngineError, PluginError, StorageLockedError
 
 T = TypeVar("T")
 
@@ -48,6 +48,8 @@ class CommandGroup(click.Group):
             raise
         except DEngineError as exc:
             text = _without_passwords(as_typed(exc), ctx)
+            if isinstance(exc, StorageLockedError):
+                text += ". Stop it, or use a copy: dengine-sm restore DIRECTORY --target COPY"
             lines = map(inputs.printable, f"error: {text}".split("\n"))
             click.echo("\n".join(lines), err=True)
             ctx.exit(_exit_codes.for_error(exc))
@@ -117,6 +119,8 @@ def _sections(group: click.Group) -> dict[str, list[tuple[str, str]]]:
 
 
 def _without_passwords(text: str, ctx: click.Context) -> str:
+    if "://" not in text and "password=" not in text:
+        return text
     from dengine_sm.application._internal import masked_urls
 
     # The typed URLs come first, because no pattern finds the end of a password with a space.

@@ -5,32 +5,33 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import AsyncIterator, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import attrs
 import click
 
-from dengine_sm._backup.detect import why_no_data
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm._connect.target import socket_of
+from dengine_sm._location import Kind, Location, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, run_async
-from dengine_sm.cli._history_options import Past, moment_option
-from dengine_sm.cli._loading import import_machine, load_node_config
-from dengine_sm.cli._output import open_with_progress, print_result, progress_bar
-from dengine_sm.cli._run import machine_of_copy
+from dengine_sm.cli._ask import Ask, node_options
+from dengine_sm.cli._history_options import moment_option
+from dengine_sm.cli._loading import import_machine, machine_of_copy
+from dengine_sm.cli._output import open_with_progress, print_json, print_result, progress_bar
 from dengine_sm.cli._target import (
-    Ask,
+    ARGUMENT,
+    Target,
+    Use,
+    backend_option,
     config_option,
-    config_options,
-    data_dir_option,
     json_option,
     machine_option,
-    node_options,
+    target_option,
 )
-from dengine_sm.cli._types import InputFile, LogUrl, OutputFile, as_typed, replacing
+from dengine_sm.cli._types import LocationText, OutputFile, as_typed, replacing
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageLockedError
@@ -42,42 +43,39 @@ if TYPE_CHECKING:
     from dengine_sm._admin.verify import Installer
 
 
-@command("dengine-sm backup monday.tar", "dengine-sm backup monday.tar --config node.toml")
+@command("dengine-sm backup monday.tar", "dengine-sm backup monday.tar --target data/")
 @click.argument("file", type=OutputFile(dir_okay=False, readable=False))
-@node_options
-@config_options
+@node_options(Use.READ, "--data-dir", may_override=True)
+@config_option()
+@backend_option()
 @machine_option("The class of a custom state machine, for a stopped node or a URL.")
 @json_option
-def backup(file: Path, machine: str | None, ask: Ask, as_json: bool, **options: Any) -> None:
+def backup(file: Path, machine: str | None, ask: Ask, as_json: bool) -> None:
     """Write the data of a node into FILE.
 
-    With --config or --data-dir, that is a stopped node, one that `connect` hosts, or a URL;
-    otherwise the one at --target. The file is a tar archive of one point in time, which can be
+    The node may be running or stopped. The file is a tar archive of one point in time, which can be
     restored on any backend. It is verified before it replaces an older one. FILE may be a pipe, or
     - for standard output.
     """
     with replacing(file) as aside:
-        fetch_backup(aside, machine, ask, options)
+        fetch_backup(aside, machine, ask)
         last = verify_backup(aside).last_included
     text = f"{as_typed(file)}: has everything up to entry {last.index}"
     print_result(as_json, {"file": as_typed(file), "last_applied": last.index}, text)
 
 
-def fetch_backup(file: Path, machine: str | None, ask: Ask, options: dict[str, Any]) -> None:
-    """Write a backup of the directory that `config_options` name, or else of the target."""
-    if options["config_file"] or options["data_dir"]:
-        config = load_node_config(**options, require_data=True)
-        if config.log.url:
-            ask(lambda client: write_backup(client.backup(), file), config)
-            return
-        try:
-            run_async(_write_stopped(*machine_of_copy(config, machine), file))
-            return
-        except StorageLockedError as exc:
-            if not socket_of(config.node.data_dir).exists():
-                exc.args = (f"{exc}; name the running node with --target HOST:PORT instead",)
-                raise
-        ask = partial(ask, target=str(config.node.data_dir.absolute()))  # `connect` hosts it
+def fetch_backup(file: Path, machine: str | None, ask: Ask) -> None:
+    """Write a backup of the target. Only a node can read the log of any plugin or release."""
+    from dengine_sm.cli._visit import running_node
+
+    target = ask.target
+    if target.kind in (Kind.DIRECTORY, Kind.CONFIG) and not running_node(target):
+        config = target.config_of_data()
+        if not config.log.url:
+            target.data().require_data()
+            with suppress(StorageLockedError):  # it is read in use, as by the other commands
+                run_async(_write_stopped(*machine_of_copy(config, machine), file))
+                return
     ask(lambda client: write_backup(client.backup(), file))
 
 
@@ -121,18 +119,22 @@ _branch_option = click.option(
 
 
 @command(
-    "dengine-sm verify monday.tar",
-    "dengine-sm verify monday.tar --machine bank:Wallet",
-    "dengine-sm verify /var/lib/dengine --config node.toml",
-    "dengine-sm verify s3://bucket/shop",
+    "dengine-sm verify --target monday.tar",
+    "dengine-sm verify --target monday.tar --machine bank:Wallet",
+    "dengine-sm verify --target /var/lib/dengine --config node.toml",
+    "dengine-sm verify --target s3://bucket/shop",
 )
-@click.argument("path", type=InputFile(exists=True, takes_url=True))
+@target_option(
+    "A backup, or the data directory or the .toml file of a stopped node.",
+    ARGUMENT,
+    is_required=True,
+)
 @_branch_option
 @machine_option("Also install the snapshots with this class.")
-@click.option("--backend", metavar="NAME", help="Also install the snapshots with this backend.")
+@backend_option("Also install the snapshots with this backend.")
 @config_option("Also install the snapshots with the [state_machine] of this file.")
 @json_option
-def verify(path: Path | LogUrl, branch: int | None, as_json: bool, **code: Any) -> None:
+def verify(target: Target, branch: int | None, machine: str | None, as_json: bool) -> None:
     """Check every byte of a backup (- for standard input), or of a stopped node's data directory.
 
     Of a continuous backup, it reads every object that a restore would, and says up to which
@@ -142,17 +144,27 @@ def verify(path: Path | LogUrl, branch: int | None, as_json: bool, **code: Any) 
     """
     from dengine_sm._admin.verify import verify_directory
 
-    installer = _installer(**code)
-    if where := Past(path).continuous:
-        _verify_continuous(where, branch, as_json, installer)
+    data = target.data() if target.kind is Kind.CONFIG else target.location
+    if data.kind is Kind.LOG and target.kind is Kind.CONFIG and not target.config().log.url:
+        data = parse(target.config().node.data_dir)  # a node of a cluster has snapshots
+    if data.kind in (Kind.LOG, Kind.SERVERS):
+        advice = "verify a backup of it: dengine-sm backup FILE --target {0}"
+        target.require(advice={data.kind: advice})
+    try:
+        data.require_data()
+    except ConfigError as exc:
+        if as_json:
+            print_json({"path": str(data), "last_applied": None, "problem": str(exc)})
+        raise
+    installer, path = _installer(target, machine), data.path
+    if data.kind is Kind.BACKUP:
+        _verify_continuous(data.text, branch, as_json, installer)
         return
-    no_data = why_no_data(path) if isinstance(path, Path) else ""
-    if (branch and not no_data) or isinstance(path, LogUrl):
-        expected = "a continuous backup" if branch else "a path or a backup's URL, not a log's"
-        raise ConfigError(f"{'--branch' if branch else 'PATH'}: expected {expected}")
+    if branch:
+        raise ConfigError("--branch: expected a continuous backup")
     findings: Iterable[Finding]
-    if path.is_dir():
-        findings = [Finding(path, None, no_data)] if no_data else verify_directory(path, installer)
+    if data.kind is Kind.DIRECTORY:
+        findings = verify_directory(path, installer)
     else:
         try:
             findings = [Finding(path, verify_backup(path, installer).last_included)]
@@ -174,14 +186,12 @@ def verify(path: Path | LogUrl, branch: int | None, as_json: bool, **code: Any) 
     _print_extent(installer, as_json)
 
 
-def _installer(
-    machine: str | None, backend: str | None, config_file: Path | None
-) -> Installer | None:
+def _installer(target: Target, machine: str | None) -> Installer | None:
     from dengine_sm._admin.verify import Installer
 
-    if (machine, backend, config_file) == (None, None, None):
+    if (machine, target.backend, target.config_file) == (None, None, None):
         return None
-    builder = NodeBuilder(load_node_config(config_file, None, backend))
+    builder = NodeBuilder(attrs.evolve(target, location=Location(Kind.CONFIG, "")).config())
     if machine is not None:
         builder.state_machine(import_machine(machine))
     return Installer(builder.source())
@@ -249,12 +259,12 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
 
 
 @command(
-    "dengine-sm restore monday.tar --data-dir /var/lib/dengine",
-    "dengine-sm restore monday.tar --config node.toml",
-    "dengine-sm restore ./data --until '10m ago' --data-dir ./before",
-    "dengine-sm restore s3://bucket/shop --data-dir ./data --take-over",
+    "dengine-sm restore monday.tar --target /var/lib/dengine",
+    "dengine-sm restore monday.tar --target node.toml",
+    "dengine-sm restore ./data --until '10m ago' --target ./before",
+    "dengine-sm restore s3://bucket/shop --target ./data --take-over",
 )
-@click.argument("file", type=InputFile(exists=True, takes_url=True))
+@click.argument("text", type=LocationText(), metavar="SOURCE")
 @moment_option("--until", "Restore the state of this moment in the history.")
 @moment_option(
     "--since", "Of a continuous backup, copy only the history that reaches back to this."
@@ -273,25 +283,26 @@ def _warn_of_old_revisions(format: str, remedy: str) -> None:
     multiple=True,
     help="Leave out a timer of a Machine; a restore with --json lists them. May be repeated.",
 )
-@data_dir_option("A new or empty directory; a node that starts there has the state of the backup.")
-@config_option("Of the node; gives the data directory, unless --data-dir does.")
+@target_option(
+    "A new or empty directory, or the .toml file of its node.", "--data-dir", is_required=True
+)
+@config_option()
 @_bump_option
 @json_option
 def restore(
-    file: Path | LogUrl,
+    text: str,
     until: Moment | None,
     since: Moment | None,
     branch: int | None,
     take_over: bool,
     timers: tuple[str, ...],
-    data_dir: Path | None,
-    config_file: Path | None,
+    target: Target,
     bump_revision: int | None,
     as_json: bool,
 ) -> None:
     """Make a data directory of a backup, a snapshot of etcd, or a .dsnap snapshot file.
 
-    FILE may be a pipe, or - for standard input. It may also be a data directory, in use or not, a
+    SOURCE may be a pipe, or - for standard input. It may also be a data directory, in use or not, a
     URL, or the .toml file of a node: that is only read, now or --until a point in time. A
     continuous backup, by its path or URL, is restored with its history. The new directory is for a
     single node; `dengine-sm cluster seed` restores a cluster.
@@ -299,32 +310,28 @@ def restore(
     from dengine_sm._admin.restore import restore as restore_from
     from dengine_sm._history.archive import open_backup
 
-    if isinstance(file, Path) and (no_data := why_no_data(file)):
-        raise ConfigError(no_data)
-    source = Past(file, branch=branch)
-    if (since or branch) and not source.continuous:
+    source = Target.of(text).require(Kind.DIRECTORY, Kind.LOG, Kind.BACKUP, Kind.ARCHIVE)
+    source.data().require_data()
+    is_continuous = source.kind is Kind.BACKUP
+    if (since or branch) and not is_continuous:
         raise ConfigError(f"{'--since' if since else '--branch'}: expected a continuous backup")
     if since and bump_revision:
         raise ConfigError("--since: a restore with --bump-revision keeps no history")
-    if take_over and not (source.continuous or until):
+    if take_over and not (is_continuous or until):
         text = "found no continuous backup at the source; any other source needs --until"
         raise ConfigError(f"--take-over: {text}")
-    data_dir = _destination(file, data_dir, config_file, bump_revision)
-    if (
-        isinstance(file, LogUrl)
-        or until
-        or timers
-        or file.is_dir()
-        or file.suffix.lower() == ".toml"
-    ):
+    data_dir = _destination(source, target, bump_revision)
+    if source.kind is not Kind.ARCHIVE or until or timers:
         from dengine_sm._backup.reader import despite_expiry
         from dengine_sm.cli._point_in_time import rewind
 
         facts, lines, format = despite_expiry(
-            partial(rewind, source, since, until, data_dir, bump_revision, timers, take_over)
+            partial(
+                rewind, source, branch, since, until, data_dir, bump_revision, timers, take_over
+            )
         )
     else:
-        with open_backup(file, open_with_progress) as stream:
+        with open_backup(source.location.path, open_with_progress) as stream:
             metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
         facts = {"data_dir": str(data_dir), "last_applied": metadata.last_included.index}
         lines, format = [], metadata.format
@@ -334,31 +341,26 @@ def restore(
     print_result(as_json, facts, "\n".join([text, *lines]))
 
 
-def _destination(
-    file: Path | LogUrl, data_dir: Path | None, config_file: Path | None, bump_revision: int | None
-) -> Path:
+def _destination(source: Target, target: Target, bump_revision: int | None) -> Path:
     """Return the directory to fill; for a shared log, name the command that restores one."""
-    from dengine_sm._history.shared_log import unopened_log
-
-    seed = ["dengine-sm", "cluster", "seed", "--archive"]
-    seed += ["BACKUP" if isinstance(file, LogUrl) else as_typed(file)]
+    seed = ["dengine-sm", "cluster", "seed"]
+    seed += [as_typed(source.location) if source.kind is Kind.ARCHIVE else "BACKUP"]
     seed += [] if bump_revision is None else ["--bump-revision", str(bump_revision)]
-    command = shlex.join([*seed, "--config", as_typed(config_file or "FILE")])
-    if config_file is not None:
-        config = load_node_config(config_file, data_dir, None)
-        data_dir = config.node.data_dir
-        if unopened_log(config, data_dir / "log")[0].is_shared:
-            raise ConfigError(
-                f"{config_file}: the log {config.log.engine!r} is shared, so its servers hold the "
-                "data, not a directory. Name a new log in [log.options], run this, and start the "
-                f"nodes with empty data directories:\n  {command}"
-            )
-    elif data_dir is None:
-        raise click.UsageError("Missing option '--data-dir' or '--config'.")
-    elif (engine := os.environ.get("DENGINE_SM__LOG__ENGINE", "")) not in ("", "embedded"):
+    command = shlex.join([*seed, "--target", as_typed(target.config_file or "URL")])
+    if target.config_file is None:
+        target = Target(target.location)  # variables do not configure it
+    new = "it makes a new directory: dengine-sm restore SOURCE --target DIRECTORY"
+    advice = dict.fromkeys(Kind, new)
+    advice[Kind.LOG] = (
+        "its servers hold the data, not a directory. Name a new log, run this, and start the nodes "
+        "with empty data directories:\n  " + command.replace("{", "{{").replace("}", "}}")
+    )
+    target.require(Kind.DIRECTORY, advice=advice)
+    engine = os.environ.get("DENGINE_SM__LOG__ENGINE", "")
+    if target.config_file is None and engine not in ("", "embedded"):
         click.echo(
             f"warning: the directory is for the log 'embedded', but DENGINE_SM__LOG__ENGINE is "
             f"{engine!r}; to restore a cluster, run: {command}",
             err=True,
         )
-    return data_dir
+    return target.data().path

@@ -1,4 +1,4 @@
-"""Commands that ask a running node, such as `put` and `call`."""
+"""Commands that ask a node, such as `put` and `call`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._location import Kind
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
-from dengine_sm.cli._loading import load_node_config
+from dengine_sm.cli._ask import Ask, node_options, visitor_option
 from dengine_sm.cli._output import json_fields, print_json, print_result
-from dengine_sm.cli._target import Ask, json_option, node_options, target_url, visitor_option
+from dengine_sm.cli._target import Use, json_option
 from dengine_sm.cli._types import Seconds
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import ClientError, UnsupportedError
@@ -51,7 +52,7 @@ def parse_lease(text: str) -> int:
     metavar="ID",
     help="The key goes with this lease.",
 )
-@node_options
+@node_options(Use.WRITE)
 @json_option
 def put(key: bytes, value: bytes, ttl_s: float | None, lease: int, ask: Ask, as_json: bool) -> None:
     """Set a key.
@@ -66,7 +67,7 @@ def put(key: bytes, value: bytes, ttl_s: float | None, lease: int, ask: Ask, as_
 
 @command("dengine-sm get greeting")
 @click.argument("key", type=os.fsencode)
-@node_options
+@node_options(Use.READ)
 @json_option
 def get(key: bytes, ask: Ask, as_json: bool) -> None:
     """Print a value.
@@ -85,7 +86,7 @@ def get(key: bytes, ask: Ask, as_json: bool) -> None:
 
 @command("dengine-sm delete greeting")
 @click.argument("key", type=os.fsencode)
-@node_options
+@node_options(Use.WRITE)
 @json_option
 def delete(key: bytes, ask: Ask, as_json: bool) -> None:
     """Delete a key.
@@ -106,7 +107,7 @@ def delete(key: bytes, ask: Ask, as_json: bool) -> None:
 @click.option("--absent", is_flag=True, help="Only if the key is absent.")
 @click.option("--new", type=os.fsencode, metavar="V", help="The value to set.")
 @click.option("--delete", "is_delete", is_flag=True, help="Delete the key instead.")
-@node_options
+@node_options(Use.WRITE)
 @json_option
 def cas(
     key: bytes,
@@ -141,7 +142,7 @@ def cas(
     show_default=True,
     help="Print at most this many entries; `dump` prints all.",
 )
-@node_options
+@node_options(Use.READ)
 @json_option
 def scan(prefix: bytes, limit: int, ask: Ask, as_json: bool) -> None:
     """List keys and values.
@@ -166,7 +167,7 @@ def _utf8(word: str) -> str:
 @command("dengine-sm call", "dengine-sm call reserve order-1 chair 3 keep=10m")
 @click.argument("name", default="", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
-@node_options
+@node_options(Use.WRITE)
 @visitor_option(runs_code=True)
 def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     """Run a command or query of an application.
@@ -186,7 +187,7 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
 @click.argument("name", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
 @click.option("--eventual", is_flag=True, help="Let a custom machine miss the newest commands.")
-@node_options
+@node_options(Use.READ)
 @visitor_option(runs_code=True)
 @json_option
 def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_json: bool) -> None:
@@ -226,26 +227,30 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
         click.echo(answer, nl=sys.stdout.isatty())
 
 
-@command("dengine-sm status --json")
-@node_options
+@command("dengine-sm status --json", "dengine-sm status --target data/")
+@node_options(Use.READ)
 @json_option
 def status(ask: Ask, as_json: bool) -> None:
-    """Describe a running node, or the log at a URL with its live nodes."""
-    if url := target_url():
-        from dengine_sm.cli import _visit
-
-        try:
-            found = _visit.without_visitor(ask(lambda client: client.status()))
-        except _visit.MissingCodeError:
-            found = _visit.describe_log(load_node_config(None, url, None))
-    else:
-        found = ask(lambda client: client.status())
+    """Describe a node; of a shared log, also its live nodes; of a stopped node, its data."""
+    found = ask(lambda client: client.status()) if ask.target.kind is Kind.SERVERS else _status(ask)
     machine = found["machine"] or {}
     if "building" in machine and not as_json:
         machine["building"] = [f"index {name}" for name in machine["building"]]
     for kind in () if as_json else machine.keys() & {"tasks", "timers"}:
         machine[kind] = _job_lines(machine[kind])
     _print(found, as_json)
+
+
+def _status(ask: Ask) -> dict[str, Any]:
+    from dengine_sm.cli import _visit
+
+    try:
+        found = ask(lambda client: client.status())
+    except _visit.MissingCodeError as exc:
+        return _visit.describe(ask.target, exc.format)
+    if ask.has_read_copy:
+        return _visit.of_copy(found, ask.target.data())
+    return _visit.without_visitor(found)
 
 
 def _job_lines(jobs: dict[str, Any]) -> list[str]:
@@ -261,7 +266,7 @@ def _job_lines(jobs: dict[str, Any]) -> list[str]:
 
 
 @command("dengine-sm snapshot --timeout 60")
-@node_options
+@node_options(Use.WRITE)
 @visitor_option()
 @json_option
 def snapshot(ask: Ask, as_json: bool) -> None:
@@ -271,7 +276,7 @@ def snapshot(ask: Ask, as_json: bool) -> None:
 
 
 @command("dengine-sm defrag --timeout 10m")
-@node_options
+@node_options(Use.WRITE)
 @json_option
 def defrag(ask: Ask, as_json: bool) -> None:
     """Give unused disk space back.
@@ -279,8 +284,9 @@ def defrag(ask: Ask, as_json: bool) -> None:
     The node rebuilds its state beside the old one, and serves meanwhile. That needs room for a
     snapshot and a second copy of the state; the node's log shows the progress.
     """
-    if target_url():
-        raise click.UsageError("--target: expected a node or its directory, observed a URL")
+    if ask.target.kind is Kind.LOG:
+        each = "run it for each node: dengine-sm defrag --target HOST:PORT"
+        ask.target.require(Kind.DIRECTORY, advice={Kind.LOG: each})
     before, after = ask(lambda client: client.defragment())
     _print({"before_bytes": before, "after_bytes": after}, as_json)
 

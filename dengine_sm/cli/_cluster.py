@@ -12,13 +12,13 @@ import click
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.load import ON
+from dengine_sm._location import Kind
 from dengine_sm.cli._app import command, example, main, run_async
 from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
-from dengine_sm.cli._loading import load_node_config
+from dengine_sm.cli._loading import machine_of_stopped
 from dengine_sm.cli._output import open_with_progress, print_json, print_result
-from dengine_sm.cli._run import machine_of_stopped
-from dengine_sm.cli._target import json_option, machine_option
-from dengine_sm.cli._types import EXISTING_FILE, UserPath, as_typed, url_in
+from dengine_sm.cli._target import Target, config_option, json_option, machine_option, target_option
+from dengine_sm.cli._types import LocationText, UserPath, as_typed
 from dengine_sm.config import LogSection, NodeConfig
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
@@ -40,7 +40,7 @@ _TEXTS = {
 @main.group(
     epilog=example(
         "dengine-sm cluster up --log postgres",
-        "dengine-sm cluster seed --config node.toml --archive backup.tar --json",
+        "dengine-sm cluster seed backup.tar --target node.toml --json",
     )
 )
 def cluster() -> None:
@@ -151,65 +151,58 @@ def check() -> None:
 
 
 @command(
-    "dengine-sm cluster seed --to '$DATABASE_URL' --archive backup.tar",
-    "dengine-sm cluster seed --config node.toml --from /var/lib/single-node",
-    "dengine-sm cluster seed --config node.toml --archive backup.tar",
+    "dengine-sm cluster seed backup.tar --target '$DATABASE_URL'",
+    "dengine-sm cluster seed /var/lib/single-node --target node.toml",
     group=cluster,
 )
-@click.option("--config", "file", type=EXISTING_FILE, help="Of any node of the new cluster.")
-@click.option("--to", metavar="URL", help="In place of --config: the URL of the new log.")
-@click.option(
-    "--from",
-    "source",
-    type=UserPath(exists=True, file_okay=False),
-    help="Data directory of a node that is stopped.",
+@click.argument("text", type=LocationText(), metavar="SOURCE", required=False)
+@click.option("--from", "directory", type=LocationText(), hidden=True)
+@click.option("--archive", type=LocationText(), hidden=True)
+@target_option(
+    "The URL of the new log, or the .toml file of any of its nodes.", "--to", is_required=True
 )
-@click.option(
-    "--archive",
-    type=EXISTING_FILE,
-    help="In place of --from: a backup, a snapshot of etcd or a .dsnap file; - for standard input.",
-)
-@machine_option("The state machine class of the --from node.")
+@config_option()
+@machine_option("The class of a custom state machine, if SOURCE is a directory.")
 @_bump_option
 @json_option
 def seed(
-    file: Path | None,
-    to: str | None,
-    source: Path | None,
-    archive: Path | None,
+    target: Target,
     machine: str | None,
     bump_revision: int | None,
     as_json: bool,
+    **spellings: str | None,
 ) -> None:
-    """Seed a new shared log with a backup, or with the data of a stopped node."""
+    """Seed a new shared log with a backup, or with the data of a stopped node.
+
+    SOURCE is a data directory, a backup file, a snapshot of etcd or a .dsnap file; - is standard
+    input.
+    """
     from dengine_sm._admin.restore import seed_log, with_bumped_revision
     from dengine_sm._history.shared_log import unopened_log
 
-    origin = source or archive
-    if origin is None or (source and archive):
-        raise click.UsageError("expected either --from DIRECTORY or --archive FILE")
-    url = url_in(to or "")
-    if (file is None) == (to is None) or (file is None and url is None):
-        raise click.UsageError("expected either --config FILE, or --to with the URL of a log")
-    config = load_node_config(file, url, None)
+    if len(given := [one for one in spellings.values() if one is not None]) != 1:
+        raise click.UsageError("expected one SOURCE: a backup or a data directory")
+    first = "back it up first: dengine-sm backup FILE --target {0}"
+    advice = {Kind.LOG: first, Kind.BACKUP: first}
+    source = Target.of(given[0]).require(Kind.DIRECTORY, Kind.ARCHIVE, advice=advice).data()
+    source.require_data()
+    single = "for a single node, run: dengine-sm restore BACKUP --target DIRECTORY"
+    config = target.require(Kind.LOG, advice=dict.fromkeys(Kind, single)).config()
+    is_archive = source.kind is Kind.ARCHIVE
     with tempfile.TemporaryDirectory(prefix="dengine-sm-") as name:
         work, engine = Path(name), config.log.engine
         log, options = unopened_log(config, work / "log")
-        if not log.is_shared:
-            raise ConfigError(
-                f"{file}: the log {engine!r} is not shared; for a single node, run: dengine-sm "
-                "restore BACKUP --data-dir DIRECTORY"
-            )
         if not offered(log, SupportsSeeding):
             raise ConfigError(f"the log {engine!r} cannot be seeded: it has no method 'seed'")
-        snapshot = (
-            _of_directory(source, config, machine, work) if source else unpack_backup(origin, work)
-        )
+        if is_archive:
+            snapshot = unpack_backup(source.path, work)
+        else:
+            snapshot = _of_directory(source.path, config, machine, work)
         if bump_revision:
             snapshot = with_bumped_revision(snapshot, bump_revision, work / "bumped")
         term = run_async(seed_log(log, snapshot))
     last = snapshot.metadata.last_included
-    if archive and bump_revision is None:
+    if is_archive and bump_revision is None:
         _warn_of_old_revisions(snapshot.metadata.format, "seed a new log")
     stream = getattr(options, "stream", None)  # scripts of earlier releases read it
     kind, name = ("stream", stream) if stream else ("log", engine)

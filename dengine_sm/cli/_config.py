@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -30,8 +31,9 @@ def config() -> None:
 def config_check(file: Path | None, as_json: bool) -> None:
     """Report everything that is wrong with a configuration.
 
-    That is FILE and DENGINE_SM__... variables. Also tries the backend and reads the certificates,
-    as a node does before it starts. Exit code 3 if anything is wrong.
+    That is FILE and DENGINE_SM__... variables. As `run` does, it tries the backend, reads the
+    certificates, and looks at the data directory and the backup's target. It changes nothing, and
+    uses no network. Exit code 3 if anything is wrong.
     """
     problems: dict[str, None] = {}
     for part in ("", "state_machine", "log", "server.tls"):
@@ -39,6 +41,8 @@ def config_check(file: Path | None, as_json: bool) -> None:
             _check(file, part)
         except (ConfigError, PluginError) as exc:
             problems |= dict.fromkeys(getattr(exc, "problems", [str(exc)]))
+    if not problems:
+        problems = dict.fromkeys(_problems_of_start(file))
     if as_json:
         print_json({"problems": [*map(as_typed, problems)]})
     if problems:
@@ -61,6 +65,20 @@ def _check(file: Path | None, part: str) -> None:
         from dengine_sm.server._access import Access
 
         Access(loaded.server, node)
+
+
+def _problems_of_start(file: Path | None) -> Iterator[str]:
+    """Yield why a node would not start, although each part of its configuration is right."""
+    from dengine_sm.config import load_config
+    from dengine_sm.node import NodeBuilder
+    from dengine_sm.node._dry_start import problems_of_start
+
+    try:
+        node = NodeBuilder(load_config(file)).build()
+    except (ConfigError, PluginError) as exc:
+        yield str(exc)
+    else:
+        yield from problems_of_start(node)
 
 
 @command("dengine-sm config show > node.toml", group=config, name="show")

@@ -16,9 +16,10 @@ from dengine_sm._base.platform import adopt_orphans, signal_at_parent_death
 from dengine_sm._base.retries import Backoff
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, main
+from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._client import answer_no, parse_lease
 from dengine_sm.cli._output import json_fields, print_result
-from dengine_sm.cli._target import Ask, json_option, node_options
+from dengine_sm.cli._target import Use, json_option
 from dengine_sm.cli._types import Seconds, WholeSeconds
 from dengine_sm.errors import ClientError
 
@@ -42,7 +43,7 @@ _TTL = WholeSeconds(2, 9_000_000_000)
     default=0,
     help="Begin with the changes of this one.",
 )
-@node_options
+@node_options(Use.FOLLOW)
 @json_option
 def watch(key: bytes, is_prefix: bool, revision: int, ask: Ask, as_json: bool) -> None:
     """Print changes until Ctrl-C.
@@ -85,7 +86,7 @@ _ttl_option = click.option(
     help="Give up after this time, with exit code 1; 0: at once if the lock is taken.",
 )
 @_ttl_option
-@node_options
+@node_options(Use.FOLLOW)
 @json_option
 def lock(
     name: str, command: tuple[str, ...], wait_s: float | None, ttl: int, ask: Ask, as_json: bool
@@ -117,7 +118,7 @@ def lock(
 @click.argument("value", type=os.fsencode, default="")
 @click.option("--listen", is_flag=True, help="Print who leads, whenever that changes.")
 @_ttl_option
-@node_options
+@node_options(Use.FOLLOW)
 @json_option
 def elect(name: str, value: bytes, listen: bool, ttl: int, ask: Ask, as_json: bool) -> None:
     """Become the leader, and stay it until Ctrl-C.
@@ -252,7 +253,7 @@ def _print_lease(lease_id: int, ttl: int, as_json: bool, **more: Any) -> None:
 
 @command("dengine-sm lease grant 60", "dengine-sm put a 1 --lease 1f0c...", group=lease)
 @click.argument("ttl", type=_TTL)
-@node_options
+@node_options(Use.WRITE)
 @json_option
 def grant(ttl: int, ask: Ask, as_json: bool) -> None:
     """Create a lease that ends after TTL seconds; print its ID."""
@@ -263,7 +264,7 @@ def grant(ttl: int, ask: Ask, as_json: bool) -> None:
 @command("dengine-sm lease keep-alive 1f0c... --once", group=lease, name="keep-alive")
 @_lease_id
 @click.option("--once", is_flag=True, help="Renew it once, instead of until Ctrl-C.")
-@node_options
+@node_options(Use.FOLLOW)
 @json_option
 def keep_alive(lease_id: int, once: bool, ask: Ask, as_json: bool) -> None:
     """Renew a lease.
@@ -289,7 +290,7 @@ def keep_alive(lease_id: int, once: bool, ask: Ask, as_json: bool) -> None:
 
 @command("dengine-sm lease revoke 1f0c...", group=lease)
 @_lease_id
-@node_options
+@node_options(Use.WRITE)
 def revoke(lease_id: int, ask: Ask) -> None:
     """End a lease, and delete its keys."""
     ask(lambda client: _call(client, "LeaseRevoke", ID=lease_id))
@@ -297,7 +298,7 @@ def revoke(lease_id: int, ask: Ask) -> None:
 
 @command("dengine-sm lease timetolive 1f0c...", group=lease)
 @_lease_id
-@node_options
+@node_options(Use.READ)
 @json_option
 def timetolive(lease_id: int, ask: Ask, as_json: bool) -> None:
     """Print how long a lease lasts still, and its keys.
@@ -311,7 +312,7 @@ def timetolive(lease_id: int, ask: Ask, as_json: bool) -> None:
 
 
 @command("dengine-sm lease list", group=lease, name="list")
-@node_options
+@node_options(Use.READ)
 @json_option
 def list_leases(ask: Ask, as_json: bool) -> None:
     """List all leases."""

@@ -18,15 +18,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dengine_sm._base import inputs
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.target import socket_of
+from dengine_sm._location import Kind
 from dengine_sm.application._internal import masked_urls
 from dengine_sm.cli._app import command, run_async
-from dengine_sm.cli._loading import load_node_config
 from dengine_sm.cli._output import print_result
-from dengine_sm.cli._target import json_option, machine_option
-from dengine_sm.cli._types import url_in, variable_in
-from dengine_sm.config import NodeConfig, is_loopback
+from dengine_sm.cli._target import Target, Use, json_option, machine_option, target_option
+from dengine_sm.cli._visit import node_for, running_node, without_visitor
+from dengine_sm.config import is_loopback
 from dengine_sm.errors import ConfigError, DEngineError, ServerError
 
 if TYPE_CHECKING:
@@ -41,13 +42,10 @@ _PLAIN = {"content-type": "text/plain; charset=utf-8"}
 
 
 @command("dengine-sm dashboard --target data/", "dengine-sm dashboard --target '$DATABASE_URL'")
-@click.option(
-    "--target",
-    metavar="DIR|URL",
-    envvar="DENGINE_SM_TARGET",
-    show_envvar=True,
-    required=True,
-    help="A data directory that programs open with `connect`, or the URL of a shared log.",
+@target_option(
+    "A data directory that programs open with `connect`, the URL of a log, or a .toml file.",
+    has_variable=True,
+    is_required=True,
 )
 @click.option(
     "--listen",
@@ -58,7 +56,7 @@ _PLAIN = {"content-type": "text/plain; charset=utf-8"}
 )
 @machine_option("The class to run if --target is a URL that no process on this computer has open.")
 @json_option
-def dashboard(target: str, listen: str, machine: str | None, as_json: bool) -> None:
+def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -> None:
     """Serve the status page, until Ctrl-C.
 
     Prints the address to open in a browser. The address has a secret token: anyone on this
@@ -69,20 +67,21 @@ def dashboard(target: str, listen: str, machine: str | None, as_json: bool) -> N
             f"--listen: expected a loopback address such as 127.0.0.1:8000, observed {listen!r}; "
             "to see the page on another computer, forward the port with `ssh -L`"
         )
-    if url := url_in(target):
-        pages = _Pages(target if variable_in(target) else "URL", None)  # it may have a password
+    own_page = "a server shows the page at its own address"
+    data = target.require(Kind.DIRECTORY, Kind.LOG, advice={Kind.SERVERS: own_page}).data()
+    if data.kind is Kind.LOG:
+        # The page suggests commands. A URL may have a password, but a variable's name has none.
+        typed = click.get_current_context().params["target"]
+        pages = _Pages("URL" if inputs.scheme(typed) else typed, None)
     elif machine is not None:
         raise click.UsageError("--machine: expected the URL of a log as --target")
-    elif os.path.isdir(target):
-        pages = _Pages(os.path.abspath(target), socket_of(Path(target)))
     else:
-        observed = "" if re.search("[@=]", target) else f", observed {target!r}"  # a password?
-        raise ConfigError(
-            f"--target: expected a data directory or the URL of a log{observed}; a server shows "
-            "the page at its own address"
-        )
-    log = load_node_config(None, url, None) if url else None
-    run_async(_serve(pages, listen, log, machine, as_json))
+        if not data.path.is_dir():  # an empty one may get its data later
+            data.require_data()
+        pages = _Pages(os.path.abspath(data.path), socket_of(data.path))
+    if (address := running_node(target)) and not address.startswith("unix:"):
+        raise ConfigError(f"{target.location}: a server runs there; open its page at {address}")
+    run_async(_serve(pages, listen, target if data.kind is Kind.LOG else None, machine, as_json))
 
 
 class _Pages:
@@ -106,7 +105,6 @@ class _Pages:
         self, method: str, path: str, headers: Mapping[str, str], body: bytes
     ) -> Answer:
         """Answer a request."""
-        from dengine_sm.cli._visit import without_visitor
         from dengine_sm.rpc._web import url_query
         from dengine_sm.server._monitoring import status_page
 
@@ -145,17 +143,13 @@ class _Pages:
         except (OSError, ValueError, http.client.HTTPException) as exc:
             return 503, {"lost": "silent", "message": str(exc)}
 
-    async def follow(
-        self, log: NodeConfig, machine: str | None, announce: Callable[[], None]
-    ) -> None:
+    async def follow(self, log: Target, machine: str | None, announce: Callable[[], None]) -> None:
         """Keep a node on a shared log, and announce the first one or raise its failure."""
-        from dengine_sm.cli._visit import node_on
-
         for attempt in itertools.count():
             try:
-                async with node_on(log, machine, runs_code=False) as address:
-                    self.socket = Path(address.removeprefix("unix:"))
-                    self.about["visitor"] = self.socket != socket_of(log.node.data_dir)
+                async with node_for(log, Use.FOLLOW, machine, runs_code=False) as reached:
+                    self.socket = Path(reached.address.removeprefix("unix:"))
+                    self.about["visitor"] = reached.is_temporary
                     self.about["needs_code"] = self.about["visitor"] and machine is None
                     if not attempt:
                         announce()
@@ -173,7 +167,7 @@ class _Pages:
 
 
 async def _serve(
-    pages: _Pages, listen: str, log: NodeConfig | None, machine: str | None, as_json: bool
+    pages: _Pages, listen: str, log: Target | None, machine: str | None, as_json: bool
 ) -> None:
     from dengine_sm.rpc import Server
     from dengine_sm.server._access import refuse_foreign

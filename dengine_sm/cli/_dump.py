@@ -25,17 +25,18 @@ if TYPE_CHECKING:
     from dengine_sm.client import Client
 
 
-def print_lines(lines: Iterator[bytes]) -> None:
-    """Print a dump, whose first line counts the others; a terminal shows the progress."""
+def print_lines(lines: Iterator[bytes]) -> bool:
+    """Print a dump, whose first line counts the others, and tell whether it has any field."""
     out, head = sys.stdout.buffer, next(lines)
     out.write(head)
-    total = sum(json.loads(head)["fields"].values())
+    total = sum((fields := json.loads(head)["fields"]).values())
     with progress_bar("dumping", total, counts_bytes=False) as advance:
         for count, line in enumerate(lines, 1):
             out.write(line)
             if not count % 1000:
                 advance(1000)
     out.flush()
+    return bool(fields)
 
 
 def lines_of_node(client: Client, prefix: str) -> Iterator[bytes]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dengine_sm.errors import (
     ClientError,
+    CommitLogError,
     ConfigError,
     DEngineError,
     PluginError,
@@ -29,9 +30,9 @@ MEANINGS = {
     NEGATIVE: "done, and the answer is no: key absent, swap not matched, lock taken, "
     "lines refused, clauses not passed, deploy would fail",
     USAGE: "the command line is wrong",
-    CONFIG: "configuration, a plugin or an extra is wrong or missing",
+    CONFIG: "a location, the configuration, a plugin or an extra is wrong or missing",
     STORAGE: "storage refused or is damaged, or a node stopped itself",
-    REQUEST: "server unreachable, or request refused; nothing was written",
+    REQUEST: "server, log or backup unreachable, or request refused; nothing was written",
     UNKNOWN: "the request failed after it was sent; a write may or may not have happened. "
     "Also a lock that was lost",
     NOT_RUN: "the command of `lock` could not be started",
@@ -41,6 +42,9 @@ MEANINGS = {
 
 def for_error(error: DEngineError) -> int:
     """Return the exit code that belongs to an error."""
+    from dengine_sm.backup import TargetUnavailableError
+    from dengine_sm.log.store import MissingLogError, StoreUnavailableError
+
     match error:
         case ProposalOutcomeUnknown():
             return UNKNOWN
@@ -48,6 +52,10 @@ def for_error(error: DEngineError) -> int:
             return REQUEST if error.outcome_known else UNKNOWN
         case RevisionError() | QueryError() | UnsupportedError():
             return REQUEST
-        case ConfigError() | PluginError() | ServerError():
+        case ConfigError() | PluginError() | ServerError() | MissingLogError():
             return CONFIG
+        case TargetUnavailableError() | StoreUnavailableError():
+            return REQUEST
+        case CommitLogError() if isinstance(error.__cause__, StoreUnavailableError | TimeoutError):
+            return REQUEST
     return STORAGE

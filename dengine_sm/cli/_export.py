@@ -12,7 +12,8 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm.cli._app import command
-from dengine_sm.cli._history_options import Past, moment_option, past_options
+from dengine_sm.cli._ask import Ask
+from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import json_option
 from dengine_sm.cli._types import OutputFile, as_typed, replacing
@@ -20,14 +21,14 @@ from dengine_sm.errors import ConfigError
 
 
 @command(
-    "dengine-sm export shop.sqlite", "dengine-sm export shop.sqlite --from ./data --at '10m ago'"
+    "dengine-sm export shop.sqlite", "dengine-sm export shop.sqlite --target ./data --at '10m ago'"
 )
 @click.argument("file", type=OutputFile(dir_okay=False), metavar="FILE.sqlite")
 @moment_option("--at", "Export an earlier state.")
 @click.option("--reveal-secrets", is_flag=True, help="Write each secret in place of its mask.")
 @past_options
 @json_option
-def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_json: bool) -> None:
+def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_json: bool) -> None:
     """Write the state at one point in time as an SQLite database.
 
     Each field of an application becomes a table, with a column for each field of its records; its
@@ -37,7 +38,7 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, past: Past, as_j
     from dengine_sm.cli._sql import write_database
 
     _check_replaceable(file)
-    with replacing(file) as aside, past.log_range(None, at) as (log_range, scratch):
+    with replacing(file) as aside, read_range(ask, None, at) as (log_range, scratch):
         written = write_database(log_range, scratch, aside, file, reveals=reveal_secrets)
         _check_replaceable(file)
     for note in written.notes:

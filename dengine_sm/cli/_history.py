@@ -17,7 +17,8 @@ from dengine_sm._base import inputs
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm.application._internal import History, dumps, masked_command, masked_urls
 from dengine_sm.cli._app import command
-from dengine_sm.cli._history_options import Past, moment_option, past_options
+from dengine_sm.cli._ask import Ask
+from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._output import print_json, progress_display
 from dengine_sm.cli._target import json_option
 from dengine_sm.errors import ConfigError
@@ -94,14 +95,14 @@ class _Filters:
 @past_options
 @json_option
 def history(
-    since: Moment | None, until: Moment | None, limit: int, as_json: bool, past: Past, **chosen: Any
+    since: Moment | None, until: Moment | None, limit: int, as_json: bool, ask: Ask, **chosen: Any
 ) -> None:
     """List the commits in the retained history, oldest first; needs the role root.
 
     It needs no application code, and masks secrets. To undo a commit, use the position before it.
     """
     filters, zone = _Filters(**chosen), (since or until or Moment()).zone
-    with past.log_range(_before(since), until) as (log_range, scratch):
+    with read_range(ask, _before(since), until) as (log_range, scratch):
         _explain(log_range, since, until)
         with progress_display() as progress:
             task = progress.add_task("reading", total=None)

@@ -9,8 +9,9 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm.cli._app import command, example, main
+from dengine_sm.cli._ask import Ask, node_options, visitor_option
 from dengine_sm.cli._output import print_result
-from dengine_sm.cli._target import Ask, json_option, node_options, visitor_option
+from dengine_sm.cli._target import Use, json_option
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -30,7 +31,7 @@ def timers() -> None:
 
 def _add_list(group: click.Group, summary: str, *columns: str) -> None:
     @command(f"dengine-sm {group.name} list --json", group=group, name="list", help=summary)
-    @node_options
+    @node_options(Use.READ)
     @visitor_option()
     @json_option
     def list_jobs(as_json: bool, ask: Ask) -> None:
@@ -60,7 +61,7 @@ def _call(job: dict[str, Any]) -> str:
 def _add_change(group: click.Group, action: str, done: str, summary: str, sample: str) -> None:
     @command(f"dengine-sm {group.name} {action} {sample}", group=group, name=action, help=summary)
     @click.argument("ids", metavar="ID...", nargs=-1, required=True)
-    @node_options
+    @node_options(Use.WRITE)
     @json_option
     def change_jobs(ids: tuple[str, ...], as_json: bool, ask: Ask) -> None:
         from dengine_sm.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse

@@ -24,21 +24,25 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import attrs
 import click
+from click.core import ParameterSource
 
 from dengine_sm._base import inputs
+from dengine_sm._base.location_text import is_of_a_node, shown
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.structuring import structure
-from dengine_sm._connect.target import socket_of
+from dengine_sm._location import Kind, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
+from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._backup import write_backup
 from dengine_sm.cli._flags import old_option
-from dengine_sm.cli._history_options import Past, moment_option, past_options
+from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._loading import import_machine
 from dengine_sm.cli._output import json_fields, open_with_progress, print_json, print_result
 from dengine_sm.cli._resume import ResumeFile
-from dengine_sm.cli._target import Ask, json_option, machine_option, node_options, target_url
-from dengine_sm.cli._types import EXISTING_FILE, LogUrl, UserPath
+from dengine_sm.cli._running import hosted_address
+from dengine_sm.cli._target import Target, Use, json_option, machine_option
+from dengine_sm.cli._types import EXISTING_FILE, UserPath
 from dengine_sm.errors import ClientError, ConfigError, DEngineError, StorageError
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
 
@@ -54,6 +58,7 @@ _MAX_COMMAND_BYTES = 18 << 20
 """Larger ones do not fit into a request."""
 _TOO_LARGE = re.compile(r"message of \d+ bytes, expected at most")
 _OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
+_PLACES = (Kind.LOG, Kind.BACKUP, Kind.ARCHIVE, Kind.CONFIG)
 _GZIP = b"\x1f\x8b"
 
 
@@ -74,7 +79,7 @@ _GZIP = b"\x1f\x8b"
     type=UserPath(dir_okay=False),
     advice="the node keeps the progress of an interrupted load",
 )
-@node_options
+@node_options(Use.WRITE)
 @json_option
 def load(
     file: Path,
@@ -98,7 +103,7 @@ def load(
                 "the file is the dump of an application, and load takes only keys and values. "
                 "To copy an application, use backup and restore"
             )
-    if resume_file and target_url():
+    if resume_file and ask.target.kind is Kind.LOG:
         raise click.UsageError("--resume-file: on a URL, load resumes without a file")
     with open(file, "rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
@@ -271,8 +276,8 @@ def _command_of(text: bytes) -> bytes:
 
 @command(
     "dengine-sm dump config/ > config.ndjson",
-    "dengine-sm dump --from monday.tar > all.ndjson",
-    "dengine-sm dump orders --from ./data --at '10m ago'",
+    "dengine-sm dump --target monday.tar > all.ndjson",
+    "dengine-sm dump orders --target ./data --at '10m ago'",
 )
 @click.argument("prefix", type=os.fsencode, default="")
 @moment_option("--at", "Print an earlier state.")
@@ -281,42 +286,63 @@ def _command_of(text: bytes) -> bytes:
 )
 @old_option("--page", type=int, expose_value=False, advice="it has no effect: dump reads a backup")
 @past_options
-def dump(prefix: bytes, at: Moment | None, machine: str | None, past: Past) -> None:
+def dump(prefix: bytes, at: Moment | None, machine: str | None, ask: Ask) -> None:
     """Print everything as lines of JSON, at one point in time.
 
     Keys and values come with their times to live, as lines that `load` reads; a running node is
     backed up for this. Of an application, there is a line for each item of each field, which `load`
-    does not read. With PREFIX, only keys or fields that begin with it. --from also reads a snapshot
-    of etcd.
+    does not read. With PREFIX, only keys or fields that begin with it. --target may also be a
+    snapshot of etcd.
     """
+    cls, text = None if machine is None else import_machine(machine), os.fsdecode(prefix)
+    source = click.get_current_context().get_parameter_source("target")
+    is_named = source is ParameterSource.COMMANDLINE or ask.target.spelling == "--from"
+    is_location = not is_named and _looks_like_location(text)
+    if is_location:
+        advice = "the argument is a PREFIX of keys or fields; to name the data, use --target"
+        click.echo(f"warning: {advice}", err=True)
+    if not _print_state(ask, at, cls, prefix) and prefix:
+        if is_location:
+            raise click.UsageError(f"nothing begins with this PREFIX; use --target {shown(text)}")
+        click.echo(f"note: no key or field begins with {shown(text)!r}", err=True)
+
+
+def _looks_like_location(text: str) -> bool:
+    with suppress(ConfigError):
+        found = parse(text)
+        return is_of_a_node(found.path) if found.kind is Kind.DIRECTORY else found.kind in _PLACES
+    return False
+
+
+def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
+    """Print the lines of a dump, and tell whether any key or field has the prefix."""
     from dengine_sm.cli import _dump
 
-    cls = None if machine is None else import_machine(machine)
+    source: Ask | Target = ask
     with ExitStack() as stack:
-        if at is None and past.ask and _names_a_node(past):
-            if cls is None and (client := past.ask(_of_application)):
-                _dump.print_lines(_dump.lines_of_node(client, os.fsdecode(prefix)))
-                return
+        if at is None and _is_served(ask.target):
+            if cls is None and (client := ask(_of_application)):
+                return _dump.print_lines(_dump.lines_of_node(client, os.fsdecode(prefix)))
             file = Path(stack.enter_context(TemporaryDirectory()), "backup.tar")
-            past.ask(lambda client: write_backup(client.backup(), file))
-            past = attrs.evolve(past, path=file)
-        log_range, scratch = stack.enter_context(past.log_range(None, at))
+            ask(lambda client: write_backup(client.backup(), file))
+            source = Target(parse(file))
+        log_range, scratch = stack.enter_context(read_range(source, None, at))
         if cls is not None or not _dump.is_key_value(log_range):
             lines = _dump.lines_of(log_range, cls, scratch, os.fsdecode(prefix))
-            _dump.print_lines(stack.enter_context(closing(lines)))
-            return
+            return _dump.print_lines(stack.enter_context(closing(lines)))
+        has_match = False
         for key, value, ttl_ms in keys_of(log_range, scratch):
             if key.startswith(prefix):
-                ttl = {} if ttl_ms is None else {"ttl_ms": ttl_ms}
+                ttl, has_match = {} if ttl_ms is None else {"ttl_ms": ttl_ms}, True
                 print_json({"op": "put", **json_fields(key=key, value=value), **ttl})
+        return has_match
 
 
-def _names_a_node(past: Past) -> bool:
-    """Tell whether `--target` is to be asked; a directory has to have a host for that."""
-    has_from = click.get_current_context().params["path"] is not None
-    if isinstance(past.path, LogUrl):
-        return False
-    return past.path is None or (not has_from and socket_of(past.path).exists())
+def _is_served(target: Target) -> bool:
+    """Tell whether to ask a node, which has the application's code. `--from` reads the files."""
+    if target.kind is Kind.DIRECTORY and target.spelling == "--target":
+        return bool(hosted_address(target.location.path))
+    return target.kind is Kind.SERVERS
 
 
 async def _of_application(client: Client) -> Client | None:

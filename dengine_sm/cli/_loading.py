@@ -1,50 +1,19 @@
-"""Loads the configuration and the class that a command line names."""
+"""Loads the class that a command line names, or that a stopped node has run."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
-from dengine_sm._backup.targets import is_backup_url
+import attrs
+
 from dengine_sm._base import inputs
-from dengine_sm._loader.load import with_installed_names
-from dengine_sm._urls import with_url
-from dengine_sm.cli._types import LogUrl
-from dengine_sm.config import NodeConfig, load_config
+from dengine_sm._base.installation import installed_entry_points
+from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError
-
-
-def load_node_config(
-    config_file: Path | None,
-    data_dir: Path | LogUrl | None,
-    backend: str | None,
-    listen: str | None = None,
-    require_data: bool | None = None,
-    name: str | None = None,
-    backup: str | None = None,
-    **server: str | None,
-) -> NodeConfig:
-    """Load the configuration that `config_options` and others ask for."""
-    url = data_dir.text if isinstance(data_dir, LogUrl) else None
-    if is_backup_url(url):
-        raise ConfigError(
-            "expected a data directory or the URL of a log, observed the URL of a backup; restore "
-            "it, or read it with --from"
-        )
-    config = load_config(
-        config_file,
-        overrides={
-            "node.data_dir": None if url else data_dir,
-            "log.url": url,
-            "state_machine.backend": backend,
-            "server.listen": listen,
-            "node.require_data": require_data,
-            "node.name": name,
-            "backup.target": backup,
-            **{f"server.{field}": value for field, value in server.items()},
-        },
-    )
-    return with_installed_names(with_url(config))
+from dengine_sm.node._builder import ON
+from dengine_sm.node._directory import stored_by
+from dengine_sm.node._formats import stored_formats
+from dengine_sm.plugins import GROUP
 
 
 def import_machine(place: str) -> Any:
@@ -58,3 +27,29 @@ def import_machine(place: str) -> Any:
     if not callable(found) and ":" not in place:
         raise ConfigError(f"--machine {place}: names no class; expected MODULE:CLASS")
     return found
+
+
+def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
+    """Return what a stopped node ran: `--machine`, or the backend that its state was stored by.
+
+    The configured backend may be another one. It would replace the state.
+    """
+    section, installed = config.state_machine, installed_entry_points(GROUP).names
+    backend, _, storage = stored_by(config.node.data_dir).partition(ON)
+    if storage in installed and storage not in (section.backend, section.storage):
+        config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
+    if machine is not None:
+        return config, import_machine(machine)
+    return config, backend if backend in installed else section.backend
+
+
+def machine_of_copy(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
+    """Return what can back up a stopped node; an application needs no `--machine` for that."""
+    from dengine_sm._admin.visit import machine_for
+
+    config, chosen = machine_of_stopped(config, machine)
+    format = next(iter(stored_formats(config.node.data_dir).values()), "")
+    is_installed = chosen == stored_by(config.node.data_dir).partition(ON)[0]
+    if machine is None and format.startswith("machine ") and not is_installed:
+        return config, machine_for(format)
+    return config, chosen

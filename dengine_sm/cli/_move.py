@@ -7,53 +7,57 @@ from tempfile import TemporaryDirectory
 
 import click
 
+from dengine_sm._location import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._backup import _write_stopped
 from dengine_sm.cli._cluster import unpack_backup
-from dengine_sm.cli._loading import load_node_config
+from dengine_sm.cli._loading import machine_of_copy
 from dengine_sm.cli._output import print_result, progress_bar
-from dengine_sm.cli._run import machine_of_copy
-from dengine_sm.cli._target import json_option, machine_option
-from dengine_sm.cli._types import LogUrl, UserPath
+from dengine_sm.cli._target import ARGUMENT, Target, json_option, machine_option, target_option
+from dengine_sm.cli._types import LocationText
 from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.snapshots import PublishedSnapshot
 
 
-@command("dengine-sm move data/ '$DATABASE_URL'", "dengine-sm move '$DATABASE_URL' data/")
-@click.argument("source", type=UserPath(takes_url=True, exists=True, file_okay=False))
-@click.argument("destination", type=UserPath(takes_url=True, file_okay=False))
+@command(
+    "dengine-sm move data/ --target '$DATABASE_URL'",
+    "dengine-sm move '$DATABASE_URL' --target data/",
+)
+@click.argument("text", type=LocationText(), metavar="SOURCE")
+@target_option("The URL of a new log, or a new directory.", ARGUMENT, is_required=True)
 @machine_option("The class of a custom state machine, for a move to a URL.")
 @json_option
-def move(
-    source: Path | LogUrl, destination: Path | LogUrl, machine: str | None, as_json: bool
-) -> None:
+def move(text: str, target: Target, machine: str | None, as_json: bool) -> None:
     """Move the data of a directory to the URL of a shared log, or back.
 
-    Stop all processes that use SOURCE first. DESTINATION must have no data. The result is verified,
+    Stop all processes that use SOURCE first. The target must have no data. The result is verified,
     and nothing is deleted. If the move is interrupted, repeat it.
 
     With single quotes, dengine-sm reads the variable itself, so that other users do not see its
     password in the list of processes.
     """
+    source = Target.of(text).require(Kind.DIRECTORY, Kind.LOG)
+    (old := source.data()).require_data()
+    copy = "to copy a directory, use: dengine-sm restore SOURCE --target DIRECTORY"
+    between_logs = "move the data to a directory first: dengine-sm move URL --target DIRECTORY"
+    advice = dict.fromkeys(Kind, "use: dengine-sm move DIRECTORY --target URL, or the reverse")
+    advice |= {Kind.DIRECTORY: copy, Kind.LOG: between_logs}
+    target.require(Kind.LOG if old.kind is Kind.DIRECTORY else Kind.DIRECTORY, advice=advice)
     with TemporaryDirectory(prefix="dengine-sm-") as scratch:
-        if isinstance(source, Path) and isinstance(destination, LogUrl):
-            facts, lines = _to_log(source, destination, machine, Path(scratch))
-        elif isinstance(source, LogUrl) and isinstance(destination, Path):
-            if machine is not None:
-                raise click.UsageError("--machine: a move to a directory needs no code")
-            facts, lines = _to_directory(source, destination, Path(scratch))
+        if old.kind is Kind.DIRECTORY:
+            facts, lines = _to_log(old.path, target.config(), machine, Path(scratch))
+        elif machine is not None:
+            raise click.UsageError("--machine: a move to a directory needs no code")
         else:
-            raise click.UsageError("expected a directory and a URL, in either order")
+            facts, lines = _to_directory(source.config(), target.data().path, Path(scratch))
     head = f"{facts['to']}: has everything up to position {facts['position']}, and is verified"
     print_result(as_json, facts, "\n".join([head, *lines]))
 
 
 def _to_log(
-    data_dir: Path, url: LogUrl, machine: str | None, scratch: Path
+    data_dir: Path, config: NodeConfig, machine: str | None, scratch: Path
 ) -> tuple[dict[str, object], list[str]]:
     from dengine_sm._admin.move import to_log
-
-    config = load_node_config(None, url, None)
 
     def take() -> PublishedSnapshot:
         stopped = NodeConfig(
@@ -66,19 +70,19 @@ def _to_log(
         position, name = to_log(data_dir, config, scratch, take)
     facts = {"from": str(data_dir), "to": name, "position": position, "history_from": position}
     return facts, [
-        f"the history did not come along; 'dengine-sm history --from {data_dir}' still reads it",
+        f"the history did not come along; 'dengine-sm history --target {data_dir}' still reads it",
         f"{data_dir} is kept, and refuses nodes while it has the file MOVED; releases before 0.4.0 "
         "ignore that file",
     ]
 
 
 def _to_directory(
-    url: LogUrl, data_dir: Path, scratch: Path
+    config: NodeConfig, data_dir: Path, scratch: Path
 ) -> tuple[dict[str, object], list[str]]:
     from dengine_sm._admin.move import to_directory
 
     with progress_bar("moving") as advance:
-        moved, name = to_directory(load_node_config(None, url, None), data_dir, scratch, advance)
+        moved, name = to_directory(config, data_dir, scratch, advance)
     facts = {"from": name, "to": str(data_dir), "position": moved.last.index}
     first = moved.snapshot.metadata.last_included.index if moved.snapshot else 0
     return facts | {"history_from": first}, [

@@ -9,21 +9,29 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 import click
-from click.core import ParameterSource
 
 from dengine_sm._base import inputs
+from dengine_sm._base.defaults import is_given
 from dengine_sm._connect.target import Directory
+from dengine_sm._location import Kind, parse
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import Change, Limits, Plan, plan_of
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
+from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._backup import fetch_backup
-from dengine_sm.cli._history_options import Past, past_options
-from dengine_sm.cli._loading import import_machine, load_node_config
+from dengine_sm.cli._history_options import read_range
+from dengine_sm.cli._loading import import_machine
 from dengine_sm.cli._output import print_result, progress_display
-from dengine_sm.cli._target import config_options, json_option, machine_option, target_url
-from dengine_sm.cli._types import InputFile, LogUrl
-from dengine_sm.config import HistorySection
+from dengine_sm.cli._target import (
+    ARGUMENT,
+    Target,
+    Use,
+    backend_option,
+    config_option,
+    json_option,
+    machine_option,
+)
 from dengine_sm.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
@@ -33,61 +41,35 @@ _SHOWN_PROBLEMS = 20
 
 
 @command(
-    "dengine-sm plan --machine shop:Shop --from ./data",
-    "dengine-sm plan --machine shop:Shop monday.tar --json --require-rollback",
+    "dengine-sm plan --machine shop:Shop --target ./data",
+    "dengine-sm plan --machine shop:Shop --target monday.tar --json --require-rollback",
     "dengine-sm plan --machine shop:Shop --target 127.0.0.1:9081",
 )
-@click.argument("source", type=InputFile(exists=True, takes_url=True), required=False)
 @machine_option("The class to deploy.", required=True)
 @click.option(
     "--require-rollback",
     is_flag=True,
     help="Exit with code 1 also if the deploy could not be rolled back.",
 )
-@past_options
-@config_options
+@node_options(Use.READ, ARGUMENT, "--from", "--data-dir")
+@config_option()
+@backend_option()
 @json_option
-def plan(
-    source: Path | LogUrl | None,
-    machine: str,
-    require_rollback: bool,
-    past: Past,
-    as_json: bool,
-    **options: Any,
-) -> None:
+def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
     """Say what deploying a Machine class would do, and change nothing.
 
-    SOURCE is another way to give --from. Without either, --config or --data-dir name the data, or
-    else the node at --target is asked for a backup. Every row that a converter or a new index
-    concerns is checked. Exit code 1 if the deploy would fail.
+    Every row that a converter or a new index concerns is checked. Given a .toml file, it also
+    checks the limits and the retention there. Exit code 1 if the deploy would fail.
     """
     from dengine_sm.cli._dump import rows_of
 
-    context = click.get_current_context()
-    has_target = context.get_parameter_source("target") is ParameterSource.COMMANDLINE
-    path = source or context.params["path"]
-    is_place = (isinstance(path, LogUrl) or (path and path.is_dir())) and not Past(path).continuous
-    # With a directory or a URL as the source, --config only says which log and limits it has.
-    is_configured = options["data_dir"] or (options["config_file"] and not is_place)
-    if sum(map(bool, [source, context.params["path"], has_target, is_configured])) > 1:
-        raise click.UsageError(
-            "expected only one of SOURCE, --from, --target, and --config or --data-dir"
-        )
-    if is_place or not (path or is_configured):
-        path, options["data_dir"] = None, path or target_url()
-    elif isinstance(path, Path) and path.suffix.lower() == ".toml":
-        path, options["config_file"] = None, path
     if not issubclass(cls := import_machine(machine), Machine):
         raise ConfigError(f"--machine: expected a Machine, observed {cls.__name__}")
-    settings = load_node_config(**options).state_machine.options if options["config_file"] else {}
+    config = ask.target.config() if ask.target.config_file else None
+    settings = config.state_machine.options if config else {}
     limits = Limits(settings.get("max_key_bytes"), settings.get("max_value_bytes"))
     with ExitStack() as stack:
-        in_place = _read_in_place(stack, options, cls.data_name)
-        if in_place is None and path is None:
-            assert past.ask is not None
-            path = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")), "backup")
-            fetch_backup(path, machine, past.ask, options)
-        log_range, scratch = in_place or stack.enter_context(Past(path).log_range(None, None))
+        log_range, scratch = _read(stack, ask, machine, cls.data_name)
         rows = stack.enter_context(rows_of(log_range, scratch, cls))
         shown = stack.enter_context(progress_display(counts_bytes=False))
         task = shown.add_task("checking", total=None)
@@ -96,34 +78,35 @@ def plan(
             shown.update(task, description=f"checking {name}", completed=count, total=total)
 
         found = plan_of(cls, rows, limits, report)
-    if options["config_file"]:  # only `connect` stores a retention, and the default replaces none
-        directory = Directory(load_node_config(**options), is_configured=True)
-        old, new = directory.stored_history(), directory.config.history
-        if new not in (old, HistorySection()) and directory.socket.parent.is_dir():
+    if config and any(map(is_given, attrs.astuple(config.history))):  # only `connect` stores it
+        directory = Directory(config, is_configured=True)
+        old, new = directory.stored_history(), config.history
+        if new != old and directory.socket.parent.is_dir():
             text = f"changes the retention from {attrs.asdict(old)} to {attrs.asdict(new)}"
             found.changes.append(Change("retention", "history", text))
     print_result(as_json, _facts(found), "\n".join(map(inputs.printable, _lines(found))))
     if found.problems or (require_rollback and not found.can_roll_back):
-        context.exit(_exit_codes.NEGATIVE)
+        click.get_current_context().exit(_exit_codes.NEGATIVE)
 
 
-def _read_in_place(
-    stack: ExitStack, options: dict[str, Any], data_name: str
-) -> tuple[LogRange, Path] | None:
-    """Return the configured log's range up to the present, with a temporary directory.
+def _read(stack: ExitStack, ask: Ask, machine: str, data_name: str) -> tuple[LogRange, Path]:
+    """Return the target's range up to the present, with a temporary directory.
 
-    None means that a node has to make a backup. It can read the log of any plugin, and it explains
-    why a directory is of no use to a class.
+    What cannot be read in place goes through a node's backup. A node can read the log of any
+    plugin, and it explains why a directory is of no use to a class.
     """
     from dengine_sm._history.source import NoHistoryError
 
-    if options["config_file"] or options["data_dir"]:
-        past = Past(None, config=load_node_config(**options, require_data=True))
+    if ask.target.kind in (Kind.BACKUP, Kind.ARCHIVE):
+        return stack.enter_context(read_range(ask.target, None, None))
+    if ask.target.kind is not Kind.SERVERS:
         with suppress(NoHistoryError, StorageError):
-            log_range, scratch = stack.enter_context(past.log_range(None, None))
+            log_range, scratch = stack.enter_context(read_range(ask.target, None, None))
             if log_range.data_name == data_name:
                 return log_range, scratch
-    return None
+    file = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")), "backup")
+    fetch_backup(file, machine, ask)
+    return stack.enter_context(read_range(Target(parse(file)), None, None))
 
 
 def _facts(found: Plan) -> dict[str, Any]:

@@ -11,14 +11,17 @@ from typing import Any
 from dengine_sm._admin.restore import Pending, restore_point
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm.cli._history_options import Past
+from dengine_sm._location import Kind
+from dengine_sm.cli._history_options import read_range
 from dengine_sm.cli._output import progress_bar
+from dengine_sm.cli._target import Target
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._directory import stored_by
 
 
 def rewind(
-    source: Past,
+    source: Target,
+    branch: int | None,
     since: Moment | None,
     until: Moment | None,
     data_dir: Path,
@@ -27,12 +30,12 @@ def rewind(
     takes_over: bool,
 ) -> tuple[dict[str, Any], list[str], str]:
     """Fill a data directory; return the facts, lines about its tasks and timers, and its format."""
-    path = source.path if isinstance(source.path, Path) else None
+    path = data.path if (data := source.data()).is_local else None
     if path and data_dir.resolve().is_relative_to(path.resolve()):
-        raise ConfigError(f"--data-dir: expected a directory outside {path}")
+        raise ConfigError(f"--target: expected a directory outside {path}")
     backend = stored_by(path) if path and path.is_dir() else ""
     with (
-        source.log_range(None, until) as (log_range, scratch),
+        read_range(source, None, until, branch) as (log_range, scratch),
         progress_bar("restoring") as advance,
     ):
         pending = restore_point(
@@ -45,7 +48,7 @@ def rewind(
             timers=timers,
             bump_revision=bump_revision or 0,
             takes_over=takes_over,
-            goes_back=bool(until or source.branch),
+            goes_back=bool(until or branch),
         )
         last, lines = log_range.last, []
         when = shown(last.time_ms, until.zone if until else None) if last.time_ms else None
@@ -58,7 +61,7 @@ def rewind(
             facts, lines = facts | pending, _described(pending)
         elif log_range.data_name is not None:
             lines = ["its timers are not known: an earlier release wrote it"]
-        if source.continuous:
+        if source.kind is Kind.BACKUP:
             lines.insert(0, f"that is the state of {when or 'its last snapshot'}")
             lines.append(
                 "it is not backed up until it starts with this target; stop the old writer first"

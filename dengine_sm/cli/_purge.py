@@ -5,9 +5,11 @@ from __future__ import annotations
 import click
 from click.core import ParameterSource
 
+from dengine_sm._location import Kind
 from dengine_sm.cli._app import command
+from dengine_sm.cli._ask import Ask, node_options, visitor_option
 from dengine_sm.cli._output import print_result, progress_bar
-from dengine_sm.cli._target import Ask, json_option, node_options, target_url, visitor_option
+from dengine_sm.cli._target import Use, json_option
 
 _OUT_OF_REACH = [
     "backup files, earlier backup targets, old versions in a bucket, and its replicas",
@@ -32,7 +34,7 @@ _NO_LIMIT_S = 10**8
 @click.confirmation_option(
     prompt="All history is erased, so no earlier change can be undone. Go on?"
 )
-@node_options
+@node_options(Use.WRITE)
 @visitor_option()
 @json_option
 def purge(ask: Ask, as_json: bool) -> None:
@@ -52,7 +54,7 @@ def purge(ask: Ask, as_json: bool) -> None:
         click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT
     )
     elsewhere = _OF_A_URL
-    if not target_url():
+    if ask.target.kind is not Kind.LOG:
         elsewhere = _OF_A_CLUSTER if ask(lambda one: one.status())["shared_log"] else []
     timeout_s = _NO_LIMIT_S if is_default else None
     with progress_bar("purging"):

@@ -15,16 +15,15 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
-import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.platform import raise_descriptor_limit
-from dengine_sm._loader.load import ON
+from dengine_sm._location import Kind
 from dengine_sm.cli._app import command, run_async
-from dengine_sm.cli._loading import import_machine, load_node_config
+from dengine_sm.cli._loading import import_machine, machine_of_stopped
 from dengine_sm.cli._output import print_json, print_result
+from dengine_sm.cli._running import noting_address
 from dengine_sm.cli._service import (
     LEVELS,
     feed_watchdog,
@@ -34,19 +33,17 @@ from dengine_sm.cli._service import (
 )
 from dengine_sm.cli._target import (
     Function,
-    config_options,
-    data_dir_option,
-    file_name,
+    Target,
+    backend_option,
+    config_option,
     json_option,
     machine_option,
+    target_option,
 )
-from dengine_sm.cli._types import InputFile, OutputFile, as_typed
-from dengine_sm.config import NodeConfig, StateMachineSection
+from dengine_sm.cli._types import InputFile, OutputFile, as_typed, file_name
+from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._directory import stored_by
-from dengine_sm.node._formats import stored_formats
-from dengine_sm.plugins import GROUP
 
 _FAREWELL_S = 0.1
 _SWITCH_S = 0.0001
@@ -70,12 +67,16 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
 
 
 @command(
-    "dengine-sm run --data-dir /var/lib/dengine",
-    "dengine-sm run --data-dir '$DATABASE_URL'",
+    "dengine-sm run --target /var/lib/dengine",
+    "dengine-sm run --target '$DATABASE_URL'",
     "dengine-sm run --config node.toml --listen 127.0.0.1:0 --json",
     "dengine-sm run --machine shop.stock:Inventory --backend sqlite",
 )
-@config_options
+@target_option(
+    "A data directory or the URL of a log; overrides [node] data_dir or [log] url.", "--data-dir"
+)
+@config_option("The settings, as a TOML file; `dengine-sm config show` prints one.")
+@backend_option("Overrides [state_machine] backend.")
 @click.option("--name", help="Overrides [node] name.")
 @click.option(
     "--backup",
@@ -125,13 +126,16 @@ def _tls_option(flag: str, field: str) -> Callable[[Function], Function]:
 )
 @json_option
 def run(
+    target: Target,
+    name: str | None,
+    backup: str | None,
     advertise_client_urls: str | None,
     client_cert_auth: bool | None,
     machine: str | None,
     log_level: str,
     log_format: str,
     as_json: bool,
-    **options: Any,
+    **server: Any,
 ) -> None:
     """Run a node.
 
@@ -139,40 +143,18 @@ def run(
     systemd the same, in a unit with `Type=notify`.
     """
     set_up_logging(log_level, log_format)
-    advertise = next(iter(inputs.items(advertise_client_urls or "")), None)
-    config = load_node_config(**options, advertise=advertise)
+    if target.kind is not Kind.CONFIG:  # the options below may complete a configuration
+        listen = {Kind.SERVERS: "to serve there, use: dengine-sm run --listen {0}"}
+        Target(target.location).require(Kind.DIRECTORY, Kind.LOG, advice=listen)
+    server["advertise"] = next(iter(inputs.items(advertise_client_urls or "")), None)
+    overrides = {f"server.{field}": value for field, value in server.items()}
+    config = target.config(overrides | {"node.name": name, "backup.target": backup})
     if client_cert_auth and not config.server.tls_client_ca:
         raise ConfigError("--client-cert-auth: expected --trusted-ca-file as well")
     sys.setswitchinterval(_SWITCH_S)
     raise_descriptor_limit()  # each connection takes a descriptor
     with sharing_the_interpreter():
         run_async(_serve(config, machine, as_json))
-
-
-def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
-    """Return what a stopped node ran: `--machine`, or the backend that its state was stored by.
-
-    The configured backend may be another one. It would replace the state.
-    """
-    section, installed = config.state_machine, installed_entry_points(GROUP).names
-    backend, _, storage = stored_by(config.node.data_dir).partition(ON)
-    if storage in installed and storage not in (section.backend, section.storage):
-        config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))
-    if machine is not None:
-        return config, import_machine(machine)
-    return config, backend if backend in installed else section.backend
-
-
-def machine_of_copy(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
-    """Return what can back up a stopped node; an application needs no `--machine` for that."""
-    from dengine_sm._admin.visit import machine_for
-
-    config, chosen = machine_of_stopped(config, machine)
-    format = next(iter(stored_formats(config.node.data_dir).values()), "")
-    is_installed = chosen == stored_by(config.node.data_dir).partition(ON)[0]
-    if machine is None and format.startswith("machine ") and not is_installed:
-        return config, machine_for(format)
-    return config, chosen
 
 
 async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None:
@@ -215,7 +197,11 @@ async def _server(node: Node) -> AsyncIterator[str | None]:
     from dengine_sm.server._server import configured_server
 
     async with configured_server(node) as server:
-        yield server.address
+        section = node.config.server
+        address = section.advertise if section.tls_cert else ""  # the certificate has that name
+        data_dir = Path(node.config.node.data_dir)
+        with noting_address(data_dir, address or server.address, bool(section.tls_cert)):
+            yield server.address
         # The node has stopped. Calls that are on their way are told so; a connection that closes
         # would leave their clients in doubt.
         await asyncio.sleep(_FAREWELL_S)
@@ -231,9 +217,11 @@ def _announce(node: Node, address: str | None, as_json: bool) -> None:
 
 
 @command(
-    "dengine-sm recover --config node.toml", "dengine-sm recover --config node.toml --from log"
+    "dengine-sm recover --target node.toml", "dengine-sm recover --target node.toml --from log"
 )
-@config_options
+@target_option("The data directory of a stopped node, or its .toml file.", "--data-dir")
+@config_option()
+@backend_option("The backend that the node runs, if the directory has lost that record.")
 @click.option(
     "--from",
     "source",
@@ -242,7 +230,7 @@ def _announce(node: Node, address: str | None, as_json: bool) -> None:
 )
 @machine_option("The Machine class that the node runs.")
 @json_option
-def recover(source: str | None, machine: str | None, as_json: bool, **options: Any) -> None:
+def recover(target: Target, source: str | None, machine: str | None, as_json: bool) -> None:
     """Recover a data directory after data loss.
 
     Without --from, show the last entry that each source reaches, and change nothing. With it,
@@ -251,9 +239,12 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
     """
     from dengine_sm._admin.recover import go_on, survey
 
-    if (config := load_node_config(**options)).log.url:
-        raise ConfigError("recover: expected a data directory, observed the URL of a log")
-    config, chosen = machine_of_stopped(config, machine)
+    if target.kind not in (Kind.DIRECTORY, Kind.CONFIG) or target.config().log.url:
+        seed = "restore a backup into a new log: dengine-sm cluster seed FILE --target URL"
+        stop = "stop the node, and run: dengine-sm recover --target DIRECTORY"
+        target.require(Kind.DIRECTORY, advice={Kind.LOG: seed, Kind.SERVERS: stop})
+    target.data().require_data()
+    config, chosen = machine_of_stopped(target.config(), machine)
     if source is not None:
         last, aside = run_async(go_on(config, chosen, from_state=source == "state"))
         text = f"recovered up to entry {last.index}; the old files are in {aside}"
@@ -276,12 +267,14 @@ def recover(source: str | None, machine: str | None, as_json: bool, **options: A
         )
 
 
-@command("dengine-sm record --machine shop.stock:Inventory --data-dir shop may.history")
+@command("dengine-sm record --machine shop.stock:Inventory --target shop/ may.history")
 @machine_option("The Machine class that the node runs.", required=True)
-@data_dir_option("Of a node that is not running, or a copy.", required=True)
+@target_option(
+    "The data directory of a stopped node, or its .toml file.", "--data-dir", is_required=True
+)
 @click.argument("file", type=OutputFile(dir_okay=False))
 @json_option
-def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
+def record(machine: str, target: Target, file: Path, as_json: bool) -> None:
     """Write the calls in a node's log, and what they do, into FILE.
 
     Do this before you change the code; it runs the commands again. `histories = [Path(FILE)]` in a
@@ -289,7 +282,8 @@ def record(machine: str, data_dir: Path, file: Path, as_json: bool) -> None:
     """
     from dengine_sm.conformance._application.history import record as write
 
-    recorded = write(import_machine(machine), data_dir, file)
+    (data := target.require(Kind.DIRECTORY).data()).require_data()
+    recorded = write(import_machine(machine), data.path, file)
     text = f"recorded {recorded.entries} entries in {as_typed(file)}"
     for name, count in recorded.unchecked.most_common():
         text += f"\n{name}: {count} calls are not reproducible, and will not be compared"

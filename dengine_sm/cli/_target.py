@@ -1,43 +1,40 @@
-"""Options that several commands share."""
+"""`--target`, which names the data in every command, and the other options that commands share."""
 
 from __future__ import annotations
 
 import functools
-import os
-import ssl
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+import shlex
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
+import attrs
 import click
+from click.core import ParameterSource
 
-from dengine_sm._base import inputs
-from dengine_sm._connect.target import socket_of
-from dengine_sm.cli._app import run_async
-from dengine_sm.cli._types import InputFile, LogUrl, Seconds, UserPath, url_in, variable_in
-from dengine_sm.errors import ClientError, ConfigError
+from dengine_sm._base.location_text import has_own_log
+from dengine_sm._location import Kind, Location, parse
+from dengine_sm.cli._types import InputFile, LocationText, is_piped
+from dengine_sm.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dengine_sm.client import Client
     from dengine_sm.config import NodeConfig
 
-
-T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-_VISITOR = "dengine_sm.visitor"
+ARGUMENT = "the argument"
+"""Among the earlier spellings of `--target`, this stands for a positional argument."""
 
-
-class Ask(Protocol):
-    """Calls a running node, and waits for the answer."""
-
-    def __call__(
-        self, call: Callable[[Client], Awaitable[T]], /, target: str | NodeConfig = ...
-    ) -> T:
-        """Hand a client of `--target`, or of another, to `call`, and return what that gives."""
-        ...
-
+_RESTORE = "restore it first: dengine-sm restore {0} --target DIRECTORY"
+_ADVICE = {
+    Kind.LOG: "copy it first: dengine-sm restore {0} --target DIRECTORY",
+    Kind.BACKUP: _RESTORE,
+    Kind.ARCHIVE: _RESTORE,
+    Kind.SERVERS: "back it up first: dengine-sm backup FILE --target {0}",
+}
+"""What to do with a kind of location that a command does not take."""
+_IN_CONFIG = {Kind.LOG: "a shared log", Kind.DIRECTORY: Kind.DIRECTORY.value}
 
 json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print JSON, one object a line, for scripts."
@@ -49,188 +46,191 @@ def machine_option(help_text: str, *, required: bool = False) -> Callable[[Funct
     return click.option("--machine", metavar="MODULE:CLASS", required=required, help=help_text)
 
 
-def visitor_option(*, runs_code: bool = False) -> Callable[[Function], Function]:
-    """Add `--machine` for the temporary node that `node_options` runs on a URL."""
-
-    def keep(ctx: click.Context, _option: click.Parameter, machine: str | None) -> None:
-        ctx.meta[_VISITOR] = machine, runs_code
-
-    return click.option(
-        "--machine",
-        metavar="MODULE:CLASS",
-        expose_value=False,
-        callback=keep,
-        help="The class to run if --target is a URL that no process on this computer has open."
-        + ("" if runs_code else " Only a custom state machine needs it."),
-    )
+def config_option(help_text: str = "") -> Callable[[Function], Function]:
+    """Add `--config`, for `target_option`. Without a text it is hidden, since --target takes it."""
+    file = InputFile(dir_okay=False)
+    return click.option("--config", "config_file", type=file, help=help_text, hidden=not help_text)
 
 
-def target_url() -> LogUrl | None:
-    """Return `--target`, if it is the URL of a log."""
-    return url_in(click.get_current_context().params["target"])
+def backend_option(help_text: str = "") -> Callable[[Function], Function]:
+    """Add `--backend`, for `target_option`; without a text it is hidden."""
+    return click.option("--backend", metavar="NAME", help=help_text, hidden=not help_text)
 
 
-def _file_option(name: str, help_text: str) -> Callable[[Function], Function]:
-    variable = "DENGINE_SM_" + name.removeprefix("--").replace("-", "_").upper()
-    return click.option(
-        name,
-        type=InputFile(readable=False),
-        callback=file_name,
-        metavar="FILE",
-        envvar=variable,
-        show_envvar=True,
-        help=help_text,
-    )
+class Use(Enum):
+    """What a command does with the data. That decides how it is served where no node runs."""
+
+    READ = auto()
+    """By a temporary node on a copy."""
+    WRITE = auto()
+    """By a temporary node in the directory itself."""
+    FOLLOW = auto()
+    """Not at all: it runs until it is stopped, and would keep the service out of its directory."""
 
 
-def file_name(_ctx: click.Context, _option: click.Parameter, file: Path | None) -> str | None:
-    """Return an option's file as text; an empty name stays empty."""
-    return None if file is None else "" if file == Path() else str(file)
+@attrs.frozen
+class Target:
+    """The data that a command line names, and the settings of its node."""
+
+    location: Location
+    """A configuration without a path stands for the defaults and the environment."""
+    config_file: Path | None = None
+    backend: str | None = None
+    spelling: str = "--target"
+    """How it was given; empty for the default."""
+
+    @classmethod
+    def of(cls, text: str, *, was_path: bool = True) -> Target:
+        """Parse an argument; `-` or a pipe is a backup file."""
+        if is_piped(text):
+            file = InputFile().convert(text, None, click.get_current_context())
+            return cls(Location(Kind.ARCHIVE, str(file)))
+        location = parse(text, was_path=was_path)
+        return cls(location, location.path if location.kind is Kind.CONFIG else None)
+
+    @property
+    def kind(self) -> Kind:
+        """The kind of its location."""
+        return self.location.kind
+
+    def require(self, *kinds: Kind, advice: Mapping[Kind, str] = {}) -> Target:
+        """Refuse any other kind of location by name, and say which command to use.
+
+        A configuration counts as the directory or the log that it names.
+
+        Args:
+            kinds: those that the command takes.
+            advice: replaces the usual advice for a kind; `{0}` stands for the location.
+        """
+        if (kind := self.data().kind) in kinds:
+            return self
+        name = click.get_current_context().command_path.partition(" ")[2]
+        what = f"is {kind.value}" if kind is self.kind else f"names {_IN_CONFIG[kind]}"
+        shown = str(self.location) or "the environment"
+        remedy = {**_ADVICE, **advice}[kind].format(shlex.quote(shown))
+        raise ConfigError(f"{shown}: {what}, which '{name}' does not take; {remedy}")
+
+    def data(self) -> Location:
+        """Return where the data is: for a configuration, in its directory or in its shared log."""
+        has_settings = self.config_file is not None or self.spelling == "--data-dir"
+        if self.kind is Kind.CONFIG or (self.kind is Kind.DIRECTORY and has_settings):
+            from dengine_sm._history.shared_log import unopened_log
+
+            config = self.config()
+            if config.log.url or unopened_log(config, config.node.data_dir / "log")[0].is_shared:
+                return Location(Kind.LOG, config.log.url or f"{config.log.engine}://")
+            return Location(Kind.DIRECTORY, str(config.node.data_dir))
+        return self.location
+
+    def config(self, overrides: Mapping[str, Any] = {}) -> NodeConfig:
+        """Return the configuration of a node on this data, with overrides by dotted name."""
+        from dengine_sm._loader.load import with_installed_names
+        from dengine_sm._urls import located
+        from dengine_sm.config import load_config
+
+        own = {
+            "node.data_dir": self.location.path if self.kind is Kind.DIRECTORY else None,
+            "log.url": self.location.text if self.kind is Kind.LOG else None,
+            "state_machine.backend": self.backend,
+        }
+        config = load_config(self.config_file, overrides={**own, **overrides})
+        return with_installed_names(located(config))
+
+    def config_of_data(self) -> NodeConfig:
+        """Do the same for a tool. No variable takes it from a directory's own log to another."""
+        from dengine_sm.config import LogSection
+
+        config = self.config()
+        is_local = self.data() is self.location and self.location.is_local
+        if is_local and config.log.engine != "embedded" and has_own_log(self.location.path):
+            node = attrs.evolve(config.node, data_dir=self.location.path)
+            return attrs.evolve(config, node=node, log=LogSection())
+        return config
 
 
-def _ssl_context(
-    target: str, ca: str | None, cert: str | None, key: str | None
-) -> ssl.SSLContext | None:
-    """Return how to encrypt, or None without a CA or an https:// target."""
-    if not ca and "https" not in map(inputs.scheme, inputs.items(target)):
-        if cert or key:
-            raise ConfigError("--tls-cert, --tls-key: expected --tls-ca as well")
-        return None
-
-    def refuse_passphrase() -> str:  # else OpenSSL asks at the terminal
-        raise OSError("the key is encrypted")
-
-    try:
-        context = ssl.create_default_context(cafile=ca or None)
-        if cert:
-            context.load_cert_chain(cert, key or None, refuse_passphrase)
-    except OSError as exc:  # also what ssl raises
-        files = ", ".join(filter(None, (ca, cert, key)))
-        raise ConfigError(f"cannot use the certificates {files}: {exc}") from exc
-    return context
+class _HiddenArgument(click.Argument):
+    def get_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return []
 
 
-def _hosted(target: str) -> str | None:
-    """Return the address of a data directory's host; None if the target is no directory."""
-    is_path = ":" not in target or target.startswith(("/", "./", "../"))
-    return f"unix:{socket_of(Path(target))}" if is_path and os.path.isdir(target) else None
+def target_option(
+    help_text: str,
+    *earlier: str,
+    default: str | None = None,
+    has_variable: bool = False,
+    is_required: bool = False,
+    may_override: bool = False,
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Add `--target`; the command gets the argument `target`, a `Target`.
 
+    It includes `config_option` and `backend_option`, if the command has them.
 
-def _require_host(directory: str) -> None:
-    """Raise ClientError if nothing listens in a directory; a killed host leaves its socket."""
-    from dengine_sm.rpc import _unix
-
-    with suppress(OSError):  # the client's own error names any other cause
-        try:
-            _unix.connect(str(socket_of(Path(directory)))).close()
-        except (FileNotFoundError, ConnectionRefusedError):
-            raise ClientError(
-                f"{directory}: no program has this directory open with `connect`: start one, or "
-                "name a server with --target HOST:PORT",
-                code="UNAVAILABLE",
-            ) from None
-
-
-def node_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add `--target`, `--timeout` and TLS; the command gets an argument `ask`, see `Ask`.
-
-    The token is a variable only: every user of a machine sees its command lines.
+    Args:
+        help_text: of `--target`.
+        earlier: its spellings in earlier releases, which the help leaves out.
+        default: a location; without one, the default configuration.
+        has_variable: whether `DENGINE_SM_TARGET` stands in for it.
+        is_required: whether it must be given, in any spelling.
+        may_override: whether an earlier spelling may be given beside it, and wins.
     """
+    names = {spelling: f"earlier_{number}" for number, spelling in enumerate(earlier)}
 
-    @click.option(
-        "--target",
-        metavar="HOST:PORT[,...]",
-        envvar="DENGINE_SM_TARGET",
-        default="127.0.0.1:9081",
-        show_default=True,
-        show_envvar=True,
-        help="The node to talk to; of several, the first that answers. Or the path of a data "
-        "directory that a program has open with `connect`, or the URL of a shared log.",
-    )
-    @click.option(
-        "--timeout",
-        "timeout_s",
-        type=Seconds(min=0, min_open=True),
-        default=10.0,
-        show_default=True,
-        metavar="SECONDS",
-        help="How long to wait for each answer; also as 500ms or 2m.",
-    )
-    @_file_option("--tls-ca", "CA bundle for verifying the node's certificate; enables TLS.")
-    @_file_option("--tls-cert", "Your own certificate, if the node asks for one.")
-    @_file_option("--tls-key", "The key of your certificate.")
-    @functools.wraps(command)
-    def wrapped(
-        *args: Any,
-        target: str,
-        timeout_s: float,
-        tls_ca: str | None,
-        tls_cert: str | None,
-        tls_key: str | None,
-        **kwargs: Any,
-    ) -> None:
-        from dengine_sm.client import Client
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(command)
+        def wrapped(*args: Any, **options: Any) -> None:
+            given = {spelling: options.pop(name) for spelling, name in names.items()}
+            settings = options.pop("config_file", None), options.pop("backend", None)
+            target = _chosen(options.pop("target"), given, *settings, may_override)
+            if is_required and not target.spelling:
+                raise click.UsageError("Missing option '--target'.")
+            command(*args, target=target, **options)
 
-        context, url = click.get_current_context(), url_in(target)
-        if url is None and (name := variable_in(target)) and not os.path.isdir(target):
-            problem = "has no URL of a log" if os.environ.get(name) else "is not set"
-            raise ConfigError(f"--target: the variable {name} {problem}")
-        machine, runs_code = context.meta.get(_VISITOR, (None, False))
-        if machine is not None and url is None:
-            raise click.UsageError("--machine: expected the URL of a log as --target")
-        if url and (tls_ca or tls_cert or tls_key):
-            raise ConfigError("--tls-ca, --tls-cert, --tls-key: a log takes these in its URL")
-        machine = machine or context.params.get("machine")
-        ssl_context = _ssl_context(target, tls_ca, tls_cert, tls_key) if url is None else None
-        timeout_s = min(timeout_s, 10**8)  # `inf` has no form in gRPC
-        token = os.environ.get("DENGINE_SM_TOKEN") or None
+        text = LocationText()
+        for spelling, name in names.items():
+            if spelling == ARGUMENT:
+                click.argument(name, cls=_HiddenArgument, type=text, required=False)(wrapped)
+            else:
+                click.option(spelling, name, type=text, hidden=True)(wrapped)
+        return click.option(
+            "--target",
+            type=text,
+            envvar="DENGINE_SM_TARGET" if has_variable else None,
+            default=default,
+            show_default=bool(default),
+            show_envvar=has_variable,
+            help=help_text,
+        )(wrapped)
 
-        async def talk(call: Callable[[Client], Awaitable[T]], target: str | NodeConfig) -> T:
-            if isinstance(target, str) and url_in(target) is None:
-                return await talk_to(call, target)
-            from dengine_sm.cli._loading import load_node_config
-            from dengine_sm.cli._visit import node_on
-
-            config = load_node_config(None, url, None) if isinstance(target, str) else target
-            async with node_on(config, machine, runs_code) as address:
-                return await talk_to(call, address)
-
-        async def talk_to(call: Callable[[Client], Awaitable[T]], target: str) -> T:
-            hosted = _hosted(target)
-            try:
-                async with Client(
-                    hosted or target, timeout_s=timeout_s, token=token, ssl_context=ssl_context
-                ) as client:
-                    return await call(client)
-            except ClientError as exc:
-                if hosted and exc.code == "UNAVAILABLE" and exc.outcome_known:
-                    _require_host(target)
-                raise
-
-        command(*args, ask=lambda call, target=target: run_async(talk(call, target)), **kwargs)
-
-    return wrapped
+    return decorate
 
 
-def data_dir_option(
-    help_text: str, *, required: bool = False, takes_url: bool = False
-) -> Callable[[Function], Function]:
-    """Add `--data-dir`."""
-    directory = UserPath(file_okay=False, takes_url=takes_url)
-    return click.option("--data-dir", type=directory, required=required, help=help_text)
-
-
-def config_option(help_text: str) -> Callable[[Function], Function]:
-    """Add `--config`."""
-    return click.option("--config", "config_file", type=InputFile(dir_okay=False), help=help_text)
-
-
-def config_options(command: Function) -> Function:
-    """Add `--config`, `--data-dir` and `--backend`, for commands that open a data directory."""
-    config = config_option("A TOML file; `dengine-sm config show` prints one.")
-    data_dir = data_dir_option(
-        "Where log, state and snapshots are; overrides [node] data_dir, or as a URL [log] url.",
-        takes_url=True,
-    )
-    backend = click.option("--backend", metavar="NAME", help="Overrides [state_machine] backend.")
-    return config(data_dir(backend(command)))
+def _chosen(
+    text: str | None,
+    earlier: Mapping[str, str | None],
+    config_file: Path | None,
+    backend: str | None,
+    may_override: bool,
+) -> Target:
+    """Return the target of a command line; any spelling there wins over the variable."""
+    source = click.get_current_context().get_parameter_source("target")
+    is_typed = source is ParameterSource.COMMANDLINE
+    given = {spelling: one for spelling, one in earlier.items() if one is not None}
+    if len(given) > 1 or (given and is_typed and not may_override):
+        named = " and ".join([*given, *["--target"] * is_typed])
+        raise click.UsageError(f"expected only one of {named}")
+    if given:
+        [(spelling, path)] = given.items()
+        target = attrs.evolve(Target.of(path), spelling=spelling)
+    elif text is not None and (is_typed or config_file is None):
+        spelling = "" if source is ParameterSource.DEFAULT else "--target"
+        target = attrs.evolve(Target.of(text, was_path=False), spelling=spelling)
+    else:
+        target = Target(Location(Kind.CONFIG, ""), spelling="")
+    if config_file is not None:
+        if target.config_file is not None:
+            raise click.UsageError("expected one configuration file, observed two")
+        if not target.spelling or (may_override and target.kind is Kind.SERVERS):
+            target = Target(Location(Kind.CONFIG, str(config_file)), spelling="--config")
+    if is_typed and target.spelling != "--target":
+        click.echo(f"warning: --target has no effect beside {target.spelling}", err=True)
+    return attrs.evolve(target, config_file=target.config_file or config_file, backend=backend)

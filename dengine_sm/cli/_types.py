@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -12,11 +11,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._urls import is_url
+from dengine_sm._base.location_text import file_path
 from dengine_sm.files import storage_errors, sync_path
 
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")
@@ -25,66 +23,30 @@ _TYPED = "dengine_sm.typed"
 """Key in `Context.meta` of what the user typed, by the temporary file that stands in for it."""
 
 
-@attrs.frozen
-class LogUrl:
-    """The URL of a log or a backup. It is no `str`, so that no message shows its password."""
+class LocationText(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generic in newer versions
+    """The text of a location, which `Target.of` parses."""
 
-    text: str = attrs.field(repr=False)
+    name = "location"
 
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return the text."""
+        return os.fsdecode(value)
 
-def url_in(value: str) -> LogUrl | None:
-    """Return the URL that an argument has, or that is in the variable which it names as `$NAME`."""
-    value = os.environ.get(name, "") if (name := variable_in(value)) else inputs.unquote(value)
-    return LogUrl(value) if is_url(value) else None
-
-
-def variable_in(value: str) -> str:
-    """Return the name of the variable if an argument is `$NAME` or `${NAME}`, or else nothing."""
-    named = re.fullmatch(r"\$(\w+)|\$\{(\w+)\}", inputs.unquote(value))
-    return named[1] or named[2] if named else ""
-
-
-def _address_form(path: str) -> str:
-    """Describe a path that was meant as the address of a server; return nothing for any other."""
-    if os.path.lexists(path):
-        return ""
-    if re.match(r"(?=.*\b(host|dbname|password)=)\w+=\S* +\w+=", path):
-        return "key=value pairs"
-    # The forms are `s3://`, `jdbc:postgresql://`, `psql 'postgresql://`, and a missing slash.
-    found = re.match(r"[\w+.:='\" -]+(://|:/(?=[^/]*:.*@))", inputs.unquote(path))
-    return f"{found[0]}..." if found and not os.path.isdir(os.path.dirname(path)) else ""
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> Any:
+        """Let the shell complete a path."""
+        return click.Path().shell_complete(ctx, param, incomplete)
 
 
 class UserPath(click.Path):
-    """A path that may have `~`, variables or quotes; takes the arguments of `click.Path`.
+    """A path that may have `~`, variables or quotes; takes the arguments of `click.Path`."""
 
-    With `takes_url`, the value may be a `LogUrl` instead.
-    """
-
-    def __init__(self, *, takes_url: bool = False, **checks: Any) -> None:
+    def __init__(self, **checks: Any) -> None:
         super().__init__(path_type=Path, **checks)
-        self._takes_url = takes_url
-
-    def get_metavar(self, *_: Any, **__: Any) -> str | None:
-        """Name both kinds of value in the help; errors are about a path, and keep click's name."""
-        return f"{self.name.upper()}|URL" if self._takes_url else None
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the checked path."""
         if isinstance(value, str):
-            if (url := url_in(value)) and self._takes_url:
-                if not os.path.lexists(url.text):
-                    return url
-                # Earlier releases took any URL for a path, and may have stored data there.
-                local = f"./{url.text.partition('/')[0]}"
-                click.echo(f"warning: this URL exists as a path in {local}; using that", err=True)
-            try:
-                value = url.text if url else inputs.path(value)
-            except ValueError as exc:
-                self.fail(str(exc), param, ctx)
-            if form := _address_form(value):  # a `Path` would show its password
-                expected = "a path or the URL of a log" if self._takes_url else "a path"
-                self.fail(f"expected {expected}, observed {form}", param, ctx)
+            value = file_path(value)
             if ctx is not None:
                 value = self._stand_in(value, ctx)
         return super().convert(value, param, ctx)
@@ -97,9 +59,9 @@ class InputFile(UserPath):
     """A file to read; `-` or a pipe is copied to a temporary file, which can be read twice."""
 
     def _stand_in(self, name: str, ctx: click.Context) -> str | Path:
-        is_stdin = name in _STDIN
-        if not is_stdin and not _is_stream(name):
+        if not is_piped(name):
             return name
+        is_stdin = name in _STDIN
         copy = _temporary(name, ctx, "stdin" if is_stdin else name)
         with storage_errors(Path(name), "read"), ExitStack() as stack:
             if is_stdin:
@@ -160,6 +122,16 @@ def replacing(file: Path) -> Iterator[Path]:
             sync_path(aside)
             os.replace(aside, target)
             sync_path(target.parent)
+
+
+def file_name(_ctx: click.Context, _option: click.Parameter, file: Path | None) -> str | None:
+    """Return an option's file as text; an empty name stays empty."""
+    return None if file is None else "" if file == Path() else str(file)
+
+
+def is_piped(name: str) -> bool:
+    """Tell whether a file to read is standard input or another pipe."""
+    return name in _STDIN or _is_stream(name)
 
 
 def _is_stream(name: str) -> bool:

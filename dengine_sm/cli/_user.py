@@ -11,8 +11,9 @@ import click
 
 from dengine_sm._base import inputs
 from dengine_sm.cli._app import command, main
+from dengine_sm.cli._ask import Ask, node_options
 from dengine_sm.cli._output import print_result
-from dengine_sm.cli._target import Ask, json_option, node_options
+from dengine_sm.cli._target import Use, json_option
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ConfigError
 
@@ -76,7 +77,7 @@ def user() -> None:
     "PREFIX or NAME matches everything.",
 )
 @click.password_option(prompt_required=False, metavar="", help="Ask for a password.")
-@node_options
+@node_options(Use.WRITE)
 def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> None:
     """Add a user, or change one.
 
@@ -105,7 +106,7 @@ def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> No
 
 @command("dengine-sm user token shop", group=user)
 @_name
-@node_options
+@node_options(Use.WRITE)
 def token(name: str, ask: Ask) -> None:
     """Print a new token for a user.
 
@@ -126,14 +127,14 @@ def token(name: str, ask: Ask) -> None:
 
 @command("dengine-sm user remove shop", group=user)
 @_name
-@node_options
+@node_options(Use.WRITE)
 def remove(name: str, ask: Ask) -> None:
     """Remove a user."""
     _change(ask, lambda users: users.without_user(_find(users, name).name))
 
 
 @command("dengine-sm user list", group=user, name="list")
-@node_options
+@node_options(Use.READ)
 @json_option
 def list_users(as_json: bool, ask: Ask) -> None:
     """List the users with their roles."""

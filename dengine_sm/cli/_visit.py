@@ -1,90 +1,213 @@
-"""Reaches the shared log at a URL through a node: this computer's, or else a temporary one."""
+"""Finds the running node of a directory or a log, or else starts a temporary one."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from dengine_sm._admin.visit import VISITOR, machine_for, visiting
+import attrs
+import click
+
+from dengine_sm._admin.restore import restore_range
+from dengine_sm._admin.visit import VISITOR, machine_for, visiting, visiting_in_place
+from dengine_sm._base.defaults import is_given
+from dengine_sm._base.installation import installed_entry_points
+from dengine_sm._base.location_text import has_own_log
+from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.host import private_server
-from dengine_sm._connect.target import socket_of
+from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import on_servers
-from dengine_sm._history.source import data_name_in
-from dengine_sm.cli._loading import import_machine
-from dengine_sm.config import NodeConfig
-from dengine_sm.errors import ConfigError
-from dengine_sm.node import NodeBuilder
-from dengine_sm.rpc import _unix
+from dengine_sm._history.source import data_name_in, range_of
+from dengine_sm._location import Kind, Location
+from dengine_sm.cli._loading import import_machine, machine_of_stopped
+from dengine_sm.cli._output import progress_bar
+from dengine_sm.cli._running import address_in, hosted_address, is_in_use
+from dengine_sm.cli._target import Target, Use
+from dengine_sm.config import BackupSection, LogSection, NodeConfig
+from dengine_sm.errors import ClientError, ConfigError
+from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._builder import ON
+from dengine_sm.node._directory import DataDirectory, stored_by
+from dengine_sm.node._formats import stored_formats
+from dengine_sm.plugins import GROUP
 
 
 class MissingCodeError(ConfigError):
     """A temporary node would need `--machine`."""
 
+    def __init__(self, place: object, format: str) -> None:
+        what = f"has the format {format!r}" if format else "does not name its state machine"
+        super().__init__(
+            f"{place} {what}, and no process on this computer has it open with `connect`; add "
+            "--machine MODULE:CLASS, or give the node's .toml file as --target"
+        )
+        self.format = format
+
+
+@attrs.frozen
+class Reached:
+    """A node that serves a command."""
+
+    address: str
+    is_temporary: bool = False
+    is_copy: bool = False
+
 
 @asynccontextmanager
-async def node_on(config: NodeConfig, machine: str | None, runs_code: bool) -> AsyncIterator[str]:
-    """Yield the address of a node on the configured log.
-
-    Args:
-        config: names the log.
-        machine: `--machine`, for a temporary node.
-        runs_code: whether a command or query of an application will run.
-    """
-    if _is_listening(socket := socket_of(config.node.data_dir)):
-        yield f"unix:{socket}"
+async def node_for(
+    target: Target, use: Use, machine: str | None, runs_code: bool
+) -> AsyncIterator[Reached]:
+    """Yield a node for any target but servers; the arguments are those of `Ask`."""
+    if address := running_node(target):
+        yield Reached(address)
         return
-    chosen = await in_thread(_machine_of, config, machine, runs_code)
-    async with visiting(config, chosen) as node:
-        # It asks for no login, because the URL gives access to all data anyway.
-        server = private_server(node, socket := node.config.node.data_dir / ".socket")
+    data, config = target.data(), target.config_of_data()
+    data.require_data()
+    async with AsyncExitStack() as stack:
+        scratch = Path(stack.enter_context(TemporaryDirectory(prefix="dengine-sm-")))
+        visit: AbstractAsyncContextManager[Node]
+        if data.kind is Kind.LOG:
+            name, format = await in_thread(_name_and_format, config, scratch)
+            visit = visiting(config, _machine_of(name, format, config, machine, runs_code))
+        elif use is Use.READ:
+            visit = await in_thread(_on_copy, data, config, scratch, machine, runs_code)
+        else:
+            visit = _in_place(data, config, use, machine, runs_code, bool(target.config_file))
+        node = await stack.enter_async_context(visit)
+        # It asks for no login, because the URL or the files give access to all data anyway.
+        server = private_server(node, socket := scratch / "socket")
         await server.start()
+        stack.push_async_callback(server.stop, grace_s=0)
         node.announce("")
-        try:
-            yield f"unix:{socket}"
-        finally:
-            await server.stop(grace_s=0)
+        is_copy = data.kind is not Kind.LOG and use is Use.READ
+        yield Reached(f"unix:{socket}", is_temporary=True, is_copy=is_copy)
 
 
-def _is_listening(socket: Path) -> bool:
-    with suppress(OSError):
-        _unix.connect(str(socket)).close()
-        return True
-    return False
+def running_node(target: Target) -> str | None:
+    """Return the address of a node on this computer that has the data of a target open."""
+    if target.kind in (Kind.BACKUP, Kind.ARCHIVE):
+        return None
+    if target.kind is Kind.DIRECTORY:
+        return address_in(target.location.path)
+    config = target.config()
+    # A server may want a login, which the holder of the URL does not need.
+    return (hosted_address if config.log.url else address_in)(config.node.data_dir)
 
 
-def _machine_of(config: NodeConfig, machine: str | None, runs_code: bool) -> Any:
-    """Choose the state machine; a wrong one would publish wrong snapshots to the other nodes."""
-    with (
-        TemporaryDirectory(prefix="dengine-sm-") as scratch,
-        on_servers(config, Path(scratch)) as log,
-    ):
-        name, format = log.name, log.format
+def _name_and_format(config: NodeConfig, scratch: Path) -> tuple[str, str]:
+    with on_servers(config, scratch) as log:
+        return log.name, log.format
+
+
+def _machine_of(
+    place: object,
+    format: str,
+    config: NodeConfig,
+    machine: str | None,
+    runs_code: bool,
+    stored: str = "",
+) -> Any:
+    """Choose the state machine; a wrong one would publish wrong snapshots, or misread the data."""
+
+    def reads(chosen: Any) -> bool:
+        return format in NodeBuilder(config).state_machine(chosen).source().formats()
+
     if machine is not None:
         chosen = import_machine(machine)
-        formats = NodeBuilder(config).state_machine(chosen).source().formats()
-        if format and format not in formats:
-            raise ConfigError(f"--machine {machine}: {name} has the format {format!r}")
+        if format and not reads(chosen):
+            raise ConfigError(f"--machine {machine}: {place} has the format {format!r}")
         return chosen
-    if (chosen := machine_for(format)) is None or (runs_code and data_name_in(format)):
-        what = f"has the format {format!r}" if format else "does not name its state machine"
-        raise MissingCodeError(
-            f"{name} {what}, and no process on this computer has it open with `connect`; add "
-            "--machine MODULE:CLASS"
+    chosen = machine_for(format)
+    if chosen is not None and not (runs_code and data_name_in(format)):
+        return chosen
+    configured = config.state_machine.backend
+    for name in (configured if is_given(configured) else "", stored.partition(ON)[0]):
+        if name in installed_entry_points(GROUP).names and reads(name):
+            return name
+    raise MissingCodeError(place, format)
+
+
+def _on_copy(
+    data: Location, config: NodeConfig, scratch: Path, machine: str | None, runs_code: bool
+) -> AbstractAsyncContextManager[Node]:
+    """Read a directory or a backup as a restore does, which takes no lock and changes nothing."""
+    stored = ""
+    if data.kind is Kind.DIRECTORY:
+        DataDirectory(data.path).refuse_moved()
+        stored = stored_by(data.path)
+    with open_source(data, scratch) as source, progress_bar("reading") as advance:
+        log_range = range_of(source, None, None)
+        config = attrs.evolve(config, log=LogSection(), backup=BackupSection())
+        chosen = _machine_of(data, log_range.format, config, machine, runs_code, stored)
+        restore_range(log_range, scratch / "copy", "", advance, Moment(log_range.last.index))
+    return visiting(config, chosen, filled=scratch / "copy")
+
+
+def _in_place(
+    data: Location,
+    config: NodeConfig,
+    use: Use,
+    machine: str | None,
+    runs_code: bool,
+    has_settings: bool,
+) -> AbstractAsyncContextManager[Node]:
+    path, command = data.path, click.get_current_context().command_path
+    if is_in_use(path):
+        raise ClientError(
+            f"{data}: is in use by a node that this command cannot reach; name its server with "
+            "--target HOST:PORT, or stop it",
+            code="UNAVAILABLE",
         )
-    return chosen
+    if use is Use.FOLLOW:
+        raise ClientError(
+            f"{data}: no node runs in this data directory, and '{command}' needs one; start the "
+            f"application, or: dengine-sm run --target {data}",
+            code="UNAVAILABLE",
+        )
+    if not (has_settings or has_own_log(path)):
+        raise ConfigError(
+            f"{data}: has no log of its own; give its .toml file or its log's URL as --target"
+        )
+    if (owner := path.stat().st_uid) != os.geteuid():  # its node could not use our files
+        raise ConfigError(f"{data}: belongs to the user {owner}; run this command as that user")
+    format, stored = next(iter(stored_formats(path).values()), ""), stored_by(path)
+    if machine_for(format) is None and not (has_settings or machine):
+        raise MissingCodeError(data, format)  # the options of a custom machine are not stored
+    config, chosen = machine_of_stopped(config, None)
+    if format.startswith("kv/") and machine is None:
+        return visiting_in_place(config, stored or chosen)
+    if storage := stored.partition(ON)[2]:  # also if it is not installed, which is then the error
+        section = attrs.evolve(config.state_machine, storage=storage)
+        config = attrs.evolve(config, state_machine=section)
+    return visiting_in_place(config, _machine_of(data, format, config, machine, runs_code, stored))
 
 
-def describe_log(config: NodeConfig) -> dict[str, Any]:
+def describe(target: Target, format: str) -> dict[str, Any]:
     """Return the part of a status that needs no node."""
-    with (
-        TemporaryDirectory(prefix="dengine-sm-") as scratch,
-        on_servers(config, Path(scratch)) as log,
-    ):
-        return {"format": log.format or None, "shared_log": log.describe(), "machine": None}
+    facts: dict[str, Any] = {"format": format or None, "machine": None}
+    with TemporaryDirectory(prefix="dengine-sm-") as scratch:
+        if (data := target.data()).kind is Kind.LOG:
+            with on_servers(target.config(), Path(scratch)) as log:
+                return facts | {"shared_log": log.describe()}
+        with open_source(data, Path(scratch)) as source:
+            facts["commit_index"] = range_of(source, None, None).last.index
+    return of_copy(facts, data)
+
+
+def of_copy(status: dict[str, Any], data: Location) -> dict[str, Any]:
+    """Keep what a temporary node's status says about the data, and not about that node."""
+    is_directory = data.kind is Kind.DIRECTORY
+    kept = ("format", "last_applied", "commit_index", "entries", "machine")
+    return {
+        "backend": (stored_by(data.path) or None) if is_directory else None,
+        "running": is_directory and is_in_use(data.path),
+        **{name: status[name] for name in kept if name in status},
+    }
 
 
 def without_visitor(status: dict[str, Any]) -> dict[str, Any]:

@@ -20,9 +20,9 @@ from dengine_sm._loader.load import (
     with_installed_names,
 )
 from dengine_sm._loader.source import MachineSource
-from dengine_sm._urls import with_url
+from dengine_sm._urls import located
 from dengine_sm.application import Machine, Part
-from dengine_sm.config import NodeConfig
+from dengine_sm.config import NodeConfig, with_task_switch
 from dengine_sm.contract import StateMachine
 from dengine_sm.errors import ConfigError
 from dengine_sm.log.contract import CommitLog
@@ -43,7 +43,7 @@ class NodeBuilder:
         self, config: NodeConfig | None = None, shutdown_event: asyncio.Event | None = None
     ) -> None:
         self._shutdown_event = shutdown_event
-        self._config = with_installed_names(with_url(config or NodeConfig()))
+        self._config = with_installed_names(with_task_switch(located(config or NodeConfig())))
         self._machine: Any = self._config.state_machine.backend
         self._log: str | CommitLog = self._config.log.engine
         self._clock: Clock = SystemClock()

@@ -106,7 +106,7 @@ class NodeCore:
         self.is_copy = False
         """A node on a copy of a directory neither deploys nor runs timers; set before the start."""
         self.is_visitor = False
-        """A tool's node on a shared log commits only what it is asked to; set before the start.
+        """A tool's node commits only what it is asked to; set before the start.
 
         It offers and deploys no schema or settings, runs no timer, task or maintenance, and
         deletes history only for a purge.
@@ -237,7 +237,7 @@ class NodeCore:
             await self._unless_failed(naming.name_format(format_of(self.running().machine)))
         if not self.is_visitor:
             self._start_background_work()
-            await self.shipper.start(format_of(self.running().machine))
+        await self.shipper.start(format_of(self.running().machine))
         if has_upgraded:
             with suppress(StorageError, TimeoutError):  # it goes on, and reports an outage
                 await asyncio.wait_for(self.shipper.flush(), _ANSWER_S)

@@ -89,12 +89,7 @@ class DataDirectory:
             StorageError: another node uses it, its data was moved, or the disk refused.
         """
         with storage_errors(self.path, "open"):
-            if require_data and self.is_empty():
-                raise DataLossError(
-                    f"{self.path}: holds no data, but [node] require_data is set: is a volume not "
-                    "mounted? Nothing was changed",
-                    path=self.path,
-                )
+            self.check_required(require_data)
             make_directory(self.path)
             with suppress(PermissionError):  # then it was not created by a node that was killed
                 sync_path(self.path.parent)
@@ -105,6 +100,15 @@ class DataDirectory:
             has_run = self.states() or (self.path / "CLUSTER_ID").exists()
             self.is_restored = (self.log / "SYNCED").exists() and not has_run
         self._find_state()
+
+    def check_required(self, require_data: bool) -> None:
+        """Raise `DataLossError` if it is empty, and must not be."""
+        if require_data and self.is_empty():
+            raise DataLossError(
+                f"{self.path}: holds no data, but [node] require_data is set: is a volume not "
+                "mounted? Nothing was changed",
+                path=self.path,
+            )
 
     def open_to_read(self) -> None:
         """Keep nodes out of the directory, and find out which state is in use; write nothing.

@@ -24,10 +24,10 @@ def report_failed_command(name: str, chunk: EntryBlock, error: Exception) -> Non
         place += f" (written under {chunk.format!r})"
     logger.error(
         "the state machine %r has raised %s while applying %s. The command is committed, so every "
-        "node stops there at every start; 'dengine-sm history --from DATA' shows it, where DATA is "
-        "the directory or the URL. Either fix the code to apply or reject it, and start again, "
+        "node stops there at every start; 'dengine-sm history --target DATA' shows it, where DATA "
+        "is the directory or the URL. Either fix the code to apply or reject it, and start again, "
         "which loses nothing; or drop it and all later commands with "
-        "'dengine-sm restore --until %d --data-dir NEW DATA'",
+        "'dengine-sm restore DATA --until %d --target NEW'",
         *(name, type(error).__name__, place, first - 1),
         exc_info=error,
     )

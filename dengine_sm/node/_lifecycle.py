@@ -178,19 +178,25 @@ class MachineManager:
 
     async def open_directory(self, require_data: bool, now_ms: int) -> None:
         """Lock the data directory; refuse unknown formats, and migrate an earlier release's."""
+        # These checks precede the lock, which creates a file: a refused directory stays unchanged.
+        must_migrate, path = self.check_directory(), self._directory.path
+        await in_thread(self._directory.open, require_data)
+        # Asked again under the lock: another node may have migrated it meanwhile.
+        if must_migrate and formats.is_first_release(path):
+            await adapter(EarlierDirectory).migrate(path, self._source, now_ms)
+
+    def check_directory(self, *, has_machine: bool = True) -> bool:
+        """Refuse a directory that the node cannot use; tell whether its log must be migrated."""
         path, log = self._directory.path, offered(self._log, SupportsSegments)
         is_embedded = log is not None and log.segment_directory == self._directory.log
-        # These checks precede the lock, which creates a file: a refused directory stays unchanged.
         self._directory.refuse_moved()
         if is_old := formats.is_first_release(path):
             adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
         elif is_embedded:
             formats.refuse_foreign(path)
-        check_formats(self._source, path)
-        await in_thread(self._directory.open, require_data)
-        # Asked again under the lock: another node may have migrated it meanwhile.
-        if is_old and is_embedded and formats.is_first_release(path):
-            await adapter(EarlierDirectory).migrate(path, self._source, now_ms)
+        if has_machine:
+            check_formats(self._source, path)
+        return is_old and is_embedded
 
     async def open(self) -> None:
         """Open the stored state, or begin to rebuild it.

@@ -30,6 +30,15 @@ def replaced_log() -> DataLossError:
     )
 
 
+def check_create(config: NodeConfig, log: CommitLog) -> None:
+    """Refuse `create = false` for a log that cannot follow it."""
+    if not config.log.create and offered(log, SupportsIdentity) is None:
+        raise ConfigError(
+            f"log.create: the log {config.log.engine!r} cannot tell whether it exists; for a data "
+            "directory, set node.require_data"
+        )
+
+
 async def check_log_identity(
     config: NodeConfig, log: CommitLog, directory: DataDirectory, known: str
 ) -> None:
@@ -45,13 +54,9 @@ async def check_log_identity(
         await in_thread(_delete_unused, directory)
     elif config.log.create:
         return
+    check_create(config, log)
     if (asked := offered(log, SupportsIdentity)) is None:
-        if config.log.create:
-            return
-        raise ConfigError(
-            f"log.create: the log {config.log.engine!r} cannot tell whether it exists; for a data "
-            "directory, set node.require_data"
-        )
+        return
     cached = LocalMetadata(directory.log).identity
     if config.log.create and not (known or cached):
         return

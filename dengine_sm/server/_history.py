@@ -14,7 +14,7 @@ from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import Worker, in_thread
-from dengine_sm._history.shared_log import configured_source
+from dengine_sm._history.open import open_source
 from dengine_sm._history.source import InDirectory, range_of
 from dengine_sm._history.wire import pieces_of
 from dengine_sm.api import node_pb2 as node_pb
@@ -85,6 +85,6 @@ def _moment(sent: node_pb.Moment) -> Moment:
 def _pieces(node: Node, since: Moment | None, until: Moment | None) -> Generator[bytes]:
     with (
         TemporaryDirectory(prefix="dengine-sm-") as scratch,
-        configured_source(node.config, Path(scratch)) as source,
+        open_source(node.config, Path(scratch)) as source,
     ):
         yield from pieces_of(range_of(source, since, until))

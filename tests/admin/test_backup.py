@@ -116,7 +116,7 @@ def test_commands(tmp_path: Path, backup: bytes) -> None:
     assert [line["key"] for line in lines] == ["1", "10", "11"]
     assert 0 < lines[0].pop("ttl_ms") <= 60_000
     assert lines[0] == {"op": "put", "key": "1", "value": "x" * 300}
-    assert cut.exit_code == missing.exit_code == _exit_codes.STORAGE
+    assert (cut.exit_code, missing.exit_code) == (_exit_codes.STORAGE, _exit_codes.CONFIG)
     problem = f"{file}: not a whole snapshot: unexpected end of data"
     assert json.loads(cut.stdout) == {"path": str(file), "last_applied": None, "problem": problem}
     assert file.read_bytes() == backup[:2000]

@@ -21,7 +21,7 @@ def errors_of(where, new, with_options=False):
         commands += [[*restore, "--take-over"], ["verify", where, "--branch", 1]]
         commands += [[*restore, option, 1] for option in ("--since", "--until", "--branch")]
     results = [cli(*words, code=None) for words in commands]
-    assert all(one.exit_code in (3, 4) for one in results)
+    assert all(one.exit_code in (3, 5) for one in results)
     assert not new.exists()
     with pytest.raises(DEngineError) as caught, connect(Journal, where, readonly=True) as reader:
         reader.query(Journal.read)
@@ -55,8 +55,8 @@ def test_a_missing_directory(tmp_path):
 
     [error] = errors_of(missing.as_uri(), tmp_path / "new")
 
-    assert "the directory is missing; mount its disk" in error
-    assert "does not exist" in cli("verify", missing, code=2).stderr
+    assert "does not exist" in error
+    assert "does not exist" in cli("verify", missing, code=3).stderr
 
 
 @pytest.mark.slow
@@ -75,7 +75,7 @@ def test_object_storage_without_a_backup(tmp_path, monkeypatch):
 
 
 def test_verify_tells_an_empty_directory_from_the_remains_of_a_node(tmp_path):
-    found = json.loads(cli("verify", tmp_path, "--json", code=4).stdout)
+    found = json.loads(cli("verify", tmp_path, "--json", code=3).stdout)
     assert "has no backup: it is empty" in found["problem"]
 
     with connect(Journal, tmp_path) as journal:

@@ -501,7 +501,7 @@ async def test_an_empty_directory_does_not_start_beside_a_backup(data, target, f
     for path in data.glob("[!.]*"):  # as `rm -r data/*` does
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     for given in (target, None):
-        with pytest.raises(DataLossError, match=f"restore {target.name} --data-dir {data}"):
+        with pytest.raises(DataLossError, match=f"restore {target.name} --target {data}"):
             await node_on(data, given).start()
 
 

@@ -11,8 +11,9 @@ from support.cli import cli_json
 
 from dengine_sm import plugins
 from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.targets import is_backup_url, open_target
+from dengine_sm._backup.targets import open_target
 from dengine_sm._loader import discovery
+from dengine_sm._location import Kind, parse
 from dengine_sm.backup import ObjectExistsError, TargetUnavailableError
 from dengine_sm.conformance import BackupTargetTests
 from dengine_sm.errors import (
@@ -245,8 +246,10 @@ def vault(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("vault")
 def test_only_the_schemes_of_targets_are_backup_urls():
-    assert all(map(is_backup_url, ["s3://b", " S3://b", "file:///b", "safe://b", "safe+tls://b"]))
-    assert not any(map(is_backup_url, ["b", "etcd://b", "http://b", "other://b", None]))
+    for url in "s3://b", " S3://b", "file:///b", "safe://b", "safe+tls://b":
+        assert parse(url).kind is Kind.BACKUP
+    for text in "b", "etcd://b", "http://b", "other://b":
+        assert parse(text).kind is not Kind.BACKUP
 
 
 @pytest.mark.usefixtures("vault")

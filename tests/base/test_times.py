@@ -8,6 +8,7 @@ import click
 import pytest
 
 from dengine_sm import ConfigError, load_config
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.points_in_time import moment
 from dengine_sm._base.structuring import number_of
 from dengine_sm.application._json.reading import from_text
@@ -67,14 +68,12 @@ def test_a_duration_means_the_same_everywhere(seconds):
 
 def test_a_duration_is_never_guessed_or_partly_read(seconds):
     causes = {
-        "6 minutes or 6 months": ["6M", "6 M"],
         "28 or 31 days": ["6 months", "6mo", "P6M", "a month"],
         "365 or 366 days": ["1y", "2 years"],
         "1h30m or 1m30s": ["1:30"],
         "1500s or 1.500s": ["1,500s"],
         "expected a duration": [
             "1h30",
-            "1M2d",
             "1.5.5h",
             "5 meters",
             "1h and",
@@ -83,13 +82,27 @@ def test_a_duration_is_never_guessed_or_partly_read(seconds):
             "half an hour",
             "P",
             "P5",
-            "6M and 2d",
         ],
     }
     for cause, texts in causes.items():
         for text in texts:
             with pytest.raises((ValueError, TypeError, ConfigError, click.UsageError), match=cause):
                 seconds(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "count", "rest_s"),
+    [("30M", 30, 0), ("6 M", 6, 0), ("1.5M", 1.5, 0), ("1M2d", 1, 2 * DAY_S)],
+)
+def test_a_capital_m_is_months_in_a_retention_and_minutes_elsewhere(
+    text, count, rest_s, tmp_path, caplog
+):
+    warn_once.cache_clear()
+
+    assert of_file(text, tmp_path) == of_variable(text, None) == count * 31 * DAY_S + rest_s
+    assert argument(timedelta, text).total_seconds() == count * 60 + rest_s
+    assert Seconds().convert(text, None, None) == count * 60 + rest_s
+    assert caplog.text.count(f"the M in {text!r} may mean minutes or months") == 2
 
 
 def test_a_timeout_cannot_mean_months():

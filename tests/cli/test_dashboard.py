@@ -114,9 +114,9 @@ def titles(tab):
         ("--target . --listen 0.0.0.0:0", 3, "expected a loopback address"),
         ("--target . --listen :0", 3, "expected a loopback address"),
         ("--target . --listen 127.0.0.1:x", 3, "cannot listen on '127.0.0.1:x'"),
-        ("--target absent", 3, "the URL of a log, observed 'absent'"),
+        ("--target absent", 3, "absent: does not exist"),
         ("--target 127.0.0.1:9081", 3, "a server shows the page at its own address"),
-        ("--target postgresql:/ann:hunter2@db/shop", 3, "the URL of a log;"),
+        ("--target postgresql:/ann:hunter2@db/shop", 3, "the URL of a log,"),
         ("--target . --machine a:B", 2, "--machine: expected the URL of a log"),
     ],
 )

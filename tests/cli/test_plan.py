@@ -108,7 +108,7 @@ def test_reads_a_directory_that_a_node_has_locked(data, plan):
 def test_refuses_the_data_of_another_class_and_a_missing_directory(data, plan, tmp_path):
     code, output = plan(source(("(Machine)", "(Machine, data_name='Other')")), data)
 
-    assert (code, plan(source(), "--data-dir", tmp_path / "missing")[0]) == (3, 4)
+    assert (code, plan(source(), "--data-dir", tmp_path / "missing")[0]) == (3, 3)
     assert "holds the data of 'machine Site'" in output
 
 

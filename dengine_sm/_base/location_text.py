@@ -1,0 +1,153 @@
+"""The text of a location: its variables, its secrets, and what must not become a new directory.
+
+`_location.py` builds on this. The configuration needs this part before any plugin is loaded.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from dengine_sm._base import inputs
+from dengine_sm._base.log_once import warn_once
+from dengine_sm.errors import ConfigError
+
+_SERVER_SCHEMES = ("http", "https", "grpc", "tcp", "dns", "unix")
+_EXPLICIT_PATH = ("/", "./", "../")
+_LOG = r"(?:postgres(?:ql)?|etcds?|nats)(?:\+\w+)?"
+_HOST_AND_PORT = r"[\w.-]+:[0-9]{4,5}"
+_KEYS = "host|hostaddr|server|port|dbname|database|user|password|pwd|service"
+_LOST_SLASH = "a URL that has lost a slash, as in a Path"
+_ADDRESS_FORMS = {
+    "key=value pairs": rf"(?i)^(?=.*\b({_KEYS}) *=)\w[\w ]*=.*[ ;][\w ]+=|\bpassword *=",
+    "a URL of another form": r"^[\w+.:='\" -]+://",
+    # `Path("postgresql://db/shop")` drops a slash, also when it is joined to a directory.
+    _LOST_SLASH: (rf"^[\w+.:=' ]{{2,}}:[/\\]|/{_LOG}:/|/[a-z+]+:/+[^/]*:[^/]*@"),
+    "a login": r"^([\w+]+//)?[^/\s]*:[^/]*@|:[^/]*@[^/]+:[0-9]+/",
+}
+"""Texts that were meant as the address of a database, and may hold its password."""
+_DIRECTORY_FORMS = _ADDRESS_FORMS | {
+    "a key=value pair": r"^(dbname|hostaddr)=|^host=/|^(host|service)=[^/]*$",
+    "HOST:PORT": rf"^{_HOST_AND_PORT}(/|$)",
+    "a malformed URL": rf"^({_LOG}|https?|grpc|tcp)//|^{_LOG}:",
+}
+"""Also those that are too likely a mistake for a data directory, but may name another file."""
+
+_OF_A_NODE = ("log", "snapshots", "STATE", "STATES", "state_machine", "upgrade-in-progress")
+"""A directory with one of these names may be a data directory, of any release, or its remains."""
+
+
+def expanded(text: str) -> str:
+    """Expand the variables of a path or a URL, and `~`; a variable may hold a whole URL.
+
+    Raises:
+        ConfigError: a variable is not set, or a user has no home directory.
+    """
+    if inputs.scheme(text):
+        return _expanded_url(inputs.unquote(text))
+    try:
+        found = inputs.path(text)
+    except ValueError as exc:
+        raise ConfigError(str(exc) if shown(text) == text else _refusal(text)) from None
+    return inputs.unquote(found) if inputs.scheme(found) else found
+
+
+def _expanded_url(url: str) -> str:
+    """Expand `${NAME}` in the login and the host. A path so named may have data already."""
+
+    def value(found: re.Match[str]) -> str:
+        return os.environ.get(found[1]) or found[0]
+
+    scheme, _, rest = url.partition("://")
+    authority, slash, path = rest.partition("/")
+    authority = re.sub(r"\$\{(\w+)\}", value, authority)
+    if "${" in authority + path:
+        text = (
+            "the %s:// URL has a ${...} that stays as it is written: only a variable that is set "
+            "is expanded, and only in the login and the host"
+        )
+        warn_once(inputs.logger.name, text, scheme)
+    return f"{scheme}://{authority}{slash}{path}"
+
+
+def is_url(text: str) -> bool:
+    """Tell whether a text names a log or a backup, rather than a path or a server."""
+    scheme = inputs.scheme(text)
+    return bool(re.fullmatch("[a-z][a-z0-9+._-]*", scheme)) and scheme not in _SERVER_SCHEMES
+
+
+def is_address(text: str, *, was_path: bool = False) -> bool:
+    """Tell whether a text names servers, rather than a path; see `_location.parse`."""
+    if was_path:
+        return bool(re.fullmatch(_HOST_AND_PORT, text)) and not inputs.has_data(text)
+    if text.partition(":")[0].lower() in _SERVER_SCHEMES and ":" in text:
+        return "@" not in text or text.startswith("unix:")
+    is_path = ":" not in text or text.startswith(_EXPLICIT_PATH)
+    return not (is_path or _form_of(text, _ADDRESS_FORMS))
+
+
+def directory_path(text: str) -> Path:
+    """Return the path of an expanded text, unless a mistake would become a new directory.
+
+    Raises:
+        ConfigError: it is empty, or looks like the address of a database, and has no data.
+    """
+    if not text.strip():
+        if not is_of_a_node(Path(text)):
+            raise ConfigError("expected a path or a URL, observed an empty text")
+        warn_once(
+            inputs.logger.name, "the path is empty; using the working directory, with its data"
+        )
+    elif form := _form_of(text, _DIRECTORY_FORMS):
+        if not inputs.has_data(text):
+            raise ConfigError(_refusal(text))
+        warning = (
+            "the name of the data's directory looks like a database address (%s). It exists as a "
+            "path and has data, so that is used, and no database. Rename it, or move the data"
+        )
+        warn_once(inputs.logger.name, warning, form)
+    elif _form_of(str(Path(text)), _DIRECTORY_FORMS):
+        return Path(text).absolute()  # `Path` drops the "./" that makes it a path
+    return Path(text)
+
+
+def file_path(text: str) -> str:
+    """Expand the path of a file to read or write; raise `ConfigError` for a database's address."""
+    text = expanded(text)
+    exists = os.path.lexists(text) or os.path.isdir(os.path.dirname(text))
+    if _form_of(text, _ADDRESS_FORMS) and not exists:
+        raise ConfigError(_refusal(text))
+    return text
+
+
+def _form_of(text: str, forms: dict[str, str]) -> str:
+    return next((name for name, form in forms.items() if re.search(form, text[:4096])), "")
+
+
+def _refusal(text: str) -> str:
+    form = _form_of(text, _DIRECTORY_FORMS) or "a URL"
+    advice = "expected a URL as a str" if form == _LOST_SLASH else "start a path with ./"
+    return (
+        "expected a path or the URL of a log, such as postgresql://HOST/DATABASE, observed "
+        f"{form}, which must not become the name of a directory; {advice}"
+    )
+
+
+def shown(text: str) -> str:
+    """Return a path, a URL or addresses for a message; of one with a secret, only the start."""
+    if inputs.scheme(text) and not re.search("[@?=]", text):
+        return text
+    if found := re.match(r"[\w+.:-]+://", text):
+        return f"{found[0]}..."
+    return "..." if _form_of(text, _ADDRESS_FORMS) else text
+
+
+def is_of_a_node(path: Path) -> bool:
+    """Tell whether a directory has any of the files of a node."""
+    return any(os.path.lexists(path / name) for name in _OF_A_NODE)
+
+
+def has_own_log(path: Path) -> bool:
+    """Tell whether a data directory has the log `embedded`, and so all of its data."""
+    return os.path.exists(path / "log" / "SYNCED")

@@ -1,0 +1,40 @@
+"""Opens the history at a location, for the command line and for read-only connections."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from dengine_sm._backup.reader import in_target
+from dengine_sm._history.shared_log import on_servers, unopened_log
+from dengine_sm._history.source import InBackup, InDirectory, Source
+from dengine_sm._location import Kind, Location, parse
+from dengine_sm.config import NodeConfig
+
+
+@contextmanager
+def open_source(
+    where: Location | NodeConfig, scratch: Path, branch: int | None = None
+) -> Iterator[Source]:
+    """Yield a history, and change nothing there; not in a running event loop.
+
+    Args:
+        where: a data directory, in use or not; a backup; or a node's configuration, with any log.
+        scratch: for downloaded and unpacked files.
+        branch: of a continuous backup; None for the current one.
+    """
+    if isinstance(where, NodeConfig):
+        if unopened_log(where, where.node.data_dir / "log")[0].is_shared:
+            with on_servers(where, scratch) as on_log:
+                yield on_log
+            return
+        where = parse(where.node.data_dir)
+    where.require_data()
+    if where.kind is Kind.BACKUP:
+        with in_target(where.text, scratch, branch) as backup:
+            yield backup
+    elif where.kind is Kind.DIRECTORY:
+        yield InDirectory(where.path)
+    else:
+        yield InBackup(where.path, scratch)

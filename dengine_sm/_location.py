@@ -1,0 +1,139 @@
+"""Where the data is: the one parser for `connect`, the configuration and the command line.
+
+Parsing looks at the text and at the local file system. It creates nothing, and touches no network.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from enum import Enum
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+import attrs
+
+from dengine_sm._base import inputs
+from dengine_sm._base.location_text import (
+    directory_path,
+    expanded,
+    is_address,
+    is_of_a_node,
+    is_url,
+    shown,
+)
+from dengine_sm.errors import ConfigError
+from dengine_sm.files import is_clutter, storage_errors
+
+_BRANCH = "[0-9]" * 8
+
+
+class Kind(Enum):
+    """What a location can be; the values are for messages."""
+
+    DIRECTORY = "a data directory"
+    LOG = "the URL of a log"
+    BACKUP = "a continuous backup"
+    ARCHIVE = "a backup file"
+    CONFIG = "a configuration file"
+    SERVERS = "the address of a server"
+
+
+@attrs.frozen
+class Location:
+    """A place that has data, or is to get some. Neither `str` nor `repr` shows a password."""
+
+    kind: Kind
+    text: str = attrs.field(repr=False)
+    """The path, the URL or the addresses, with variables and `~` expanded."""
+
+    def __str__(self) -> str:
+        return shown(self.text)
+
+    @property
+    def path(self) -> Path:
+        """The path, if it is no URL and no address."""
+        return Path(self.text)
+
+    @property
+    def is_local(self) -> bool:
+        """Whether it is a path."""
+        return self.kind is not Kind.SERVERS and not inputs.scheme(self.text)
+
+    def require_data(self) -> None:
+        """Raise `ConfigError` for a path that is missing, or is a directory of something else."""
+        if inputs.scheme(self.text) == "file" and not urlsplit(self.text).netloc:
+            path = unquote(urlsplit(self.text).path)
+        elif self.is_local:
+            path = self.text
+        else:
+            return
+        if not os.path.exists(path):
+            advice = "; a server is HOST:PORT" * path.isalnum()
+            raise ConfigError(
+                f"{shown(path)}: does not exist, and so holds no data. Check the path, and that "
+                f"its disk is mounted{advice}"
+            )
+        if self.kind is Kind.DIRECTORY and not is_of_a_node(self.path):
+            with storage_errors(self.path, "open"):
+                names = [name for name in os.listdir(self.text) if not is_clutter(name)]
+            raise ConfigError(
+                f"{no_backup(self, names)}; it is not a data directory of dengine-sm either, and "
+                "holds no data. Check the path, and that its disk is mounted"
+            )
+
+
+def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
+    """Tell what a text or a path names; only a text has variables and `~`.
+
+    Args:
+        given: what the user has written.
+        was_path: earlier releases took any text in this place for a path. A colon alone does not
+            make it an address, and a directory with data wins over the URL of the same name.
+
+    Raises:
+        ConfigError: it is empty or malformed, or has a variable that is not set.
+    """
+    if not isinstance(given, str):
+        return _at(os.fspath(given))
+    text = expanded(given)
+    if is_url(text) and not (was_path and inputs.has_data(text)):
+        return Location(Kind.BACKUP if _is_backup_scheme(text) else Kind.LOG, text)
+    if is_address(text, was_path=was_path):
+        return Location(Kind.SERVERS, text)
+    return _at(text)
+
+
+def _is_backup_scheme(url: str) -> bool:
+    from dengine_sm.plugins import BUNDLED_SCHEMES, BackupBackend, installed
+
+    scheme = inputs.scheme(url).partition("+")[0]
+    if scheme == "file" or scheme in BUNDLED_SCHEMES[BackupBackend]:
+        return True
+    if any(scheme in schemes for schemes in BUNDLED_SCHEMES.values()):
+        return False  # without importing every plugin
+    return any(one.plug and scheme in one.plug.schemes for one in installed(BackupBackend))
+
+
+def _at(text: str) -> Location:
+    path = directory_path(text)
+    if os.path.isdir(path):
+        kind = Kind.BACKUP if _is_continuous(path) else Kind.DIRECTORY
+    elif path.suffix.lower() == ".toml":
+        kind = Kind.CONFIG
+    else:
+        kind = Kind.ARCHIVE if os.path.exists(path) else Kind.DIRECTORY
+    return Location(kind, str(path))
+
+
+def _is_continuous(path: Path) -> bool:
+    if os.path.exists(path / "STATE"):
+        return False
+    patterns = (f"{kind}/{_BRANCH}" for kind in ("branches", "log", "snapshots"))
+    return any(next(path.glob(pattern), None) for pattern in patterns)
+
+
+def no_backup(place: object, names: Iterable[str]) -> str:
+    """Say that a place has no backup, and which names it has instead."""
+    found = ", ".join(map(repr, sorted({name.partition("/")[0] for name in names})[:4]))
+    return f"{place}: has no backup: " + (f"it holds {found}" if found else "it is empty")

@@ -1,0 +1,174 @@
+"""Gives a command a client of the node for its `--target`."""
+
+from __future__ import annotations
+
+import functools
+import os
+import ssl
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import attrs
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm._location import Kind
+from dengine_sm.cli._app import run_async
+from dengine_sm.cli._target import Function, Target, Use, target_option
+from dengine_sm.cli._types import InputFile, Seconds, file_name
+from dengine_sm.errors import ConfigError
+
+if TYPE_CHECKING:
+    from dengine_sm.client import Client
+
+T = TypeVar("T")
+
+_VISITOR = "dengine_sm.visitor"
+
+
+_TARGETS = {
+    Use.READ: "a data directory, the URL of a log, a backup, a .toml file",
+    Use.WRITE: "a data directory, the URL of a log, a .toml file",
+    Use.FOLLOW: "the data directory of a running node, the URL of a log, a .toml file",
+}
+
+
+@attrs.define
+class Ask:
+    """Calls the node of a target, and waits for the answer."""
+
+    target: Target
+    use: Use
+    machine: str | None
+    """`--machine`, for a temporary node."""
+    runs_code: bool
+    """Whether a command or query of an application will run."""
+    timeout_s: float
+    tls_files: tuple[str | None, str | None, str | None]
+    has_read_copy: bool = False
+    """Whether a temporary node on a copy has answered."""
+
+    def __call__(self, call: Callable[[Client], Awaitable[T]], /) -> T:
+        """Hand a client to `call`, and return what that gives."""
+        return run_async(self._visit(call))
+
+    async def _visit(self, call: Callable[[Client], Awaitable[T]]) -> T:
+        if self.target.kind is Kind.SERVERS:
+            return await self._talk(call, self.target.location.text)
+        from dengine_sm.cli._visit import node_for
+
+        async with node_for(self.target, self.use, self.machine, self.runs_code) as reached:
+            self.has_read_copy = reached.is_copy
+            return await self._talk(call, reached.address)
+
+    async def _talk(self, call: Callable[[Client], Awaitable[T]], address: str) -> T:
+        from dengine_sm.client import Client
+
+        is_private = self.target.kind is not Kind.SERVERS and address.startswith("unix:")
+        context = None if is_private else _ssl_context(address, *self.tls_files)
+        # The token is a variable only: every user of a computer sees its command lines.
+        token = os.environ.get("DENGINE_SM_TOKEN") or None
+        client = Client(address, timeout_s=self.timeout_s, token=token, ssl_context=context)
+        async with client:
+            return await call(client)
+
+
+def visitor_option(*, runs_code: bool = False) -> Callable[[Function], Function]:
+    """Add `--machine`, for the temporary node of `node_options`."""
+
+    def keep(ctx: click.Context, _option: click.Parameter, machine: str | None) -> None:
+        ctx.meta[_VISITOR] = machine, runs_code
+
+    return click.option(
+        "--machine",
+        metavar="MODULE:CLASS",
+        expose_value=False,
+        callback=keep,
+        help="The class to run if no node on this computer has the data open."
+        + ("" if runs_code else " Only a custom state machine needs it."),
+    )
+
+
+def _file_option(name: str, help_text: str) -> Callable[[Function], Function]:
+    variable = "DENGINE_SM_" + name.removeprefix("--").replace("-", "_").upper()
+    return click.option(
+        name,
+        type=InputFile(readable=False),
+        callback=file_name,
+        metavar="FILE",
+        envvar=variable,
+        show_envvar=True,
+        help=help_text,
+    )
+
+
+def _ssl_context(
+    address: str, ca: str | None, cert: str | None, key: str | None
+) -> ssl.SSLContext | None:
+    """Return how to encrypt, or None without a CA or an https:// address."""
+    if not ca and "https" not in map(inputs.scheme, inputs.items(address)):
+        if cert or key:
+            raise ConfigError("--tls-cert, --tls-key: expected --tls-ca as well")
+        return None
+
+    def refuse_passphrase() -> str:  # else OpenSSL asks at the terminal
+        raise OSError("the key is encrypted")
+
+    try:
+        context = ssl.create_default_context(cafile=ca or None)
+        if cert:
+            context.load_cert_chain(cert, key or None, refuse_passphrase)
+    except OSError as exc:  # also what ssl raises
+        files = ", ".join(filter(None, (ca, cert, key)))
+        raise ConfigError(f"cannot use the certificates {files}: {exc}") from exc
+    return context
+
+
+def node_options(
+    use: Use, *earlier: str, may_override: bool = False
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Add `--target`, `--timeout` and TLS; the command gets the argument `ask`, an `Ask`.
+
+    Args:
+        use: of the data.
+        earlier: see `target_option`.
+        may_override: see `target_option`.
+    """
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        @target_option(
+            f"The data: {_TARGETS[use]}, or HOST:PORT. Of several servers, the first that answers.",
+            *earlier,
+            default="127.0.0.1:9081",
+            has_variable=True,
+            may_override=may_override,
+        )
+        @click.option(
+            "--timeout",
+            "timeout_s",
+            type=Seconds(min=0, min_open=True),
+            default=10.0,
+            show_default=True,
+            metavar="SECONDS",
+            help="How long to wait for each answer; also as 500ms or 2m.",
+        )
+        @_file_option("--tls-ca", "CA bundle for verifying the node's certificate; enables TLS.")
+        @_file_option("--tls-cert", "Your own certificate, if the node asks for one.")
+        @_file_option("--tls-key", "The key of your certificate.")
+        @functools.wraps(command)
+        def wrapped(*args: Any, target: Target, timeout_s: float, **options: Any) -> None:
+            files = options.pop("tls_ca"), options.pop("tls_cert"), options.pop("tls_key")
+            machine, runs_code = click.get_current_context().meta.get(_VISITOR, (None, False))
+            if machine is not None and target.kind is Kind.SERVERS:
+                raise click.UsageError("--machine: a server has its own code; remove this")
+            if target.kind is Kind.LOG and any(files) and target.spelling == "--target":
+                raise ConfigError("--tls-ca, --tls-cert, --tls-key: a log takes these in its URL")
+            if use is not Use.READ:
+                target.require(Kind.DIRECTORY, Kind.LOG, Kind.SERVERS)
+            machine = machine or options.get("machine")
+            timeout_s = min(timeout_s, 10**8)  # `inf` has no form in gRPC
+            command(*args, ask=Ask(target, use, machine, runs_code, timeout_s, files), **options)
+
+        return wrapped
+
+    return decorate

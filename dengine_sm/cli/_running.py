@@ -1,0 +1,64 @@
+"""Tells whether a node runs in a data directory, and where it serves."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from dengine_sm._connect.target import socket_of
+from dengine_sm.errors import StorageError, StorageLockedError
+from dengine_sm.files import DirectoryLock
+from dengine_sm.rpc import _unix
+
+_ADDRESS = ".address"
+"""Nodes ignore names with a dot in their directory."""
+_ANY_INTERFACE = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - nothing binds here
+
+
+@contextmanager
+def noting_address(data_dir: Path, address: str, has_tls: bool) -> Iterator[None]:
+    """Record the address of a node's server, so that commands can name its directory instead."""
+    host, _, port = address.rpartition(":")
+    address = f"{'https://' * has_tls}{_ANY_INTERFACE.get(host, host)}:{port}"
+    file = data_dir / _ADDRESS
+    with suppress(OSError):  # a full disk must not keep the node from serving reads
+        file.write_text(json.dumps([address, socket.gethostname(), os.getpid()]))
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            file.unlink()
+
+
+def address_in(data_dir: Path) -> str | None:
+    """Return the address of the node that `connect` or `dengine-sm run` runs in a directory."""
+    if hosted := hosted_address(data_dir):
+        return hosted
+    with suppress(OSError, ValueError, TypeError):
+        address, host, pid = json.loads((data_dir / _ADDRESS).read_text())
+        # A killed node leaves the file, and in a container the address means another server.
+        is_its_lock = (data_dir / "LOCK").read_text().strip() == str(pid)
+        if host == socket.gethostname() and is_its_lock and is_in_use(data_dir):
+            return str(address)
+    return None
+
+
+def hosted_address(data_dir: Path) -> str | None:
+    """Return the address of the process that hosts a directory for `connect`, if one does."""
+    with suppress(OSError):  # a killed host leaves its socket
+        _unix.connect(str(socket_of(data_dir))).close()
+        return f"unix:{socket_of(data_dir)}"
+    return None
+
+
+def is_in_use(data_dir: Path) -> bool:
+    """Tell whether a node holds the lock of a directory."""
+    try:
+        with DirectoryLock(data_dir).held(is_reader=True):
+            return False
+    except StorageError as exc:
+        return isinstance(exc, StorageLockedError)

@@ -1,0 +1,47 @@
+"""Finds why a node would refuse to start, without a lock, a write or the network."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from dengine_sm._backup.shipper import checked_target, is_embedded
+from dengine_sm._base import inputs
+from dengine_sm._location import Kind, parse
+from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.node._core import NodeCore
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._log_identity import check_create
+from dengine_sm.node._node import Node
+
+
+def problems_of_start(node: Node) -> Iterator[str]:
+    """Yield what a start would refuse of a node that was built."""
+    core = core_of(node)
+    for check in (_check_directory, _check_backup, lambda one: check_create(one.config, one.log)):
+        try:
+            check(core)
+        except DEngineError as exc:
+            yield str(exc)
+
+
+def _check_directory(core: NodeCore) -> None:
+    path = Path(core.config.node.data_dir).absolute()
+    if not os.path.isdir(found := next(filter(os.path.exists, (path, *path.parents)))):
+        raise ConfigError(f"node.data_dir: {found} is a file, expected a directory")
+    core.directory.check_required(core.config.node.require_data)
+    # `run --machine` may put an application on a key-value backend, whose format then differs.
+    core.manager.check_directory(has_machine=not core.source.formats()[0].startswith("kv/"))
+
+
+def _check_backup(core: NodeCore) -> None:
+    path = core.directory.path
+    name = checked_target(core.config, is_embedded(core.log, path))
+    if name and not inputs.scheme(name) and core.directory.is_empty():
+        if not os.path.isdir(name):
+            raise ConfigError(f"backup.target: {name} is no directory, and {path} is empty")
+        if parse(Path(name)).kind is Kind.BACKUP:
+            raise ConfigError(
+                f"backup.target: {name} has a backup, and {path} is empty; restore it"
+            )
