@@ -1,1 +1,1 @@
-"""Reads the retained history, which is a snapshot and the log entries after it."""
+"""Reads backup files and the retained history: a snapshot and the log entries after it."""
