@@ -111,6 +111,7 @@ nav:
       - reference/tables.md
       - reference/tasks.md
       - reference/connect.md
+      - reference/locations.md
       - reference/config.md
       - reference/cli.md
       - reference/conformance.md

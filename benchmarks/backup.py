@@ -92,7 +92,7 @@ def _fill(directory: Path, rows: int, has_backup: bool) -> None:
 
 def _restore(directory: Path) -> None:
     with open(os.devnull, "w") as sys.stdout:
-        arguments = ["restore", str(directory / "backup"), "--data-dir", str(directory / "new")]
+        arguments = ["restore", str(directory / "backup"), "--target", str(directory / "new")]
         if main(arguments, standalone_mode=False):
             raise RuntimeError("the restore has failed")
 

@@ -44,7 +44,7 @@ _PEERS = {
 def server(directory: Path) -> Iterator[tuple[str, int]]:
     """Run a node in a process of its own; return its address and process id."""
     command = [sys.executable, "-m", "dengine_sm.cli", "run", "--json", "--log-level", "warning"]
-    command += ["--data-dir", str(directory / "node"), "--listen", "127.0.0.1:0"]
+    command += ["--target", str(directory / "node"), "--listen", "127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         try:

@@ -195,5 +195,5 @@ import_on_use(
     "_connect.custom_connection",
     "_connect.sandbox",
 )
-# The only place where the package meets `_compat`, which attaches the API of earlier releases.
+# `_compat` attaches the API of earlier releases.
 install()

@@ -41,6 +41,7 @@ BANNED_WORDS = {
     r"d706cf8|6286cdb|1602308|601bf51|117e0d6": "the release's name in docs/howto/upgrade.md",
 }
 PUBLIC_MODULES = [
+    "dengine_sm.plugin_support",
     "dengine_sm",
     "dengine_sm.application",
     "dengine_sm.client",
