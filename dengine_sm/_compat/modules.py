@@ -28,6 +28,7 @@ _MOVES = {
         "past>source past_rows>replay past_sent>wire past_shared>shared_log bolt etcd_import "
         "converting>etcd_import"
     ),
+    ("_backup.", ""): "detect>_location",
     ("_backup.", "_backup."): "note>ownership",
     ("_base.", "_base."): (
         "bridge>loop_thread moments>points_in_time durations>histogram garbage>gc_freeze "
