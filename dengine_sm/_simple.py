@@ -408,6 +408,9 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         return await in_thread(checksum_of, new_snapshot_dir)
 
     def __save(self, path: Path) -> None:
+        for db in self.__connections().values():  # `save` may copy a database's main file
+            with suppress(db.Error):  # it is closed, or an authorizer forbids this
+                db.execute("PRAGMA wal_checkpoint(TRUNCATE)").close()
         try:
             with storage_errors(path, "save"):
                 self.save(path)

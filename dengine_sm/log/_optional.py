@@ -104,6 +104,12 @@ class SupportsVersions(Protocol):
     async def wait_for_handover(self, index: int, *, has_replayed: bool) -> None:
         """Return when a published snapshot reaches a version entry, or this node has to take it."""
 
+    async def announce_extra_mark(self) -> None:
+        """Tell all nodes that the next mark is for a stop or a change of version."""
+
+    def is_mark_extra(self) -> bool:
+        """Tell whether the newest mark is such a one; its snapshot must not shorten the history."""
+
 
 class SupportsDivergence(Protocol):
     """A shared log that compares the snapshots of its nodes."""

@@ -46,6 +46,7 @@ _RETENTION = "retention"
 _SKIPPED = "skipped"
 _FORMAT, _VERSION = "format", "version"
 _AWAITS, _OFFERS = "awaits", "offers"
+_EXTRA = "extra"
 _CHECKSUM_BYTES = 32
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
@@ -153,6 +154,11 @@ def pack_handover(node: str, index: int, *, is_offer: bool) -> bytes:
     return encode([node, _OFFERS if is_offer else _AWAITS, index])
 
 
+def pack_extra(node: str) -> bytes:
+    """Return a `state` record that says that the next mark is not due to the log's growth."""
+    return encode([node, _EXTRA, None])
+
+
 def format_in(record: Record) -> str:
     """Return the format that a record names; nothing for any other record."""
     with suppress(ValueError):
@@ -228,6 +234,8 @@ class RecordDecoder:
         """The nodes that have said that they read envelopes, since the latest question."""
         self.retention = Retention()
         """The newest one that was read."""
+        self.is_mark_extra = self._is_next_extra = False
+        """Whether the newest mark is that of a stop or of a change of version."""
         self.first_version: str | None = None
         """What the first `version` record says."""
         self.format: str | None = None
@@ -250,6 +258,7 @@ class RecordDecoder:
         for record in records:
             _refuse_newer(record)
             if record.data[:4] == _VERSION_MAGIC and record.kind == "log":
+                self._is_next_extra = True
                 self._read_mark(items).precedes_version = True
             self.read_bytes += len(record.data) + _STORED_BYTES
             self.position = attrs.evolve(self.position, sequence=record.position)
@@ -310,6 +319,7 @@ class RecordDecoder:
     def _read_mark(self, items: list[Committed | SnapshotMark]) -> Mark:
         for mark in self.marks.values():
             self._compare(mark, is_last=True)
+        self.is_mark_extra, self._is_next_extra = self._is_next_extra, False
         mark = self.marks.setdefault(self.position.index, Mark(self.position))
         mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
         mark.is_skipped, mark.skipped_by = False, set()
@@ -335,6 +345,8 @@ class RecordDecoder:
             self.format = checksum
         elif index == _VERSION:
             self.first_version = checksum if self.first_version is None else self.first_version
+        elif index == _EXTRA:
+            self._is_next_extra = True
         elif index in (_AWAITS, _OFFERS):
             if mark := self.marks.get(checksum):
                 mark.awaited_by.add(node)

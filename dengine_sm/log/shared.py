@@ -41,6 +41,7 @@ from dengine_sm.log._records import (
     RecordDecoder,
     Retention,
     pack_commands,
+    pack_extra,
     pack_format,
     pack_handover,
     pack_mark,
@@ -608,6 +609,14 @@ class SharedLog:
                 await asyncio.sleep(PAUSE_S)
             else:
                 await self._tell(pack_handover(own, index, is_offer=is_offer))
+
+    async def announce_extra_mark(self) -> None:
+        """Tell all nodes that the next mark is for a stop or a change of version."""
+        await self._store_own("state", pack_extra(self.node_name))
+
+    def is_mark_extra(self) -> bool:
+        """Tell whether the newest mark is such a one."""
+        return self._decoder is not None and self._decoder.is_mark_extra
 
     def _awaiting_handover(self) -> set[str]:
         """Return the nodes that take no snapshot until one is published."""

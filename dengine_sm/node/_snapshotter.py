@@ -88,6 +88,8 @@ class Snapshotter:
         self._required = 0
         """A snapshot is due until one reaches this index."""
         self._is_stopping = False
+        self._previous_index = 0
+        """Where the snapshot before the newest ended."""
         self._log = log
         self._shared = cast("SharedCommitLog", log) if log.is_shared else None
         self._store = store
@@ -162,6 +164,7 @@ class Snapshotter:
     async def require(self, index: int) -> None:
         """Take a snapshot that reaches an index; after a failure, `run` retries."""
         self._required = index
+        await self._announce_extra()
         await self.cover(index)
 
     async def take_last(self) -> None:
@@ -170,7 +173,13 @@ class Snapshotter:
             newest = await self.newest_for_all()
         if self._manager.applied.index > (newest.last_included.index if newest else 0):
             self._is_stopping = True
+            await self._announce_extra()
             await self.take()
+
+    async def _announce_extra(self) -> None:
+        """Any node may upload the snapshot and purge the log, so all have to know its reason."""
+        if (log := offered(self._shared, SupportsVersions)) is not None:
+            await log.announce_extra_mark()
 
     async def _forget_damaged(self) -> None:
         """Read the newest snapshot; without it, another one is due if the log was purged."""
@@ -316,6 +325,7 @@ class Snapshotter:
                         raise SnapshotError(f"{obstacle}; no snapshot was taken")
                     last_included = machine.last_applied()
                     sessions = self._manager.sessions_at(last_included)
+                    length = await self._trials.length_of(machine)
                     writing = asyncio.ensure_future(
                         machine.generate_snapshot_data(directory, last_included)
                     )
@@ -324,7 +334,8 @@ class Snapshotter:
                 checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()
-                self.newest = await self._publish(directory, metadata, sessions)
+                self._previous_index = self.index
+                self.newest = await self._publish(directory, metadata, sessions, length)
                 self._was_due = False
             except CorruptionError as exc:
                 self._on_damage(exc)
@@ -344,7 +355,7 @@ class Snapshotter:
             return self.newest
 
     async def _publish(
-        self, directory: Path, metadata: SnapshotMetadata, sessions: bytes
+        self, directory: Path, metadata: SnapshotMetadata, sessions: bytes, length: int | None
     ) -> PublishedSnapshot:
         """Publish a snapshot; a custom one only if it installs, since the log is purged for it."""
         if self._manager.versions is None:
@@ -353,7 +364,7 @@ class Snapshotter:
         try:
             # The trial gets it as a later start would: with its metadata, and at another path.
             moved = await in_thread(SnapshotStore(scratch).publish, directory, metadata, sessions)
-            await self._trials.check(moved, scratch / "machine")
+            await self._trials.check(moved, scratch / "machine", length)
             return await in_thread(self._store.publish, moved.directory, metadata)
         finally:
             await in_thread(remove_directory, scratch)
@@ -382,6 +393,18 @@ class Snapshotter:
         """Return how many snapshots of a shared log are retained; sizes are estimates."""
         if self._is_visitor and not self._purges:
             return len(times_ms) + 1
+        log = offered(self._shared, SupportsVersions)
+        if log is not None and log.is_mark_extra() and not self._purges:
+            return max(self._count_within_retention(times_ms), self._count_at_stop(times_ms))
+        return self._count_within_retention(times_ms)
+
+    def _count_at_stop(self, times_ms: Sequence[int]) -> int:
+        """Count as `kept_count` does at a stop; the newest stretch of the log stands for each."""
+        room_bytes = min(self._min_log_bytes, self._log.max_bytes / 8)
+        each_bytes = self.size_bytes + self._log.bytes_since(self._previous_index) + 1
+        return min(int(room_bytes // each_bytes), len(times_ms) + 1, _KEPT_AT_STOP)
+
+    def _count_within_retention(self, times_ms: Sequence[int]) -> int:
         size_bytes = self.size_bytes + max(self.size_bytes, self._min_log_bytes)
         ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
         return kept_count(

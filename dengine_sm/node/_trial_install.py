@@ -12,6 +12,7 @@ from pathlib import Path
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.capabilities import is_reproducible, length_of
 from dengine_sm._loader.source import MachineSource, format_of
+from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import CorruptionError, SnapshotError
 from dengine_sm.files import is_full_disk, make_directory
@@ -55,13 +56,17 @@ class Trials:
         """Whether each machine has a state of its own in its directory; None until it is seen."""
         self._not_checked = ""
 
-    async def check(self, snapshot: PublishedSnapshot, directory: Path) -> None:
+    async def length_of(self, machine: StateMachine) -> int | None:
+        """Return the `len()` of the custom machine whose snapshot is about to be taken."""
+        return None if self._manager.versions is None else await in_thread(length_of, machine)
+
+    async def check(self, snapshot: PublishedSnapshot, directory: Path, length: int | None) -> None:
         """Raise `SnapshotError` if a snapshot does not install; warn once if that is unknown."""
         try:
             if self._is_separate is False:
                 raise NotCheckedError(_ELSEWHERE)
             start = _start if self._is_separate else self._start_and_compare
-            await try_install(self._source, snapshot, directory, start)
+            await try_install(self._source, snapshot, directory, start, length)
         except NotCheckedError as exc:
             if str(exc) != self._not_checked:
                 self._not_checked = str(exc)
@@ -95,9 +100,15 @@ class Trials:
 
 
 async def try_install(
-    source: MachineSource, snapshot: PublishedSnapshot, directory: Path, start: _Start = _start
+    source: MachineSource,
+    snapshot: PublishedSnapshot,
+    directory: Path,
+    start: _Start = _start,
+    length: int | None = None,
 ) -> None:
     """Fill a new machine from a verified snapshot, under a new path that is removed afterwards.
+
+    `length` is the `len()` of the machine that wrote it, if that is known.
 
     Raises:
         NotCheckedError: there is no room, or no second machine.
@@ -108,7 +119,7 @@ async def try_install(
     try:
         machine = await _start_empty(source, snapshot, directory / "state", start)
         try:
-            await _install(machine, snapshot, directory)
+            await _install(machine, snapshot, directory, length)
         except Exception as exc:
             if is_full_disk(exc) or isinstance(exc, MemoryError):
                 raise NotCheckedError(f"there is no room for a second state: {exc!r}") from exc
@@ -145,7 +156,9 @@ async def _start_empty(
     return machine
 
 
-async def _install(machine: StateMachine, snapshot: PublishedSnapshot, scratch: Path) -> None:
+async def _install(
+    machine: StateMachine, snapshot: PublishedSnapshot, scratch: Path, length: int | None
+) -> None:
     metadata, own = snapshot.metadata, format_of(machine)
     if metadata.format not in (own, *getattr(machine, "readable_formats", ())):
         raise SnapshotError(
@@ -155,13 +168,29 @@ async def _install(machine: StateMachine, snapshot: PublishedSnapshot, scratch: 
     make_directory(copy := scratch / "snapshot")
     for path in await in_thread(snapshot.files):
         await in_thread(shutil.copyfile, path, copy / path.name)
+    empty_len, empty = await in_thread(length_of, machine), None
+    # Its base class sets `last_applied`, so that says nothing about the author's `load`.
+    if isinstance(machine, SimpleStateMachine) and metadata.format == own:
+        with suppress(SnapshotError):  # a node never saves the empty state
+            empty = await _checksum_of(machine, scratch / "empty")
     await machine.apply_snapshot_from_file(metadata, copy)
     if (applied := machine.last_applied()) != metadata.last_included:
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
+    # Only "still empty" is certain: a `len()` may be an estimate, and equal states may save apart.
+    if length not in (None, empty_len) and await in_thread(length_of, machine) == empty_len:
+        raise SnapshotError(f"len() is {empty_len} afterwards, and was {length} (SNAP-2)")
     if is_reproducible(machine) and metadata.format == own:
-        make_directory(again := scratch / "again")
-        if (await snapshot_into(again, machine)).checksum != metadata.checksum:
+        if await _checksum_of(machine, scratch / "again") != metadata.checksum:
             raise SnapshotError(
                 "the installed state gives another snapshot, so loading loses something (SNAP-2), "
                 "or has_reproducible_snapshots is not true (SNAP-3)"
             )
+    elif empty not in (None, metadata.checksum) and (
+        await _checksum_of(machine, scratch / "again") == empty
+    ):
+        raise SnapshotError("after load, save writes the empty state: load has no effect on it")
+
+
+async def _checksum_of(machine: StateMachine, directory: Path) -> bytes:
+    make_directory(directory)
+    return (await snapshot_into(directory, machine)).checksum

@@ -150,3 +150,19 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
 
     assert (await service.propose(b"1")).index == 2
     assert service.status().snapshot is None
+
+
+async def test_restarts_and_an_upgrade_do_not_shorten_the_history(start):
+    witness = await start("witness", wallet(1))  # it may be the one that uploads and purges
+    for _ in range(3):
+        node = await start("restarted", wallet(1))
+        await node.propose(b"1")
+        await node.stop()
+    await witness.stop()
+
+    node = await start("restarted", wallet(2))
+    assert node.status().first_index == 2  # after the snapshot of the first stop
+    for _ in range(2):
+        await node.propose(b"1")
+        await node.take_snapshot()
+    assert node.status().first_index > 3
