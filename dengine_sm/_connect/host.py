@@ -58,6 +58,7 @@ from dengine_sm.errors import (
     DEngineError,
     PluginError,
     QueryError,
+    StateDivergenceError,
     StorageFormatError,
     StorageLockedError,
     UpgradeRequiredError,
@@ -218,7 +219,8 @@ class Hosting:
     def _is_lasting(self, error: Exception) -> bool:
         """Tell whether a custom machine's code has failed, so that each replay would fail alike."""
         return isinstance(self.machine, CustomMachine) and (
-            isinstance(error, PluginError | StorageFormatError) or is_machines_own(error)
+            isinstance(error, PluginError | StorageFormatError | StateDivergenceError)
+            or is_machines_own(error)
         )
 
     def lasting_failure(self) -> Exception | None:

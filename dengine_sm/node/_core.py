@@ -42,6 +42,7 @@ from dengine_sm.errors import (
     DEngineError,
     NotRunningError,
     ProposalOutcomeUnknown,
+    StateDivergenceError,
     StorageError,
     UnsupportedError,
     UpgradeRequiredError,
@@ -205,6 +206,8 @@ class NodeCore:
         comparing = offered(self.shared, SupportsComparison)
         if comparing is not None and is_reproducible(machine := self.source.sample()):
             comparing.compare_snapshots(format_of(machine))
+        elif comparing is not None and self.manager.versions is not None:
+            logger.info("the replicas are not compared: has_reproducible_snapshots is not set")
         applied, applier = self.manager.applied, self.applier
         # Entries before an evaluator's start may be of an older format, whose snapshots differ.
         snapshotter = self.snapshotter
@@ -463,6 +466,9 @@ class NodeCore:
         if self.failure is None:
             logger.error("node %s stops: %s", self.config.node.name, error)
             self.failure = error
+            # A built-in machine diverges only on a faulty disk, which a restart may well repair.
+            if isinstance(error, StateDivergenceError) and self.manager.versions is not None:
+                self.directory.note_divergence(error)
             self._end_waiting()
             self.begin_stop()
 

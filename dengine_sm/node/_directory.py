@@ -26,7 +26,7 @@ from dengine_sm._base.platform import boot_id as _boot_id
 from dengine_sm._identity import IDENTITY_FILE as _STATE_ID
 from dengine_sm._identity import identity_of, is_copy
 from dengine_sm.contract import LogId, Survives
-from dengine_sm.errors import DataLossError, StorageError, StorageFormatError
+from dengine_sm.errors import DataLossError, StateDivergenceError, StorageError, StorageFormatError
 from dengine_sm.files import (
     DirectoryLock,
     is_clutter,
@@ -41,6 +41,8 @@ from dengine_sm.snapshots import unknown_version
 from dengine_sm.storage._descriptors import sync_state
 
 MOVED = "MOVED"
+DIVERGED = ".diverged"
+"""Its dot makes earlier releases ignore it."""
 
 
 @attrs.frozen
@@ -126,6 +128,18 @@ class DataDirectory:
         if os.path.exists(self.path / MOVED):
             reason = read_file(self.path / MOVED).decode().partition("\n")[0]
             raise StorageError(f"{self.path}: {reason}", path=self.path)
+
+    def note_divergence(self, error: StateDivergenceError) -> None:
+        """Keep nodes from starting here: one would replace the state by the others' snapshot."""
+        with suppress(StorageError):
+            write_file(self.path / DIVERGED, encode([str(error), *attrs.astuple(error.log_id)]))
+
+    def refuse_diverged(self) -> None:
+        """Raise the error that `note_divergence` has recorded, if any."""
+        if os.path.exists(file := self.path / DIVERGED):
+            text, term, index = decode(read_file(file))
+            advice = f"No node starts in {self.path} while it has the file {DIVERGED}"
+            raise StateDivergenceError(f"{text}. {advice}", log_id=LogId(term, index))
 
     def refuse_empty(self) -> None:
         """Raise `DataLossError` if it holds no data."""

@@ -190,6 +190,7 @@ class MachineManager:
         path, log = self._directory.path, offered(self._log, SupportsSegments)
         is_embedded = log is not None and log.segment_directory == self._directory.log
         self._directory.refuse_moved()
+        self._directory.refuse_diverged()
         if is_old := formats.is_first_release(path):
             adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
         elif is_embedded:
@@ -748,7 +749,8 @@ async def _install(
         # Falling back to the log would give acknowledged commands another meaning.
         raise StorageFormatError(
             f"{versions.own!r} lists {format!r} in readable_formats, but cannot load its snapshot: "
-            f"{exc}. Fix that, or start {format!r} again; without the listing, the log is replayed",
+            f"{exc}. Fix that and start again, which loses nothing. {format!r} starts again too, "
+            "unless its nodes in a cluster have already stopped for the upgrade",
             path=snapshot.directory,
         ) from exc
 

@@ -15,7 +15,7 @@ from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._optional import SupportsIdentity
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.node._directory import DataDirectory
+from dengine_sm.node._directory import DIVERGED, DataDirectory
 
 _UNUSED_DAYS = 7
 
@@ -102,6 +102,8 @@ def _delete_unused(directory: DataDirectory) -> None:
     for other in directory.path.parent.iterdir():
         with suppress(OSError, StorageError):  # in use, or another process is deleting it
             if other == directory.path or not CACHE_NAME.fullmatch(other.name):
+                continue
+            if (other / DIVERGED).exists():  # it may be the only right copy
                 continue
             if max(one.stat().st_mtime for one in (other, *other.glob("log/PLACE"))) < limit_s:
                 (lock := DirectoryLock(other)).acquire()

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from itertools import pairwise
 
 from dengine_sm._format_names import is_older
+from dengine_sm._simple import SimpleStateMachine
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import UpgradeRequiredError
+from dengine_sm.errors import StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._version_entries import Change, change_in, reserved_in, unescape
 
 logger = logging.getLogger("dengine_sm.node")
@@ -33,6 +34,8 @@ class Versions:
         self.own: str = getattr(machine, "snapshot_format", "")
         self.readable = {self.own, *getattr(machine, "readable_formats", ())}
         self.alike = {self.own, *getattr(machine, "same_commands_as", ())}
+        self._must_list = isinstance(machine, SimpleStateMachine)
+        """Other machines replay an unlisted version with a warning, as they did in 0.4.0."""
         self._recorded, self._named = recorded, named
         self.is_serving = False
         """Whether the node has brought the log to its own version, and takes commands."""
@@ -122,9 +125,20 @@ class Versions:
         if part.format != self.own:
             self.require_supported()
             if any(part.payloads):
+                self._require_listed(part.format)
                 first, _ = self.replayed.get(part.format, (part.first_index, 0))
                 self.replayed[part.format] = first, part.last_id.index
         return part
+
+    def _require_listed(self, format: str) -> None:
+        if self._must_list and format not in self.readable:
+            raise StorageFormatError(
+                f"the log has commands of version {format!r}, which {self.own!r} does not list in "
+                "readable_formats. Replaying them could change what was acknowledged. List that "
+                "version and load its snapshot, or start that version again; nothing was changed",
+                expected=self.own,
+                observed=format,
+            )
 
     @property
     def entry_format(self) -> str:
@@ -138,7 +152,8 @@ class Versions:
                 "the entries %d to %d were written under %r, and are replayed by %r, because %s. "
                 "If a command has changed its meaning and the code does not test Entry.format, "
                 "the state differs from what was acknowledged: 'dengine-sm restore --until %d' "
-                "then makes a directory for %r; start and stop that version on it before upgrading",
+                "then makes a directory for %r, if you run it before the log is purged; start and "
+                "stop that version on it before upgrading",
                 *(first, last, format, self.own),
                 "no snapshot or stored state has them"
                 if format in self.readable

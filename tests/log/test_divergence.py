@@ -79,6 +79,21 @@ async def test_a_majority_has_the_alarm_until_a_comparison_agrees(compared):
 
 
 @pytest.mark.slow
+async def test_an_outvoted_node_does_not_replace_its_state_by_the_others(compared, tmp_path):
+    (*majority, outvoted), logs = await compared(1, 1, 2)
+    with pytest.raises(StateDivergenceError):
+        await outvoted.wait_stopped()
+    await until_async(lambda: compare(majority, logs[:2]))
+    await majority[0].take_snapshot()
+    own = sorted(tmp_path.glob("c/snapshots/*"))
+
+    with pytest.raises(StateDivergenceError, match=r"only right copy.*the file \.diverged"):
+        await outvoted.start()
+
+    assert sorted(tmp_path.glob("c/snapshots/*")) == own
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("formats", [("tally/1", "tally/2"), ("kv/3", "kv/4")])
 async def test_snapshots_of_different_formats_are_not_compared(compared, formats, caplog):
     nodes, _ = await compared(1, 2, formats=formats)

@@ -3,11 +3,15 @@
 import asyncio
 import errno
 import json
+import shutil
+import sqlite3
 
 import pytest
+from support.sums import Hundreds, Sum
 from support.wallets import node_of, total, wallet
 
-from dengine_sm import ProposalOutcomeUnknown, SnapshotError
+from dengine_sm import ProposalOutcomeUnknown, SimpleStateMachine, SnapshotError
+from dengine_sm.errors import StorageFormatError
 
 
 def loading(change):
@@ -114,7 +118,74 @@ async def test_a_command_that_raises_is_logged_with_its_position(tmp_path, caplo
         with pytest.raises(ProposalOutcomeUnknown):
             await node.propose_many([b"1", b"2", b"three", b"4"])
 
-    for text in ("ValueError", "1 to 4, of which it held 3", "in accepts", "restore --until 2"):
+    for text in ("ValueError", "1 to 4, of which it held 3", "in accepts", "DATA --until 2"):
         assert text in caplog.text
     async with node_of(wallet(1, accepts=lambda _, entry: entry.data.isdigit()), tmp_path) as node:
         assert await total(node) == 7
+
+
+class Forgetful(Sum):
+    def load(self, path):
+        _total = int(path.read_text())
+
+
+class Counted(SimpleStateMachine):
+    """Its `load` replaces the file under the open connection, and its files are never equal."""
+
+    def __init__(self):
+        self.db = sqlite3.connect(self.directory / "db")
+        self.db.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (x)")
+
+    def apply(self, command):
+        self.db.execute("INSERT INTO t VALUES (?)", [command])
+
+    def query(self, query):
+        return b"%d" % self.len()
+
+    def len(self):
+        return self.db.execute("SELECT count(*) FROM t").fetchone()[0]
+
+    def save(self, path):
+        shutil.copyfile(self.directory / "db", path)
+
+    def load(self, path):
+        shutil.move(path, self.directory / "db")
+
+
+class Reopened(Counted):
+    def load(self, path):
+        self.db.close()
+        self.db = sqlite3.connect(shutil.move(path, self.directory / "db"))
+
+
+@pytest.mark.parametrize(("machine", "cause"), [(Forgetful, "no effect"), (Counted, r"len\(\)")])
+async def test_a_snapshot_that_loads_as_empty_is_discarded(tmp_path, machine, cause):
+    async with node_of(machine, tmp_path) as node:
+        await node.propose(b"add 1")
+        with pytest.raises(SnapshotError, match=cause):
+            await node.take_snapshot()
+
+    async with node:
+        assert await node.query_bytes(b"total") == b"1"
+
+
+async def test_a_copy_of_a_database_in_wal_mode_has_all_commands(tmp_path):
+    async with node_of(Reopened, tmp_path) as node:
+        await node.propose(b"add 1")
+        await node.take_snapshot()
+
+    async with node:
+        assert await node.query_bytes(b"total") == b"1"
+
+
+async def test_a_simple_machine_refuses_the_commands_of_an_unlisted_version(tmp_path):
+    async with node_of(Sum, tmp_path) as node:
+        await node.propose(b"add 5007")
+    unlisted = type("Sum", (Hundreds,), {"readable_formats": ()})
+
+    with pytest.raises(StorageFormatError, match="'sum/1', which 'sum/2' does not list"):
+        await node_of(unlisted, tmp_path).start()
+
+    for machine in Sum, Hundreds:
+        async with node_of(machine, tmp_path) as node:
+            assert await node.query_bytes(b"total") == b"5007"
