@@ -296,7 +296,7 @@ def test_letter_case_counts_between_two_similar_names(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     both = [plugins.Installed("file", "one 1.0"), plugins.Installed("File", "other 1.0")]
-    monkeypatch.setattr(plugins, "installed", lambda _: both)
+    monkeypatch.setattr("dengine_sm._loader.discovery.installed", lambda _: both)
 
     assert plugins.installed_spelling(plugins.Backend, name) == name
 
