@@ -47,6 +47,7 @@ from dengine_sm._connect.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.membership import Membership
 from dengine_sm._connect.shared_retention import SharedRetention
 from dengine_sm._connect.target import Directory
+from dengine_sm._loader.load import ON
 from dengine_sm._retention import covering
 from dengine_sm._urls import is_cache
 from dengine_sm.application import Rejected
@@ -67,7 +68,6 @@ from dengine_sm.files import storage_errors
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._optional import SupportsStoredRetention
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.node._log_identity import replaced_log

@@ -8,9 +8,9 @@ import attrs
 
 from dengine_sm._base import inputs
 from dengine_sm._base.installation import installed_entry_points
+from dengine_sm._loader.load import ON
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError
-from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.plugins import GROUP

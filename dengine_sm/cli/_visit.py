@@ -23,6 +23,7 @@ from dengine_sm._connect.host import private_server
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import on_servers
 from dengine_sm._history.source import data_name_in, range_of
+from dengine_sm._loader.load import ON
 from dengine_sm._location import Kind, Location
 from dengine_sm.cli._loading import import_machine, machine_of_stopped
 from dengine_sm.cli._output import progress_bar
@@ -31,7 +32,6 @@ from dengine_sm.cli._target import Target, Use
 from dengine_sm.config import BackupSection, LogSection, NodeConfig
 from dengine_sm.errors import ClientError, ConfigError
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._builder import ON
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.plugins import GROUP

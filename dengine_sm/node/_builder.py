@@ -11,7 +11,6 @@ from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.deprecation import old_parameters
 from dengine_sm._loader.discovery import installed_spelling
 from dengine_sm._loader.hooks import Backend, LogBackend
-from dengine_sm._loader.load import ON as ON  # `_connect/host.py` imports it from here
 from dengine_sm._loader.load import (
     checked_log,
     given_machine,
