@@ -42,6 +42,7 @@ class Service:
         self.calls: list[Call] = []
         self.ended: list[str] = []
         self.poured = 0
+        self.released = asyncio.Event()
 
     async def echo(self, request: bytes, call: Call) -> bytes:
         self.calls.append(call)
@@ -62,7 +63,7 @@ class Service:
     async def wait(self, request: bytes, call: Call) -> bytes:
         self.calls.append(call)
         try:
-            await asyncio.sleep(float(request))
+            await (asyncio.sleep(float(request)) if request else self.released.wait())
         except asyncio.CancelledError:
             self.ended.append("cancelled")
             raise
@@ -183,14 +184,14 @@ async def test_our_client_calls_grpcio() -> None:
 
 async def test_cancels_the_handler(service: Service) -> None:
     async with serve(service) as server, Channel(server.address) as channel:
-        late = asyncio.create_task(channel.call("/t/wait", b"3600", timeout=600))
+        late = asyncio.create_task(channel.call("/t/wait", b"", timeout=600))
         await until_async(lambda: service.calls)
         skip_time(600)
         with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
             await late
         await until_async(lambda: service.ended == ["cancelled"])
 
-        task = asyncio.create_task(channel.call("/t/wait", b"60"))
+        task = asyncio.create_task(channel.call("/t/wait", b""))
         await until_async(lambda: len(service.calls) == 2)
         task.cancel()
         await until_async(lambda: service.ended == ["cancelled"] * 2)
@@ -217,23 +218,27 @@ async def test_a_request_that_was_given_up_half_way_is_not_taken_for_a_whole_one
 
 async def test_stop_lets_calls_finish_and_gives_back_the_others(service: Service) -> None:
     async with serve(service) as server, Channel(server.address) as channel:
-        finishing = asyncio.create_task(channel.call("/t/wait", b"600"))
-        hanging = asyncio.create_task(channel.call("/t/wait", b"3600"))
-        await until_async(lambda: len(service.calls) == 2)
+        finishing = asyncio.create_task(channel.call("/t/wait", b""))
+        await until_async(lambda: service.calls)
 
-        stopping = asyncio.create_task(server.stop(grace_s=1200))
+        stopping = asyncio.create_task(server.stop(grace_s=100))
         await until_async(lambda: not channel.is_connected)
         with pytest.raises(NotSentError, match="cannot connect"):
             await channel.call("/t/echo", b"")
-        skip_time(600)
+        service.released.set()
         assert await finishing == b"slept"
-        skip_time(600)
-        with pytest.raises(RpcError, match="the server stops") as caught:
-            await hanging
-        assert not isinstance(caught.value, NotSentError)
         await stopping
-        async with serve(service, address=server.address):
+
+        service.released.clear()
+        async with serve(service, address=server.address) as again:
             assert await channel.call("/t/echo", b"back again") == b"back again"
+            hanging = asyncio.create_task(channel.call("/t/wait", b""))
+            await until_async(lambda: len(service.calls) == 3)
+
+            await again.stop(grace_s=0.01)
+            with pytest.raises(RpcError, match="the server stops") as caught:
+                await hanging
+            assert not isinstance(caught.value, NotSentError)
 
 
 @pytest.mark.parametrize(

@@ -39,6 +39,6 @@ async def until_result(ask, is_expected, what=None, **limits):
 
 
 def skip_time(seconds):
-    """Move the running event loop's clock ahead, so that its timers expire without a wait."""
+    """Move the running event loop's clock ahead, so that its timers expire; not on uvloop."""
     loop = asyncio.get_running_loop()
     loop.time = lambda earlier=loop.time: earlier() + seconds
