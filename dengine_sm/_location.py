@@ -77,10 +77,8 @@ class Location:
         if self.kind is Kind.DIRECTORY and not is_of_a_node(self.path):
             with storage_errors(self.path, "open"):
                 names = [name for name in os.listdir(self.text) if not is_clutter(name)]
-            raise ConfigError(
-                f"{no_backup(self, names)}; it is not a data directory of dengine-sm either, and "
-                "holds no data. Check the path, and that its disk is mounted"
-            )
+            advice = "check the path, and that its disk is mounted"
+            raise ConfigError(f"{no_backup(self, names)}; {advice}")
 
 
 def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
@@ -134,6 +132,7 @@ def _is_continuous(path: Path) -> bool:
 
 
 def no_backup(place: object, names: Iterable[str]) -> str:
-    """Say that a place has no backup, and which names it has instead."""
+    """Say that a place has neither data nor a backup, and which names it has instead."""
     found = ", ".join(map(repr, sorted({name.partition("/")[0] for name in names})[:4]))
-    return f"{place}: has no backup: " + (f"it holds {found}" if found else "it is empty")
+    contents = f"it holds {found}" if found else "it is empty"
+    return f"{place}: holds no data, and has no backup: {contents}"

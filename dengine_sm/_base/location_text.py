@@ -19,6 +19,7 @@ _LOG = r"(?:postgres(?:ql)?|etcds?|nats)(?:\+\w+)?"
 _HOST_AND_PORT = r"[\w.-]+:[0-9]{4,5}"
 _KEYS = "host|hostaddr|server|port|dbname|database|user|password|pwd|service"
 _LOST_SLASH = "a URL that has lost a slash, as in a Path"
+_PATH_OR_SERVER = "start a path with ./, and write a server as HOST:PORT"
 _ADDRESS_FORMS = {
     "key=value pairs": rf"(?i)^(?=.*\b({_KEYS}) *=)\w[\w ]*=.*[ ;][\w ]+=|\bpassword *=",
     "a URL of another form": r"^[\w+.:='\" -]+://",
@@ -95,7 +96,7 @@ def directory_path(text: str) -> Path:
     """
     if not text.strip():
         if not is_of_a_node(Path(text)):
-            raise ConfigError("expected a path or a URL, observed an empty text")
+            raise ConfigError("expected a path, a URL or HOST:PORT, observed an empty text")
         warn_once(
             inputs.logger.name, "the path is empty; using the working directory, with its data"
         )
@@ -127,7 +128,7 @@ def _form_of(text: str, forms: dict[str, str]) -> str:
 
 def _refusal(text: str) -> str:
     form = _form_of(text, _DIRECTORY_FORMS) or "a URL"
-    advice = "expected a URL as a str" if form == _LOST_SLASH else "start a path with ./"
+    advice = "expected a URL as a str" if form == _LOST_SLASH else _PATH_OR_SERVER
     return (
         "expected a path or the URL of a log, such as postgresql://HOST/DATABASE, observed "
         f"{form}, which must not become the name of a directory; {advice}"

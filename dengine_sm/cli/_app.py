@@ -7,7 +7,7 @@ import importlib
 import io
 import re
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, MutableMapping
 from typing import Any, TypeVar
 
 import click
@@ -57,15 +57,26 @@ class CommandGroup(click.Group):
             click.echo("interrupted", err=True)
             ctx.exit(_exit_codes.INTERRUPTED)
 
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names of the built-in commands, and of those that a program has added."""
-        return sorted({*_index.MODULES, *self.commands})
+    @property
+    def commands(self) -> MutableMapping[str, click.Command]:
+        """All commands; this imports their modules, so running one of them avoids it."""
+        for module in {*_index.MODULES.values()}:
+            importlib.import_module(f"dengine_sm.cli.{module}")
+        return self.loaded
+
+    @commands.setter
+    def commands(self, commands: MutableMapping[str, click.Command]) -> None:
+        self.loaded = commands
+
+    def add_command(self, cmd: click.Command, name: str | None = None) -> None:
+        """Add a command, without loading the others."""
+        self.loaded[name or cmd.name or ""] = cmd
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a built-in command, or else a plugin's."""
         if module := _index.MODULES.get(cmd_name):
             importlib.import_module(f"dengine_sm.cli.{module}")  # it adds its commands
-        found = super().get_command(ctx, cmd_name)
+        found = self.loaded.get(cmd_name)
         # In earlier releases a plugin brought `cluster`; its log has no `local_servers`.
         may_be_added = found is None or cmd_name == "cluster"
         if may_be_added and cmd_name in installed_entry_points("dengine_sm").names:
@@ -74,13 +85,6 @@ class CommandGroup(click.Group):
             with contextlib.suppress(*([PluginError] if found else [])):
                 found = find(CliCommand, cmd_name).factory()
         return found
-
-    def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
-        """Load all commands for a name that is none of them, so that click can suggest one."""
-        if self.get_command(ctx, args[0]) is None:
-            for name in _index.MODULES:
-                self.get_command(ctx, name)
-        return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
         """Complete the name of a command without loading it, or else an option."""
@@ -97,14 +101,14 @@ class CommandGroup(click.Group):
                 formatter.write_dl([(f"{name:11}", text) for name, text in rows])
 
 
-def _sections(group: click.Group) -> dict[str, list[tuple[str, str]]]:
+def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:
     sections = {
         title: [(name, summary) for name, (_, summary) in commands.items()]
         for title, commands in _index.GROUPS.items()
     }
     added = [
         (name, one.get_short_help_str())
-        for name, one in group.commands.items()
+        for name, one in group.loaded.items()
         if name not in _index.MODULES and not one.hidden
     ]
     # The project's own plugins have no commands, and their libraries take long to import.

@@ -163,6 +163,8 @@ def node_options(
                 raise click.UsageError("--machine: a server has its own code; remove this")
             if target.kind is Kind.LOG and any(files) and target.spelling == "--target":
                 raise ConfigError("--tls-ca, --tls-cert, --tls-key: a log takes these in its URL")
+            if files[0] and target.kind is not Kind.SERVERS:
+                _ssl_context("", *files)  # wrong files are an error also where no server runs
             if use is not Use.READ:
                 target.require(Kind.DIRECTORY, Kind.LOG, Kind.SERVERS)
             machine = machine or options.get("machine")

@@ -115,8 +115,8 @@ def refusal(directory, *words):
     return result.stderr
 
 
-def test_a_directory_without_a_host_is_named(tmp_path, monkeypatch):
-    expected = "no program has this directory open"
+def test_a_directory_without_data_is_named(tmp_path, monkeypatch):
+    expected = "holds no data"
     assert expected in refusal(tmp_path, "tasks", "list")
 
     (tmp_path / ".connect").mkdir()

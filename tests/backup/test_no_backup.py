@@ -46,7 +46,7 @@ def test_a_directory_without_a_backup(tmp_path, files, cause, is_url):
 
     [error] = errors_of(disk.as_uri() if is_url else disk, tmp_path / "new", with_options=True)
 
-    assert error.startswith(f"{disk}: has no backup: {cause}; ")
+    assert error.startswith(f"{disk}: holds no data, and has no backup: {cause}; ")
     assert sorted(tmp_path.rglob("*")) == before
 
 

@@ -32,7 +32,7 @@ def own(**facts):
 CASES = {
     "empty, has a backup": (
         *(OTHER, Seen(has_objects=True), EMPTY),
-        *(REFUSE, "run: dengine-sm restore /backup --data-dir /data --take-over"),
+        *(REFUSE, "run: dengine-sm restore /backup --target /data --take-over"),
     ),
     "empty, out of reach": (OTHER, DOWN, EMPTY, REFUSE, "may be a lost disk: it is down"),
     "empty, empty": (OTHER, Seen(), EMPTY, BRANCH, ""),
