@@ -59,8 +59,8 @@ def standalone_machine(
 ) -> StateMachine:
     """Return a key-value state machine for use without a node; it is not started.
 
-    The backends of release d706cf8 had factories for this. While it runs, the machine locks its
-    directory, as a node would.
+    The backends of the first 0.1 preview had factories for this. While it runs, the machine locks
+    its directory, as a node would.
 
     Args:
         engine: is called with a directory and the options.
@@ -73,7 +73,7 @@ def standalone_machine(
 
 
 class LogMigration:
-    """Turns what a log of release d706cf8 holds into the first snapshot of a `SharedLog`.
+    """Turns what a log of the first 0.1 preview holds into a `SharedLog`'s first snapshot.
 
     The plugin reads its own old format, and this class converts the state. Use it while the log
     opens: `clear`, `convert`, `publish`, and in any case `close`. Several nodes may do so at once;

@@ -15,8 +15,6 @@ import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
-from dengine_sm._base.installation import install_command
-
 T = TypeVar("T")
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -78,6 +76,8 @@ def old_names(
             target, advice = deprecated[name]
             package = target.partition(".")[0]
             if package == "dengine_sm_legacy" and not importlib.util.find_spec(package):
+                from dengine_sm._base.installation import install_command
+
                 text = f"has moved to dengine-sm-legacy: {install_command(plugin='legacy')}"
                 raise ImportError(f"{module}.{name} {text}", name=module)
             warn(f"{module}.{name}", advice)

@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._base.installation import bundled_plugins, install_command, installed_entry_points
 from dengine_sm.cli import _exit_codes, _index
 from dengine_sm.cli._types import as_typed
 from dengine_sm.errors import ConfigError, DEngineError, PluginError, StorageLockedError
@@ -78,8 +77,11 @@ class CommandGroup(click.Group):
             importlib.import_module(f"dengine_sm.cli.{module}")  # it adds its commands
         found = self.loaded.get(cmd_name)
         # In earlier releases a plugin brought `cluster`; its log has no `local_servers`.
-        may_be_added = found is None or cmd_name == "cluster"
-        if may_be_added and cmd_name in installed_entry_points("dengine_sm").names:
+        if found is not None and cmd_name != "cluster":
+            return found
+        from dengine_sm._base.installation import installed_entry_points
+
+        if cmd_name in installed_entry_points("dengine_sm").names:
             from dengine_sm.plugins import CliCommand, find
 
             with contextlib.suppress(*([PluginError] if found else [])):
@@ -102,6 +104,8 @@ class CommandGroup(click.Group):
 
 
 def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:
+    from dengine_sm._base.installation import bundled_plugins, installed_entry_points
+
     sections = {
         title: [(name, summary) for name, (_, summary) in commands.items()]
         for title, commands in _index.GROUPS.items()
@@ -193,6 +197,8 @@ def needs_extra(extra: str) -> Iterator[None]:
     except ModuleNotFoundError as exc:
         if exc.name is None or exc.name.startswith("dengine_sm"):
             raise
+        from dengine_sm._base.installation import install_command
+
         raise ConfigError(
             f"this command needs the module {exc.name!r}, which is not installed; install it with: "
             + install_command(extra=extra)

@@ -325,12 +325,12 @@ class Snapshotter:
                         raise SnapshotError(f"{obstacle}; no snapshot was taken")
                     last_included = machine.last_applied()
                     sessions = self._manager.sessions_at(last_included)
-                    length = await self._trials.length_of(machine)
                     writing = asyncio.ensure_future(
                         machine.generate_snapshot_data(directory, last_included)
                     )
                     await asyncio.sleep(0)  # the machine pins its state before it suspends
                     pinned.set()
+                    length = await self._trials.length_of(machine)
                 checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()

@@ -118,11 +118,11 @@ def test_a_backup_is_not_taken_for_a_data_directory(backup, tmp_path):
         with pytest.raises(ConfigError, match="is a backup"):
             connect(Journal, where)
 
-    assert "URL of a backup" in cli("status", "--target", backup.as_uri(), code=3).stderr
-    assert "is missing" in cli("verify", (tmp_path / "typo").as_uri(), code=4).stderr
+    assert "is a continuous backup" in cli("snapshot", "--target", backup.as_uri(), code=3).stderr
+    assert "does not exist" in cli("verify", (tmp_path / "typo").as_uri(), code=3).stderr
     assert "has no backup" in cli("verify", tmp_path.as_uri(), code=3).stderr
     assert "has no branch 7" in restore(backup, tmp_path / "a", "--branch", 7, code=3).stderr
-    assert "continuous" in restore(tmp_path, tmp_path / "a", "--since", 1, code=3).stderr
+    assert "has no backup" in restore(tmp_path, tmp_path / "a", "--since", 1, code=3).stderr
     assert files_in(backup) == before
 
 
