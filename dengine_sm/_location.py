@@ -15,6 +15,7 @@ import attrs
 
 from dengine_sm._base import inputs
 from dengine_sm._base.location_text import (
+    EMPTY,
     directory_path,
     expanded,
     is_address,
@@ -95,6 +96,8 @@ def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
     if not isinstance(given, str):
         return _at(os.fspath(given))
     text = expanded(given)
+    if not (text.strip() or was_path):
+        raise ConfigError(EMPTY)
     if is_url(text) and not (was_path and inputs.has_data(text)):
         return Location(Kind.BACKUP if _is_backup_scheme(text) else Kind.LOG, text)
     if is_address(text, was_path=was_path):

@@ -32,6 +32,11 @@ ADDRESSES = [
     "postgresql:/db/shop",
     "app:hunter2@db:5432/shop",
     f"/srv/shop/{URL}",
+    "`postgresql://app:hunter2@db/shop`",
+    "${URL:-postgresql://app:hunter2@db/shop}",
+    "//app:hunter2@db/shop",
+    "$(DATABASE_URL)",
+    "{{ database_url }}",
 ]
 sent = []
 
@@ -139,12 +144,15 @@ def test_a_path_may_be_marked_as_one():
 
 def test_an_empty_path_is_the_working_directory_only_if_that_has_data(caplog):
     variables = {"DENGINE_SM__NODE__DATA_DIR": ""}
+    Path("log").mkdir()
     with pytest.raises(ConfigError, match=r"node\.data_dir: .*an empty text"):
         load_config(environ=variables)
     add(Path())
 
     assert load_config(environ=variables).node.data_dir == Path()
     assert "the path is empty" in caplog.text
+    with pytest.raises(ConfigError, match="an empty text"):
+        connect(Counter, "")
 
 
 def test_a_variable_may_hold_the_url_of_the_log_or_the_backup(monkeypatch):
@@ -186,10 +194,12 @@ def test_a_file_that_still_names_the_directory_from_before_a_move_gets_a_cache(c
     assert "has a log of its own" in caplog.text
 
 
-def test_a_retention_of_zero_counts_only_if_it_is_given():
+def test_a_retention_of_zero_counts_only_if_it_is_given(caplog):
     add("dengine-data/", history=HistorySection(timedelta(30)))
 
     add(written(""))
+    add(written("history.max_age_s = 0.0\nhistory.max_bytes = 0"))  # as `config show` writes it
+    assert "keeps the stored retention" in caplog.text
     assert resolve("dengine-data/").stored_history() == HistorySection("30d")
     add(written("history.max_age_s = 0"))
     assert resolve("dengine-data/").stored_history() == HistorySection()

@@ -12,6 +12,8 @@ from typing import Any
 import attrs
 
 from dengine_sm._admin.recover import scratch_for
+from dengine_sm._backup.ownership import read_note
+from dengine_sm._base.structuring import HIDDEN, masked
 from dengine_sm._history.source import data_name_in
 from dengine_sm.application._internal import stand_in
 from dengine_sm.config import HistorySection, NodeConfig
@@ -53,8 +55,15 @@ async def visiting(
 
 
 def visiting_in_place(config: NodeConfig, machine: Any) -> Node:
-    """Return such a node in the directory of a stopped one; it keeps all history but in a purge."""
-    return _visitor(attrs.evolve(config, history=HistorySection(max_age_s=math.inf)), machine)
+    """Return such a node in the directory of a stopped one.
+
+    It keeps all history, except in a purge, and the backup that the directory remembers.
+    """
+    remembered = read_note(config.node.data_dir).target
+    has_its_secret = HIDDEN in remembered and masked(config.backup.target) == remembered
+    backup = config.backup if has_its_secret else attrs.evolve(config.backup, target="")
+    history = HistorySection(max_age_s=math.inf)
+    return _visitor(attrs.evolve(config, history=history, backup=backup), machine)
 
 
 def _visitor(config: NodeConfig, machine: Any) -> Node:

@@ -13,24 +13,27 @@ from dengine_sm._base import inputs
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.errors import ConfigError
 
+EMPTY = "expected a path, a URL or HOST:PORT, observed an empty text"
+
 _SERVER_SCHEMES = ("http", "https", "grpc", "tcp", "dns", "unix")
 _EXPLICIT_PATH = ("/", "./", "../")
 _LOG = r"(?:postgres(?:ql)?|etcds?|nats)(?:\+\w+)?"
-_HOST_AND_PORT = r"[\w.-]+:[0-9]{4,5}"
+_HOST_AND_PORT = r"([\w.-]+|\[[\w:]+\]):[0-9]{4,5}"
 _KEYS = "host|hostaddr|server|port|dbname|database|user|password|pwd|service"
 _LOST_SLASH = "a URL that has lost a slash, as in a Path"
 _PATH_OR_SERVER = "start a path with ./, and write a server as HOST:PORT"
 _ADDRESS_FORMS = {
     "key=value pairs": rf"(?i)^(?=.*\b({_KEYS}) *=)\w[\w ]*=.*[ ;][\w ]+=|\bpassword *=",
-    "a URL of another form": r"^[\w+.:='\" -]+://",
+    "a text with ://": r"://",
     # `Path("postgresql://db/shop")` drops a slash, also when it is joined to a directory.
-    _LOST_SLASH: (rf"^[\w+.:=' ]{{2,}}:[/\\]|/{_LOG}:/|/[a-z+]+:/+[^/]*:[^/]*@"),
-    "a login": r"^([\w+]+//)?[^/\s]*:[^/]*@|:[^/]*@[^/]+:[0-9]+/",
+    _LOST_SLASH: (rf"^[\w+.:=' ]{{2,}}:[/\\]|\b{_LOG}:/|/[a-z+]+:/+[^/]*:[^/]*@"),
+    "a login": r"^([\w+]*//)?[^/\s]*:[^/]*@|:[^/]*@[^/]+:[0-9]+/",
 }
 """Texts that were meant as the address of a database, and may hold its password."""
 _DIRECTORY_FORMS = _ADDRESS_FORMS | {
     "a key=value pair": r"^(dbname|hostaddr)=|^host=/|^(host|service)=[^/]*$",
-    "HOST:PORT": rf"^{_HOST_AND_PORT}(/|$)",
+    "HOST:PORT": rf"^([^/]*@)?{_HOST_AND_PORT}(/|$)",
+    "a variable that was not expanded": r"\$[({]|^%\w+%$|\{\{",
     "a malformed URL": rf"^({_LOG}|https?|grpc|tcp)//|^{_LOG}:",
 }
 """Also those that are too likely a mistake for a data directory, but may name another file."""
@@ -85,7 +88,8 @@ def is_address(text: str, *, was_path: bool = False) -> bool:
     if text.partition(":")[0].lower() in _SERVER_SCHEMES and ":" in text:
         return "@" not in text or text.startswith("unix:")
     is_path = ":" not in text or text.startswith(_EXPLICIT_PATH)
-    return not (is_path or _form_of(text, _ADDRESS_FORMS))
+    plain = re.sub(rf"(?i)(?<=[, ])({'|'.join(_SERVER_SCHEMES)})://", "", text)  # in a list
+    return not (is_path or _form_of(plain, _ADDRESS_FORMS))
 
 
 def directory_path(text: str) -> Path:
@@ -95,8 +99,8 @@ def directory_path(text: str) -> Path:
         ConfigError: it is empty, or looks like the address of a database, and has no data.
     """
     if not text.strip():
-        if not is_of_a_node(Path(text)):
-            raise ConfigError("expected a path, a URL or HOST:PORT, observed an empty text")
+        if not (has_own_log(Path(text)) or os.path.exists(Path(text, "log", "NODE"))):
+            raise ConfigError(EMPTY)
         warn_once(
             inputs.logger.name, "the path is empty; using the working directory, with its data"
         )
@@ -117,8 +121,8 @@ def file_path(text: str) -> str:
     """Expand the path of a file to read or write; raise `ConfigError` for a database's address."""
     text = expanded(text)
     exists = os.path.lexists(text) or os.path.isdir(os.path.dirname(text))
-    if _form_of(text, _ADDRESS_FORMS) and not exists:
-        raise ConfigError(_refusal(text))
+    if (form := _form_of(text, _ADDRESS_FORMS)) and not exists:
+        raise ConfigError(f"expected the path of a file, observed {form}")
     return text
 
 

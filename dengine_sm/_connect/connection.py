@@ -134,7 +134,7 @@ def connect(
         backup: a directory or a URL such as `s3://bucket/shop`, to which the data directory is
             backed up continuously. It remembers that for all its processes, until this is False.
         backend: the storage backend of a `Machine`, such as `"sqlite"`. A directory remembers it.
-        run_tasks: False keeps this process from running tasks, as on a copy of production's data.
+        run_tasks: False runs no tasks while this process hosts, as on a copy of production's data.
 
     Raises:
         ConfigError: `where` is ambiguous or malformed, or a setting does not apply to it.
@@ -344,7 +344,7 @@ def _with_past(
         raise ConfigError("at: expected readonly=True as well")
     if not isinstance(history, HistorySection | None):
         raise ConfigError(f"history: expected a HistorySection, observed {history!r:.80}")
-    # `config show` writes limits of 0 into every file; the argument takes precedence over those.
+    # The argument takes precedence over a limit of 0.
     is_free = isinstance(place, Directory) and place.history in (None, HistorySection())
     if history and (readonly or not is_free):
         raise ConfigError(

@@ -256,6 +256,19 @@ def _configured(config: NodeConfig) -> Directory:
         )
     config = with_task_switch(located(config))
     node = attrs.evolve(config.node, data_dir=Path(config.node.data_dir).absolute())
-    has_history = any(map(is_given, attrs.astuple(config.history)))
-    history = config.history if has_history else None
-    return Directory(attrs.evolve(config, node=node), True, history=history)
+    directory = Directory(attrs.evolve(config, node=node), True, history=history_in(config))
+    has_zeros = directory.history is None and is_given(config.history.max_age_s)
+    if has_zeros and directory.stored_history() != config.history:
+        text = "[history] with two limits of 0 keeps the stored retention; to end it, give one"
+        warn_once(logger.name, text)
+    return directory
+
+
+def history_in(config: NodeConfig) -> HistorySection | None:
+    """Return the retention that a configuration asks for, if any.
+
+    `config show` writes both limits as 0 into every file. That must not delete any history.
+    """
+    given = [*map(is_given, attrs.astuple(config.history))]
+    is_as_shown = all(given) and config.history == HistorySection()
+    return config.history if any(given) and not is_as_shown else None

@@ -255,8 +255,8 @@ class InDirectory:
         self._log = path / "log"
         if not segment_paths(self._log):
             raise NoHistoryError(
-                f"{path}: expected a backup, or a data directory with the log 'embedded'; of a "
-                "cluster, name a running node or its configuration"
+                f"{path}: expected a backup, or a data directory with the log 'embedded'; for a "
+                "node of a cluster, give its .toml file, its log's URL or its address"
             )
         self.format = stored_formats(path).get(path / "STATE", "")
         listed = SnapshotStore(path / "snapshots").list()

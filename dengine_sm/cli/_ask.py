@@ -57,7 +57,8 @@ class Ask:
             return await self._talk(call, self.target.location.text)
         from dengine_sm.cli._visit import node_for
 
-        async with node_for(self.target, self.use, self.machine, self.runs_code) as reached:
+        node = node_for(self.target, self.use, self.machine, self.runs_code, self.timeout_s)
+        async with node as reached:
             self.has_read_copy = reached.is_copy
             return await self._talk(call, reached.address)
 

@@ -11,8 +11,7 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm._base.defaults import is_given
-from dengine_sm._connect.target import Directory
+from dengine_sm._connect.target import Directory, history_in
 from dengine_sm._location import Kind, parse
 from dengine_sm.application import Machine
 from dengine_sm.application._internal import Change, Limits, Plan, plan_of
@@ -78,7 +77,7 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
             shown.update(task, description=f"checking {name}", completed=count, total=total)
 
         found = plan_of(cls, rows, limits, report)
-    if config and any(map(is_given, attrs.astuple(config.history))):  # only `connect` stores it
+    if config and history_in(config):  # only `connect` stores it
         directory = Directory(config, is_configured=True)
         old, new = directory.stored_history(), config.history
         if new != old and directory.socket.parent.is_dir():

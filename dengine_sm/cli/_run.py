@@ -197,10 +197,8 @@ async def _server(node: Node) -> AsyncIterator[str | None]:
     from dengine_sm.server._server import configured_server
 
     async with configured_server(node) as server:
-        section = node.config.server
-        address = section.advertise if section.tls_cert else ""  # the certificate has that name
-        data_dir = Path(node.config.node.data_dir)
-        with noting_address(data_dir, address or server.address, bool(section.tls_cert)):
+        data_dir, has_tls = Path(node.config.node.data_dir), bool(node.config.server.tls_cert)
+        with noting_address(data_dir, server.address, has_tls):  # `advertise` may be another node
             yield server.address
         # The node has stopped. Calls that are on their way are told so; a connection that closes
         # would leave their clients in doubt.

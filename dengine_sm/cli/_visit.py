@@ -18,6 +18,7 @@ from dengine_sm._base.defaults import is_given
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.location_text import has_own_log
 from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.retries import Backoff
 from dengine_sm._base.threads import in_thread
 from dengine_sm._connect.host import private_server
 from dengine_sm._history.open import open_source
@@ -30,7 +31,7 @@ from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in, hosted_address, is_in_use
 from dengine_sm.cli._target import Target, Use
 from dengine_sm.config import BackupSection, LogSection, NodeConfig
-from dengine_sm.errors import ClientError, ConfigError
+from dengine_sm.errors import ClientError, ConfigError, StorageLockedError
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import stored_formats
@@ -60,9 +61,11 @@ class Reached:
 
 @asynccontextmanager
 async def node_for(
-    target: Target, use: Use, machine: str | None, runs_code: bool
+    target: Target, use: Use, machine: str | None, runs_code: bool, timeout_s: float = 0.0
 ) -> AsyncIterator[Reached]:
     """Yield a node for any target but servers; the arguments are those of `Ask`."""
+    if use is not Use.READ:
+        await _wait_for_lock(target, timeout_s)
     if address := running_node(target):
         yield Reached(address)
         return
@@ -86,6 +89,18 @@ async def node_for(
         node.announce("")
         is_copy = data.kind is not Kind.LOG and use is Use.READ
         yield Reached(f"unix:{socket}", is_temporary=True, is_copy=is_copy)
+
+
+async def _wait_for_lock(target: Target, timeout_s: float) -> None:
+    """Wait while a directory is held by another command, or by a node that does not serve yet."""
+    backoff, data = Backoff(0.05, 0.5, timeout_s=timeout_s), target.data()
+    while data.kind is Kind.DIRECTORY and not running_node(target) and is_in_use(data.path):
+        if backoff.left_s() <= 0:
+            raise StorageLockedError(
+                f"{data}: in use by another node or command, which serves no other process",
+                path=data.path,
+            )
+        await backoff.pause()
 
 
 def running_node(target: Target) -> str | None:
@@ -157,12 +172,6 @@ def _in_place(
     has_settings: bool,
 ) -> AbstractAsyncContextManager[Node]:
     path, command = data.path, click.get_current_context().command_path
-    if is_in_use(path):
-        raise ClientError(
-            f"{data}: is in use by a node that this command cannot reach; name its server with "
-            "--target HOST:PORT, or stop it",
-            code="UNAVAILABLE",
-        )
     if use is Use.FOLLOW:
         raise ClientError(
             f"{data}: no node runs in this data directory, and '{command}' needs one; start the "

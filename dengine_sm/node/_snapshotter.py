@@ -13,10 +13,11 @@ from typing import Any, cast
 from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.capabilities import length_of
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._retention import LEAST, covering, kept_count
 from dengine_sm.config import HistorySection
-from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.contract import SnapshotMetadata, StateMachine
 from dengine_sm.errors import (
     CorruptionError,
     DEngineError,
@@ -330,7 +331,7 @@ class Snapshotter:
                     )
                     await asyncio.sleep(0)  # the machine pins its state before it suspends
                     pinned.set()
-                    length = await self._trials.length_of(machine)
+                    length = await self._length_of(machine)
                 checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()
@@ -353,6 +354,14 @@ class Snapshotter:
                 await self._manager.save_sessions()  # nor a session table
             await self._purge()
             return self.newest
+
+    async def _length_of(self, machine: StateMachine) -> int | None:
+        """Return the `len()` of a custom machine, for the trial of its snapshot."""
+        if self._manager.versions is None:
+            return None
+        # A cancellation has to reach the snapshot at once, and not wait for this thread.
+        length: int | None = await asyncio.shield(self._spawn(in_thread(length_of, machine)))
+        return length
 
     async def _publish(
         self, directory: Path, metadata: SnapshotMetadata, sessions: bytes, length: int | None

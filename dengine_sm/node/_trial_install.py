@@ -56,10 +56,6 @@ class Trials:
         """Whether each machine has a state of its own in its directory; None until it is seen."""
         self._not_checked = ""
 
-    async def length_of(self, machine: StateMachine) -> int | None:
-        """Return the `len()` of the custom machine whose snapshot is about to be taken."""
-        return None if self._manager.versions is None else await in_thread(length_of, machine)
-
     async def check(self, snapshot: PublishedSnapshot, directory: Path, length: int | None) -> None:
         """Raise `SnapshotError` if a snapshot does not install; warn once if that is unknown."""
         try:

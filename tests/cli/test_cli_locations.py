@@ -22,6 +22,7 @@ from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from dengine_sm import Machine, after_commit, command, connect, query, task
 from dengine_sm.cli import _exit_codes, _index, main
 from dengine_sm.config import HistorySection
+from dengine_sm.files import DirectoryLock
 
 SHOP = f"--machine {__name__}:Shop"
 DIRECTORIES = {"stopped", "hosted", "served", "config"}
@@ -322,10 +323,11 @@ def test_reading_a_stopped_directory_changes_nothing():
     assert files_in(Path("data")) == before
 
 
-def test_writing_to_a_stopped_directory_keeps_its_backend_history_and_backup():
+def test_writing_to_a_stopped_directory_keeps_its_backend_history_and_backup(monkeypatch):
     Path("safe").mkdir()
     fill_shop(backend="sqlite", backup="safe", history=HistorySection("30d"))
     [job] = cli_json("tasks", "list", "--target", "data/")
+    monkeypatch.setenv("DENGINE_SM__BACKUP__TARGET", "off")
 
     for _ in range(3):
         cli("call", "sell", "--target", "data/", *SHOP.split())
@@ -343,6 +345,20 @@ def test_a_variable_does_not_take_a_command_from_a_directory_to_a_log(monkeypatc
     monkeypatch.setenv("DENGINE_SM__LOG__URL", "postgresql://127.0.0.1:1/shop")
 
     assert cli("call", "sell", "--target", "data/", *SHOP.split()).stdout == "2\n"
+
+
+def test_a_writing_command_waits_for_the_lock_until_its_timeout(monkeypatch):
+    fill_shop()
+    words, lock = ["snapshot", "--target", "data/"], DirectoryLock(Path("data"))
+    lock.acquire()
+
+    assert "in use by" in cli(*words, "--timeout", "1ms", code=_exit_codes.STORAGE).stderr
+
+    async def release(_):
+        lock.release()
+
+    monkeypatch.setattr("dengine_sm.cli._visit.Backoff.pause", release)
+    cli(*words, "--timeout", "1h")
 
 
 def test_the_address_of_a_killed_server_is_not_used():
