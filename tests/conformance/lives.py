@@ -89,6 +89,21 @@ class LoadsThreeMegabytes(Notes):
         self.notes = json.loads(zlib.decompressobj().decompress(path.read_bytes(), 3 << 20))
 
 
+class ForgetsItsChangesInAFailedSnapshot(Notes):
+    finding = "its disk is full"
+    saved, is_changed = "{}", True
+
+    def apply(self, command):
+        self.is_changed = True
+        return super().apply(command)
+
+    def save(self, path):
+        was_changed, self.is_changed = self.is_changed, False
+        with path.open("w") as file:
+            self.saved = json.dumps(self.notes) if was_changed else self.saved
+            file.write(self.saved)
+
+
 class SavesCsvWithoutGrow(Notes):
     finding = "field larger than field limit"
     workload = attrs.evolve(Notes.workload, grow=None)

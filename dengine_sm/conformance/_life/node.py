@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 import logging
 import os
@@ -200,6 +201,19 @@ class Host:
     async def snapshot(self) -> None:
         """Take a snapshot, which deletes older ones and purges the log."""
         await self._node.take_snapshot()
+
+    async def fail_snapshot(self) -> None:
+        """Take a snapshot for which no file can be created; the node keeps running."""
+        folder, is_full = f"{self._home / 'snapshots'}{os.sep}", True
+
+        def watch(event: str, args: Any) -> None:  # Python cannot remove an audit hook
+            if is_full and event == "open" and args[2] & os.O_CREAT and folder in str(args[0]):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), args[0])
+
+        sys.addaudithook(watch)
+        with suppress(Exception):  # the contract names no error for this
+            await self.snapshot()
+        is_full = False
 
     async def defragment(self) -> None:
         """Replace the state by one from a new snapshot, while both machines run."""

@@ -49,7 +49,9 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
         yield steps("many_items flush change_items large_values flush kill_idle restore")
         yield steps("generations")
         return
-    yield steps("wait restore generations odd_commands flush kill_idle restore many_commands")
+    yield steps(
+        "wait full_disk restore generations odd_commands flush kill_idle restore many_commands"
+    )
     if trial.growth:
         yield steps(
             "many_items flush read snapshot change_items flush kill restore kill_idle "
@@ -174,6 +176,10 @@ class Script:
 
     def snapshot(self, step: Step) -> Iterator[Action]:
         yield self._busy(step.rng(), _SNAPSHOT)
+
+    def full_disk(self, step: Step) -> Iterator[Action]:
+        yield from self.many_commands(step)
+        yield Action("a snapshot fails, because its disk is full", Host.fail_snapshot)
 
     def defragment(self, step: Step) -> Iterator[Action]:
         yield self._busy(step.rng(), _DEFRAGMENT)
