@@ -140,6 +140,14 @@ class PointsIntoItsOwnDirectory(DurableBank):
         self.restore((snapshot_path / (snapshot_path / "path").read_text()).read_text())
 
 
+class KeepsSixteenBitsOfTheTerm(Bank):
+    finding = "a Unix time as its term"
+
+    def last_applied(self):
+        last = super().last_applied()
+        return attrs.evolve(last, term=last.term & 0xFFFF)
+
+
 class KeepsItsPinAfterACancellation(Bank):
     finding = "cancelled"
     pinned = None

@@ -25,7 +25,7 @@ from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.contract import ApplyResult, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError, UnsupportedError
-from dengine_sm.log._embedded import FileLog, FileLogOptions
+from dengine_sm.log._embedded import FileLog, FileLogOptions, create_segment
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import Committed
 from dengine_sm.node._internal import core_of
@@ -261,7 +261,10 @@ class Host:
         """Replace the data directory by another one that has only the backup."""
         self._source.discard_tree(self._move_out())
         with self._archive.open("rb") as file:
-            restore(file, self._home)
+            last = restore(file, self._home).last_included
+        # As after a restore into a shared log, whose term is the second in which it was created.
+        term = max(last.term + 1, self._times[0] // 1000)
+        create_segment(self._home / "log", term, last, (0, 0))
 
     async def rename(self) -> None:
         """Rename the data directory."""

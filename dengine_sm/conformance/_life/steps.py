@@ -200,6 +200,7 @@ class Script:
     def restore(self, _: Step) -> Iterator[Action]:
         yield Action("the node writes a snapshot as a backup", Host.back_up)
         words = "the data directory is deleted, and the backup is restored in another one"
+        words += ", whose log has a Unix time as its term, like a shared log"
         yield from (_STOP, Action(words, Host.restore), START)
 
     def rename(self, _: Step) -> Iterator[Action]:

@@ -11,6 +11,7 @@ from dengine_sm.log._embedded.segments import (
     _lost,
     check_version,
     create_log,
+    create_segment,
     first_id,
     is_unfinished,
     read_segment,
