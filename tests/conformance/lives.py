@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import csv
+import glob
 import json
 import re
 import time
@@ -159,6 +160,14 @@ class KeepsItsPinAfterACancellation(Bank):
         (new_snapshot_dir / "bank").write_text(self.pinned)
         self.pinned = None
         return checksum_of(new_snapshot_dir)
+
+
+class GlobsItsPathWithoutEscaping(Bank):
+    finding = "on a path that ends with"
+
+    async def apply_snapshot_from_file(self, metadata, snapshot_path):
+        for path in glob.glob(f"{snapshot_path}/bank*"):
+            self.restore((snapshot_path / path).read_text())
 
 
 class TrustsWhatWasPrepared(Bank):

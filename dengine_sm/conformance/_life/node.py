@@ -32,6 +32,8 @@ from dengine_sm.node._internal import core_of
 from dengine_sm.node._lifecycle import snapshot_into
 from dengine_sm.node._node import Node
 
+ODD_NAME = "[é's #1 %41?]"
+"""The end of a moved data directory's name. A URI, a glob or SQL has to escape these characters."""
 _FILE_EVENTS = {"open", "os.rename", "os.remove", "os.truncate", "os.link", "os.mkdir", "os.rmdir"}
 _FAULTS = ("does not open", "trying an older snapshot", "the state was not closed")
 
@@ -283,5 +285,5 @@ class Host:
 
     def _move_out(self) -> Path:
         old = self._home
-        self._home = old.with_name(f"node {int(old.name.split()[1]) + 1}")
+        self._home = old.with_name(f"node {int(old.name.split()[1]) + 1} {ODD_NAME}")
         return old

@@ -16,7 +16,7 @@ from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.subject import key_reads, query_reads
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._life.history import Step, draw_history
-from dengine_sm.conformance._life.node import Action, Host
+from dengine_sm.conformance._life.node import ODD_NAME, Action, Host
 from dengine_sm.conformance._scale.large_states import Growth, keys_in
 from dengine_sm.kv import Delete, Put, encode_command
 
@@ -30,6 +30,7 @@ _MOST_SHOWN = 4
 _SIZES = (300, 5000, 70_000, 140_000, 1_100_000)
 
 START = Action("a node starts in a new process", Host.start)
+_START_MOVED = attrs.evolve(START, words=f"{START.words}, on a path that ends with {ODD_NAME}")
 _STOP = Action("the node stops", Host.stop)
 _RESTART = Action("the node restarts", Host.restart)
 _FLUSH = Action("the state is flushed", Host.flush)
@@ -201,13 +202,13 @@ class Script:
         yield Action("the node writes a snapshot as a backup", Host.back_up)
         words = "the data directory is deleted, and the backup is restored in another one"
         words += ", whose log has a Unix time as its term, like a shared log"
-        yield from (_STOP, Action(words, Host.restore), START)
+        yield from (_STOP, Action(words, Host.restore), _START_MOVED)
 
     def rename(self, _: Step) -> Iterator[Action]:
-        yield from (_STOP, Action("the data directory is renamed", Host.rename), START)
+        yield from (_STOP, Action("the data directory is renamed", Host.rename), _START_MOVED)
 
     def copy(self, _: Step) -> Iterator[Action]:
-        yield from (_STOP, Action("a copy replaces the data directory", Host.copy), START)
+        yield from (_STOP, Action("a copy replaces the data directory", Host.copy), _START_MOVED)
 
     def lose_state(self, _: Step) -> Iterator[Action]:
         yield from (_STOP, Action("the state's directory is deleted", Host.lose_state), START)

@@ -18,7 +18,7 @@ from dengine_sm.conformance._harness.fork_server import ProcessDiedError
 from dengine_sm.conformance._harness.trial import Trial
 from dengine_sm.conformance._life.history import Note, Step, shortest_failure
 from dengine_sm.conformance._life.node import Action, Host, Report, perform, source_of
-from dengine_sm.conformance._life.steps import START, Script, histories
+from dengine_sm.conformance._life.steps import Script, histories
 from dengine_sm.contract import ApplyResult, LogId, SupportsAnswerLimit
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
 
@@ -55,7 +55,7 @@ def _live(trial: Trial, history: Sequence[Step], note: Note) -> None:
 
 
 def _by_process(actions: Sequence[Action]) -> Iterator[Sequence[Action]]:
-    starts = [at for at, action in enumerate(actions) if action is START]
+    starts = [at for at, action in enumerate(actions) if action.method is Host.start]
     return (actions[at:end] for at, end in zip(starts, [*starts[1:], None], strict=True))
 
 
