@@ -521,6 +521,31 @@ class LeaksTheCursorOfAnUnfinishedScan(DictEngine):
             os.close(cursor)
 
 
+@found_by("old_views")
+class PoolsAConnectionWithAnOpenCursor(DictEngine):
+    """As in SQLite, the cursor keeps the connection's transaction open."""
+
+    stale = None
+
+    class View(DictView):
+        cursors = 0
+
+        def scan(self, start, stop):
+            self.cursors += 1
+            try:
+                yield from super().scan(start, stop)
+            finally:
+                self.cursors -= 1
+                self.engine.stale = None
+
+        def close(self):
+            if self.cursors:
+                self.engine.stale = self.rows
+
+    def get(self, key):
+        return (self.stale or self.rows).get(key)
+
+
 @found_by("held_views")
 class RenewsOldViews(DictEngine):
     """As with a transaction that times out, and is begun again."""

@@ -216,6 +216,14 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
         view.scan()
         view.close()
         engine.write(_random_changes(rng, keys, 50))
+    # A node's limited scan ends early, and its thread may hold the closed view during a write.
+    with closing(engine.view()) as view:
+        compare_next = view.begin_scan()
+        compare_next(1)
+        engine.note("View.scan(left unfinished; its iterator outlives the view)")
+    engine.write(_random_changes(rng, keys[:20], 20))
+    engine.compare(keys[:20])
+    del compare_next  # a native iterator must not outlive its database
     _compare_twice(trial, engine, keys[:20])
 
 
