@@ -50,9 +50,13 @@ class Files:
 
     sync, publish = os.fsync, os.link
 
+    def write(self, file, data):
+        while data:
+            data = data[file.write(data) :]
+
     def create(self, name, data):
         with open(new := self.temporary(), "wb", buffering=0) as file:
-            file.write(data)
+            self.write(file, data)
             self.sync(file)
         try:
             self.publish(new, self.path(name))
@@ -81,6 +85,11 @@ class Files:
 
 class NeverSyncs(Files):
     sync = id
+
+
+class IgnoresAShortWrite(Files):
+    def write(self, file, data):
+        file.write(data)
 
 
 class ChecksThenRenames(Files):
@@ -212,6 +221,7 @@ def findings_of(plugin, directory, *steps):
     ("plugin", "step", "found"),
     [
         (NeverSyncs, "disturb create kill", "the file of a new object"),
+        (IgnoresAShortWrite, "disturb create fill", "10000 bytes"),
         (ChecksThenRenames, "disturb create pause", "a name that is taken"),
         (HasOneTemporaryFile, "disturb create_beside overlap", "FileNotFoundError"),
         (ListsOnePage, "age", "1099 sorted names"),

@@ -26,7 +26,7 @@ from dengine_sm.conformance._log_store.trial import random_name, together
 
 _STEPS = {"write": 3, "snapshot": 2, "purge": 1, "restart": 1, "kill": 1, "take_over": 1, "mix": 1}
 _FAULTS = {
-    "create": "kill fail pause overlap",
+    "create": "kill fail fill pause overlap",
     "create_large": "kill",
     "create_beside": "pause overlap",
     "create_again": "kill fail",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import resource
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -17,6 +18,9 @@ from dengine_sm.conformance._hosts.tripwire import Action, Tripwire, fail
 from dengine_sm.kv import Range
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.storage._model import MismatchError
+
+_ROOM_BYTES = 10_000
+"""On a full disk, a write stores the bytes up to this offset, and the next one fails."""
 
 
 def digest(data: bytes) -> str:
@@ -97,14 +101,17 @@ class Agent:
     async def attempt(self, fault: str, point: int, is_opaque: bool, *request: Any) -> list[Any]:
         """Call the plugin with a fault at an I/O operation; return the fields of an `Attempt`."""
         call = asyncio.create_task(self.once(*request))
+        room = resource.getrlimit(resource.RLIMIT_FSIZE)
         actions: dict[str, Action] = {
             "kill": lambda *_: os.kill(os.getpid(), signal.SIGKILL),
             "cancel": lambda *_: call.get_loop().call_soon_threadsafe(call.cancel),
             "fail": fail,
+            "fill": lambda *_: resource.setrlimit(resource.RLIMIT_FSIZE, (_ROOM_BYTES, room[1])),
         }
         self._tripwire.arm(point, actions.get(fault, lambda *_: self.pause()), is_opaque)
         await asyncio.wait([call])
         operations = self._tripwire.disarm()
+        resource.setrlimit(resource.RLIMIT_FSIZE, room)
         if call.cancelled():
             return ["in doubt", None, operations]
         try:

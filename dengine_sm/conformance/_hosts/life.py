@@ -28,6 +28,7 @@ _REPEATED = ("in doubt", "refused")
 _FAULTS = {
     "kill": "its process is killed",
     "fail": "it gets an I/O error",
+    "fill": "its disk is nearly full, so a write stores only a part",
     "cancel": "it is cancelled",
     "pause": "it is paused for a rival process",
     "overlap": "it is paused for a rival thread",
@@ -179,7 +180,7 @@ class Life:
             points = [points[int((at + offset) * len(points) / most)] for at in range(most)]
         for point in points:
             await scenario(partial(self._attempt, fault, point, operations))
-        if fault in ("cancel", "fail"):  # a node keeps using the connection
+        if fault in ("cancel", "fail", "fill"):  # a node keeps using the connection
             await scenario(partial(self._attempt, fault, -1, operations))
             await (await self.victim()).ask("carry_on")
 
@@ -224,7 +225,8 @@ class Life:
             operations[:], self._rival_s = attempt.operations, time.monotonic() - began_s
         allowed = ["returned", *_REPEATED, may_raise]
         allowed += [in_a_race] * paused.done()
-        if fault == "fail" and not "".join(attempt.operations[point:]).startswith(NETWORK):
+        is_local = not "".join(attempt.operations[point:]).startswith(NETWORK)
+        if fault == "fill" or (fault == "fail" and is_local):
             allowed.append("broke")  # a failing disk may stop a node; a lost connection may not
         expected = "a true answer, or an error that asks for a retry"
         require(f"the outcome of {what}", attempt.outcome in allowed, expected, attempt.value)
@@ -248,7 +250,7 @@ class Life:
                 await retries.pause()
             has_ended = last.outcome not in (*_REPEATED, "broke")
             require(f"retries of {call[0]}() after one error", has_ended, "an answer", last.value)
-        if (fault == "kill" and point >= 0) or (fault, first.outcome) == ("fail", "broke"):
+        if (fault == "kill" and point >= 0) or first.outcome == "broke":
             await victim.kill()
         return last if last.has_returned else first
 

@@ -130,6 +130,8 @@ def points_for(fault: str, operations: Sequence[str]) -> list[int]:
     """Return the points at which a fault can have another effect than at their neighbours."""
     if fault == "fail":
         return [at for at, one in enumerate(operations) if one in _MAY_FAIL]
+    if fault == "fill":  # it lasts to the end of the call
+        return [0] if operations else []
     if fault == "kill":  # after each change
         return [at for at, one in enumerate(operations, 1) if not one.endswith(_UNSEEN + _READS)]
     return [at for at, one in enumerate(operations) if not at or not one.endswith(_UNSEEN)]

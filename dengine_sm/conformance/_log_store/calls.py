@@ -22,7 +22,7 @@ FAULTS = {
     "read_blob": "fail cancel pause",
     "trim_blobs": "kill cancel pause",
     "read_manifest": "fail cancel pause",
-    "swap_manifest": "kill fail cancel pause",
+    "swap_manifest": "kill fail fill cancel pause",
     "announce": "kill fail cancel",
     "members": "cancel",
     "describe": "cancel",
