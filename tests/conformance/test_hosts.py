@@ -163,6 +163,14 @@ class DeniesAStoredRecord(Unsynced):
         return position
 
 
+class DeniesARecordAfterATimeout(Unsynced):
+    async def append(self, *arguments):
+        try:
+            return await asyncio.wait_for(super().append(*arguments), 1)
+        except TimeoutError as exc:
+            raise StoreUnavailableError("no answer", is_in_doubt=False) from exc
+
+
 class ReadsPastATrim(Unsynced):
     async def read(self, after):
         if after.position < (await self.run(self.bounds, after))[0]:
@@ -233,6 +241,7 @@ def findings_of(plugin, directory, *steps):
         (AppendsWithoutATransaction, "disturb append kill", "IntegrityError"),
         (AppendsInANativeDriver, "disturb append kill", "IntegrityError"),
         (DeniesAStoredRecord, "disturb append fail", "the records that were acknowledged"),
+        (DeniesARecordAfterATimeout, "disturb append stall", "the records that were acknowledged"),
         (ReadsPastATrim, "disturb read pause", "what read returns beside a trim"),
         (HasNoManifestInAnOutage, "disturb read_manifest fail", "the manifest and its version"),
         (CutsTheManifest, "disturb swap_manifest kill", "4096 bytes"),

@@ -7,6 +7,7 @@ import hashlib
 import os
 import resource
 import signal
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,8 @@ def config_of(directory: Path, backup: str = "") -> NodeConfig:
 class Agent:
     """Its coroutines are the requests that a `Host` takes. Without a plugin, it is the twin."""
 
+    stall_s = 6.0
+    """A store's timeout of a few seconds expires within a stall."""
     pause: Callable[[], object]
     """Tells the kit that a call is paused, and blocks until it is resumed; the host sets it."""
     node: Node
@@ -100,14 +103,16 @@ class Agent:
 
     async def attempt(self, fault: str, point: int, is_opaque: bool, *request: Any) -> list[Any]:
         """Call the plugin with a fault at an I/O operation; return the fields of an `Attempt`."""
-        call = asyncio.create_task(self.once(*request))
+        call, has_ended = asyncio.create_task(self.once(*request)), threading.Event()
         room = resource.getrlimit(resource.RLIMIT_FSIZE)
         actions: dict[str, Action] = {
             "kill": lambda *_: os.kill(os.getpid(), signal.SIGKILL),
+            "stall": lambda *_: has_ended.wait(self.stall_s),
             "cancel": lambda *_: call.get_loop().call_soon_threadsafe(call.cancel),
             "fail": fail,
             "fill": lambda *_: resource.setrlimit(resource.RLIMIT_FSIZE, (_ROOM_BYTES, room[1])),
         }
+        call.add_done_callback(lambda _: has_ended.set())
         self._tripwire.arm(point, actions.get(fault, lambda *_: self.pause()), is_opaque)
         await asyncio.wait([call])
         operations = self._tripwire.disarm()

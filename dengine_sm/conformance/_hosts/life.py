@@ -31,6 +31,7 @@ _FAULTS = {
     "fill": "its disk is nearly full, so a write stores only a part",
     "cancel": "it is cancelled",
     "pause": "it is paused for a rival process",
+    "stall": "it stalls for seconds, and then continues",
     "overlap": "it is paused for a rival thread",
 }
 

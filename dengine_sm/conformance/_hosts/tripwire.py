@@ -134,7 +134,8 @@ def points_for(fault: str, operations: Sequence[str]) -> list[int]:
         return [0] if operations else []
     if fault == "kill":  # after each change
         return [at for at, one in enumerate(operations, 1) if not one.endswith(_UNSEEN + _READS)]
-    return [at for at, one in enumerate(operations) if not at or not one.endswith(_UNSEEN)]
+    points = [at for at, one in enumerate(operations) if not at or not one.endswith(_UNSEEN)]
+    return points[-1:] if fault == "stall" else points  # a stall takes seconds
 
 
 def lacks_sync(operations: Sequence[str]) -> bool:

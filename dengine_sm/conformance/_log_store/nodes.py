@@ -34,7 +34,7 @@ async def nodes(trial: StoreTrial) -> None:
         "lag": trial.effort(0, 1, 3),
     }
     if can_fork := trial.subject.can_fork and await _is_shared_by_forks(trial):
-        counts["kill"] = rounds
+        counts |= {"kill": rounds, "disturb append stall": trial.effort(0, 1, 1)}
         counts |= {f"disturb {call} {one}": 1 for call in FAULTS for one in FAULTS[call].split()}
     else:
         remedy = "let create_store reach the same logs in a fork, without the parent's threads"
