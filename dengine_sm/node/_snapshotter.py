@@ -332,7 +332,8 @@ class Snapshotter:
                     await asyncio.sleep(0)  # the machine pins its state before it suspends
                     pinned.set()
                     length = await self._length_of(machine)
-                checksum = await writing
+                with storage_errors(directory, "write the snapshot"):
+                    checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self._require_in_place()
                 self._previous_index = self.index

@@ -10,7 +10,7 @@ import pytest
 from support.sums import Hundreds, Sum
 from support.wallets import node_of, total, wallet
 
-from dengine_sm import ProposalOutcomeUnknown, SimpleStateMachine, SnapshotError
+from dengine_sm import ProposalOutcomeUnknown, SimpleStateMachine, SnapshotError, StorageError
 from dengine_sm.errors import StorageFormatError
 
 
@@ -111,6 +111,20 @@ async def test_the_trial_loses_nothing_of_a_state_in_a_global_variable(tmp_path,
 
         assert await total(node) == count
     assert "not in its directory" in caplog.text
+
+
+async def test_a_full_disk_in_a_custom_snapshot_is_a_storage_error(tmp_path):
+    machine = wallet(1)
+
+    async def generate_snapshot_data(self, directory, _):
+        no_room(directory)
+
+    async with node_of(machine, tmp_path) as node:
+        await node.propose(b"1")
+        machine.generate_snapshot_data = generate_snapshot_data
+
+        with pytest.raises(StorageError, match="cannot write the snapshot: No space left"):
+            await node.take_snapshot()
 
 
 async def test_a_command_that_raises_is_logged_with_its_position(tmp_path, caplog):
