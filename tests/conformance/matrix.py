@@ -133,6 +133,7 @@ def is_found_alone(name: str) -> bool:
     """Print the checks that fail; tell whether only the expected part finds the mistake."""
     clause, part = ALONE[name]
     found = [*(store_failures(name) if name in stores.BROKEN else machine_failures(name, CLAUSES))]
+    found = [one for one in found if one[0] not in ("DET-1", "NODES")]  # most mistakes fail them
     if part:
         with mock.patch(f"dengine_sm.conformance.{part}"):
             without = machine_failures(name, [clause])
