@@ -8,12 +8,13 @@ import shutil
 import subprocess
 import sys
 import threading
-import time
 from contextlib import ExitStack, suppress
 from decimal import Decimal
 
 import pytest
+from connect.hosts import hosting
 from support.applications import builder, node_of
+from support.polling import until
 from support.site import site
 
 from dengine_sm import ClientError, DataLossError, ManualClock, NodeConfig, connect
@@ -227,11 +228,14 @@ def test_a_directory_that_is_gone_is_not_begun_anew(tmp_path):
     with connect(SITE, tmp_path / "data") as service:
         service.execute(SITE.do, ADD)
         (tmp_path / "data").rename(tmp_path / "moved")
-        time.sleep(0.01)  # the log looks before it writes; otherwise the outcome is unknown
 
-        with pytest.raises(DataLossError, match="was deleted or emptied while this process"):
+        # A command that meets the node as it stops has an unknown outcome, which is a ClientError.
+        with pytest.raises((ClientError, DataLossError)):
             while True:
-                service.once("key").execute(SITE.do, ADD)
+                service.execute(SITE.do, ADD)
+        until(lambda: hosting(service).own.failure)
+        with pytest.raises(DataLossError, match="was deleted or emptied while this process"):
+            service.once("key").execute(SITE.do, ADD)
 
         assert not (tmp_path / "data").exists()
 
