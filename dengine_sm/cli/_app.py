@@ -59,7 +59,7 @@ class CommandGroup(click.Group):
     @property
     def commands(self) -> MutableMapping[str, click.Command]:
         """All commands; this imports their modules, so running one of them avoids it."""
-        for module in {*_index.MODULES.values()}:
+        for module in _index.MODULES.values():
             importlib.import_module(f"dengine_sm.cli.{module}")
         return self.loaded
 

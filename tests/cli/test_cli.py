@@ -20,7 +20,7 @@ from dengine_sm.cli._coordination import lease
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMANDS = [
-    *(name for name in main.commands if name not in ("config", "user", "lease")),
+    *(name for name in sorted(main.commands) if name not in ("config", "user", "lease")),
     *(f"lease {name}" for name in lease.commands),
     *("config check", "config show", "user add", "user token", "user remove", "user list"),
 ]
