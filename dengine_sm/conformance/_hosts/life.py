@@ -251,7 +251,8 @@ class Life:
                 await retries.pause()
             has_ended = last.outcome not in (*_REPEATED, "broke")
             require(f"retries of {call[0]}() after one error", has_ended, "an answer", last.value)
-        if (fault == "kill" and point >= 0) or first.outcome == "broke":
+        has_failed_disk = fault in ("fail", "fill") and first.outcome == "broke"
+        if (fault == "kill" and point >= 0) or has_failed_disk:
             await victim.kill()
         return last if last.has_returned else first
 
