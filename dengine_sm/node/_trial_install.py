@@ -164,11 +164,7 @@ async def _install(
     make_directory(copy := scratch / "snapshot")
     for path in await in_thread(snapshot.files):
         await in_thread(shutil.copyfile, path, copy / path.name)
-    empty_len, empty = await in_thread(length_of, machine), None
-    # Its base class sets `last_applied`, so that says nothing about the author's `load`.
-    if isinstance(machine, SimpleStateMachine) and metadata.format == own:
-        with suppress(SnapshotError):  # a node never saves the empty state
-            empty = await _checksum_of(machine, scratch / "empty")
+    empty_len = await in_thread(length_of, machine)
     await machine.apply_snapshot_from_file(metadata, copy)
     if (applied := machine.last_applied()) != metadata.last_included:
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
@@ -181,10 +177,19 @@ async def _install(
                 "the installed state gives another snapshot, so loading loses something (SNAP-2), "
                 "or has_reproducible_snapshots is not true (SNAP-3)"
             )
-    elif empty not in (None, metadata.checksum) and (
-        await _checksum_of(machine, scratch / "again") == empty
-    ):
-        raise SnapshotError("after load, save writes the empty state: load has no effect on it")
+    elif isinstance(machine, SimpleStateMachine) and metadata.format == own:
+        # Its base class sets `last_applied`, so that says nothing about the author's `load`.
+        loaded = await _checksum_of(machine, scratch / "again")
+        if loaded != metadata.checksum and loaded == await _when_empty(machine, scratch / "empty"):
+            raise SnapshotError("after load, save writes the empty state: load has no effect on it")
+
+
+async def _when_empty(machine: SimpleStateMachine, directory: Path) -> bytes | None:
+    await in_thread(machine.stop)
+    await in_thread(machine.start)
+    with suppress(SnapshotError):  # a node never saves the empty state
+        return await _checksum_of(machine, directory)
+    return None
 
 
 async def _checksum_of(machine: StateMachine, directory: Path) -> bytes:
