@@ -36,11 +36,10 @@ def test_only_one_module_makes_platform_calls():
 
     found = [path for path in sources if calls.search(path.read_text())]
 
-    # Plugins cannot import that module; these two make one call each, which macOS has too.
+    # Plugins cannot import that module; this one makes a single call, which macOS has too.
     assert {f"{path.parent.name}/{path.name}" for path in found} == {
         "_base/platform.py",
         "dengine_sm_nats/_local.py",
-        "dengine_sm_rocksdb/on_python_rocksdb.py",
     }
 
 

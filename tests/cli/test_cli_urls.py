@@ -238,8 +238,8 @@ def test_no_command_creates_a_log(url):
         "put k v",
         f"call {CLUB[0]}=a:B",
     ):
-        assert "does not exist" in cli(*line.split(), "--target", url, code=4).stderr
-    assert "does not exist" in cli("move", url, "data", code=4).stderr
+        assert "does not exist" in cli(*line.split(), "--target", url, code=3).stderr
+    assert "does not exist" in cli("move", url, "data", code=3).stderr
     assert not Path("data").exists()
 
 
@@ -374,7 +374,7 @@ def test_an_interrupted_move_can_be_repeated(data, url, no_wait, monkeypatch):
             patch.setattr(move, step, interrupt)
             cli("move", data, url, code=130)
     cli("move", data, url)
-    cli("move", data, f"{url}x", code=4)  # this copy is outdated now
+    cli("move", data, f"{url}x", code=3)  # this copy is outdated now
     for step in ("_verify_copy", "hand_to_owner"):
         with monkeypatch.context() as patch:
             patch.setattr(move, step, interrupt)
@@ -453,8 +453,8 @@ def test_a_backup_is_restored_to_a_url(data, url, monkeypatch):
     cli("backup", "monday.tar", "--data-dir", data)
     seed = "cluster", "seed", "--archive", "monday.tar"
 
-    assert "--to with the URL" in cli(*seed, code=2).output
-    assert "--to with the URL" in cli(*seed, "--to", "./data", code=2).output
+    assert "--target" in cli(*seed, code=2).output
+    assert "is a data directory" in cli(*seed, "--to", "./data", code=3).output
     cli(*seed, "--to", "$DATABASE_URL")
 
     with on_host("one", url) as club:

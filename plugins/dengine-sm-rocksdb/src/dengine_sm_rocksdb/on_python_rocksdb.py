@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -109,7 +108,7 @@ class Database:
 
 
 def _close_descriptors_of(directory: str) -> None:
-    for fd in map(int, os.listdir("/proc/self/fd" if sys.platform == "linux" else "/dev/fd")):
+    for fd in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):  # closed by now
             if os.path.samestat(os.fstat(fd), os.stat(directory)):
                 os.close(fd)
