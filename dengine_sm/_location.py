@@ -78,8 +78,10 @@ class Location:
         if self.kind is Kind.DIRECTORY and not is_of_a_node(self.path):
             with storage_errors(self.path, "open"):
                 names = [name for name in os.listdir(self.text) if not is_clutter(name)]
-            advice = "check the path, and that its disk is mounted"
-            raise ConfigError(f"{no_backup(self, names)}; {advice}")
+            raise ConfigError(
+                f"{no_backup(self, names)}; that is not a data directory. Check the path, and that "
+                "its disk is mounted"
+            )
 
 
 def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
