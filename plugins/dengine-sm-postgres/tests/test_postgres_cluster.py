@@ -178,6 +178,7 @@ async def test_seeding_from_a_directory_keeps_what_is_newer_than_its_snapshot(da
         with pytest.raises(CommitLogError, match="start with an empty data directory"):
             await database.node(tmp_path, name).start()
     assert "is in use" in (await cli_async(*seed, tmp_path / "new.toml", code=4)).output
-    assert "is not shared" in (await cli_async(*seed, tmp_path / "old.toml", code=3)).output
+    refused = await cli_async(*seed, tmp_path / "old.toml", code=3)
+    assert "names a data directory" in refused.output
     backup = "backup", tmp_path / "backup.tar", "--data-dir", tmp_path / "new"
-    assert "add --config" in (await cli_async(*backup, code=3)).output
+    assert ".toml file as --target" in (await cli_async(*backup, code=3)).output

@@ -50,6 +50,7 @@ class Proxy:
                 if self.cuts_an_append and b"cut here" in data and data.endswith(SYNC):
                     writer.write(data.removesuffix(SYNC))
                     self.cuts_an_append, link.dead = False, {"up", "down"}
+                    self.dead_for_new = {"up", "down"}  # only now: the append may need to connect
                 elif direction not in link.dead:
                     writer.write(data)
         if direction not in link.dead:
@@ -140,7 +141,7 @@ async def test_the_lock_of_a_node_that_was_cut_off_is_taken_away(
         database.node(tmp_path, "cut", dsn=dsn) as cut,
         database.node(tmp_path, "other") as other,
     ):
-        proxy.cuts_an_append, proxy.dead_for_new = True, {"up", "down"}
+        proxy.cuts_an_append = True
         writing = asyncio.ensure_future(cut.propose(put(b"cut here")))
         await asyncio.to_thread(until, lambda: not proxy.cuts_an_append)
         await asyncio.to_thread(until, lambda: database.primary.sql(held) == "1")
