@@ -73,6 +73,13 @@ def add(where, **options):
         return counter.execute(Counter.add)
 
 
+@pytest.mark.parametrize("name", ["{{project}}", "$(project)"])
+def test_an_explicit_path_may_look_like_a_template(name, monkeypatch):
+    assert add(f"./{name}/data") == 1
+    monkeypatch.chdir(name)
+    assert add("other/") == add("./third/") == 1
+
+
 def written(text):
     Path("node.toml").write_text(f"server.enabled = false\n{text}\n")
     return Path("node.toml")

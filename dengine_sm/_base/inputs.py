@@ -162,7 +162,7 @@ def has_data(name: str) -> bool:
 def _variable(found: re.Match[str]) -> str:
     name = found[1] or found[2]
     if not os.environ.get(name):
-        raise ValueError(f"{found.string!r}: the variable {name} is not set")
+        raise ValueError(f"{found.string!r}: the variable {name} is not set, or is empty")
     return os.environ[name]
 
 

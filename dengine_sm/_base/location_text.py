@@ -33,7 +33,7 @@ _ADDRESS_FORMS = {
 _DIRECTORY_FORMS = _ADDRESS_FORMS | {
     "a key=value pair": r"^(dbname|hostaddr)=|^host=/|^(host|service)=[^/]*$",
     "HOST:PORT": rf"^([^/]*@)?{_HOST_AND_PORT}(/|$)",
-    "a variable that was not expanded": r"\$[({]|^%\w+%$|\{\{",
+    "a variable that was not expanded": r"^(?!\.{0,2}/).*(\$[({]|\{\{)|^%\w+%$",
     "a malformed URL": rf"^({_LOG}|https?|grpc|tcp)//|^{_LOG}:",
 }
 """Also those that are too likely a mistake for a data directory, but may name another file."""
@@ -132,7 +132,7 @@ def _form_of(text: str, forms: dict[str, str]) -> str:
 
 def _refusal(text: str) -> str:
     form = _form_of(text, _DIRECTORY_FORMS) or "a URL"
-    advice = "expected a URL as a str" if form == _LOST_SLASH else _PATH_OR_SERVER
+    advice = "expected a URL as a str, with ://" if form == _LOST_SLASH else _PATH_OR_SERVER
     return (
         "expected a path or the URL of a log, such as postgresql://HOST/DATABASE, observed "
         f"{form}, which must not become the name of a directory; {advice}"
