@@ -7,11 +7,10 @@ import traceback
 
 import attrs
 import pytest
-from click.testing import CliRunner
+from support.cli import cli
 
 from dengine_sm import ConfigError, load_config, plugins
 from dengine_sm._base.structuring import structure
-from dengine_sm.cli import main
 from dengine_sm.config import LogSection, NodeConfig, ServerSection, parse_options
 
 SECRET = "hunter2-" * 15
@@ -53,9 +52,7 @@ def installed(monkeypatch):
 
 
 def show(*arguments):
-    result = CliRunner().invoke(main, ["config", "show", *map(str, arguments)])
-    assert result.exit_code == 0, result.output
-    return result.stdout
+    return cli("config", "show", *arguments).stdout
 
 
 @pytest.mark.usefixtures("installed")
@@ -121,9 +118,8 @@ def test_the_flag_shows_a_complete_file(file):
 def test_check_quotes_no_secret(file, text):
     file.write_text(text)
 
-    result = CliRunner().invoke(main, ["config", "check", "--json", str(file)])
+    result = cli("config", "check", "--json", file, code=3)
 
-    assert result.exit_code == 3
     assert "hunter2" not in result.output
 
 

@@ -243,10 +243,11 @@ def status(ask: Ask, as_json: bool) -> None:
 
 def _status(ask: Ask) -> dict[str, Any]:
     from dengine_sm.cli import _visit
+    from dengine_sm.cli._loading import MissingCodeError
 
     try:
         found = ask(lambda client: client.status())
-    except _visit.MissingCodeError as exc:
+    except MissingCodeError as exc:
         return _visit.describe(ask.target, exc.format)
     if ask.has_read_copy:
         return _visit.of_copy(found, ask.target.data())

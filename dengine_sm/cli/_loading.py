@@ -7,6 +7,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._base import inputs
+from dengine_sm._base.defaults import is_given
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._loader.load import ON
 from dengine_sm.config import NodeConfig, StateMachineSection
@@ -14,6 +15,19 @@ from dengine_sm.errors import ConfigError
 from dengine_sm.node._directory import stored_by
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.plugins import GROUP
+
+
+class MissingCodeError(ConfigError):
+    """A command cannot tell which state machine its target needs."""
+
+    def __init__(self, place: object, format: str) -> None:
+        what = f"has the format {format!r}" if format else "does not name its state machine"
+        super().__init__(
+            f"{place} {what}, and no process on this computer has it open with `connect`; give as "
+            "--target a .toml file that names its backend or, if this command has the option, "
+            "add --machine MODULE:CLASS"
+        )
+        self.format = format
 
 
 def import_machine(place: str) -> Any:
@@ -52,4 +66,7 @@ def machine_of_copy(config: NodeConfig, machine: str | None) -> tuple[NodeConfig
     is_installed = chosen == stored_by(config.node.data_dir).partition(ON)[0]
     if machine is None and format.startswith("machine ") and not is_installed:
         return config, machine_for(format)
+    is_named = machine is not None or is_installed or is_given(config.state_machine.backend)
+    if format and not is_named and machine_for(format) is None:
+        raise MissingCodeError(config.node.data_dir, format)
     return config, chosen

@@ -26,7 +26,7 @@ from dengine_sm._history.shared_log import on_servers
 from dengine_sm._history.source import data_name_in, range_of
 from dengine_sm._loader.load import ON
 from dengine_sm._location import Kind, Location
-from dengine_sm.cli._loading import import_machine, machine_of_stopped
+from dengine_sm.cli._loading import MissingCodeError, import_machine, machine_of_stopped
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in, hosted_address, is_in_use
 from dengine_sm.cli._target import Target, Use
@@ -36,18 +36,6 @@ from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._directory import DataDirectory, stored_by
 from dengine_sm.node._formats import stored_formats
 from dengine_sm.plugins import GROUP
-
-
-class MissingCodeError(ConfigError):
-    """A temporary node would need `--machine`."""
-
-    def __init__(self, place: object, format: str) -> None:
-        what = f"has the format {format!r}" if format else "does not name its state machine"
-        super().__init__(
-            f"{place} {what}, and no process on this computer has it open with `connect`; add "
-            "--machine MODULE:CLASS, or give the node's .toml file as --target"
-        )
-        self.format = format
 
 
 @attrs.frozen
