@@ -344,6 +344,8 @@ class MachineManager:
             found = {one.metadata.format for one in await in_thread(self._snapshots.list)}
             advice = "'dengine-sm recover' shows what is left and how to recover it"
             if unlisted := found - {*formats_of(machine)}:
+                if self.versions is not None:
+                    self.versions.require_listed(max(unlisted))
                 advice = (
                     f"A snapshot has format {max(unlisted)!r}: list it in readable_formats and "
                     f"load it, or start that version. Otherwise {advice}"

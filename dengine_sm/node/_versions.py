@@ -125,12 +125,13 @@ class Versions:
         if part.format != self.own:
             self.require_supported()
             if any(part.payloads):
-                self._require_listed(part.format)
+                self.require_listed(part.format)
                 first, _ = self.replayed.get(part.format, (part.first_index, 0))
                 self.replayed[part.format] = first, part.last_id.index
         return part
 
-    def _require_listed(self, format: str) -> None:
+    def require_listed(self, format: str) -> None:
+        """Raise `StorageFormatError` if this machine must list a version, and does not."""
         if self._must_list and format not in self.readable:
             raise StorageFormatError(
                 f"the log has commands of version {format!r}, which {self.own!r} does not list in "

@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 
 import pytest
+from support.cli import cli_async
 from support.sums import Hundreds, Sum
 from support.wallets import node_of, total, wallet
 
@@ -183,6 +184,28 @@ async def test_a_snapshot_that_loads_as_empty_is_discarded(tmp_path, machine, ca
         assert await node.query_bytes(b"total") == b"1"
 
 
+class Drained(Counted):
+    """Once it was emptied, it saves other bytes than a new one, and its `load` copies no row."""
+
+    def apply(self, command):
+        super().apply(command)
+        self.db.execute("DELETE FROM t")
+
+    def save(self, path):
+        path.write_text(str(self.db.total_changes))
+
+    def load(self, path):
+        pass
+
+
+async def test_the_snapshot_of_an_emptied_state_is_kept(tmp_path):
+    async with node_of(Drained, tmp_path) as node:
+        index = (await node.propose(b"add 1")).index
+        await node.take_snapshot()
+
+        assert node.status().snapshot.last_included.index == index
+
+
 async def test_a_copy_of_a_database_in_wal_mode_has_all_commands(tmp_path):
     async with node_of(Reopened, tmp_path) as node:
         await node.propose(b"add 1")
@@ -192,9 +215,14 @@ async def test_a_copy_of_a_database_in_wal_mode_has_all_commands(tmp_path):
         assert await node.query_bytes(b"total") == b"1"
 
 
-async def test_a_simple_machine_refuses_the_commands_of_an_unlisted_version(tmp_path):
+@pytest.mark.parametrize("is_purged", [False, True])
+async def test_a_simple_machine_refuses_the_commands_of_an_unlisted_version(tmp_path, is_purged):
     async with node_of(Sum, tmp_path) as node:
-        await node.propose(b"add 5007")
+        for command in b"add 5000", b"add 4", b"add 3":
+            await node.propose(command)
+            if is_purged:
+                await node.take_snapshot()
+        assert (node.status().first_index > 1) == is_purged
     unlisted = type("Sum", (Hundreds,), {"readable_formats": ()})
 
     with pytest.raises(StorageFormatError, match="'sum/1', which 'sum/2' does not list"):
@@ -203,3 +231,13 @@ async def test_a_simple_machine_refuses_the_commands_of_an_unlisted_version(tmp_
     for machine in Sum, Hundreds:
         async with node_of(machine, tmp_path) as node:
             assert await node.query_bytes(b"total") == b"5007"
+
+
+@pytest.mark.parametrize("command", ["backup -", "query total", "get key"])
+async def test_a_command_asks_for_the_code_of_a_stopped_directory(tmp_path, command):
+    async with node_of(Sum, tmp_path) as node:
+        await node.propose(b"add 1")
+
+    refused = await cli_async(*command.split(), "--target", tmp_path, code=3)
+
+    assert "has the format 'sum/1'" in refused.stderr
