@@ -79,8 +79,8 @@ class Location:
             with storage_errors(self.path, "open"):
                 names = [name for name in os.listdir(self.text) if not is_clutter(name)]
             raise ConfigError(
-                f"{no_backup(self, names)}; that is not a data directory. Check the path, and that "
-                "its disk is mounted"
+                f"{no_backup(self, names)}; that is not a data directory of dengine-sm. Check the "
+                "path, and that its disk is mounted"
             )
 
 
