@@ -179,13 +179,11 @@ async def _install(
             )
     elif isinstance(machine, SimpleStateMachine) and metadata.format == own:
         # Its base class sets `last_applied`, so that says nothing about the author's `load`.
-        if type(machine).len is not SimpleStateMachine.len and length == empty_len == 0:
-            return  # a state that was emptied may save other bytes than a new one
         loaded = await _checksum_of(machine, scratch / "again")
         if loaded != metadata.checksum and loaded == await _when_empty(machine, scratch / "empty"):
             raise SnapshotError(
-                "after load, save writes the empty state: load has no effect on it. If the saved "
-                "state was empty too, define len, so that the node can tell"
+                "after load, save writes the empty state: load has no effect on it. Or the saved "
+                "state was empty too, but gave other bytes than a new one"
             )
 
 

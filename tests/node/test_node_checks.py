@@ -144,6 +144,13 @@ class Forgetful(Sum):
         _total = int(path.read_text())
 
 
+class Uncounted(Forgetful):
+    """Its `len` misses the part that `load` loses, as with the next id of a drained queue."""
+
+    def len(self):
+        return 0
+
+
 class Counted(SimpleStateMachine):
     """Its `load` replaces the file under the open connection, and its files are never equal."""
 
@@ -173,7 +180,10 @@ class Reopened(Counted):
         self.db = sqlite3.connect(shutil.move(path, self.directory / "db"))
 
 
-@pytest.mark.parametrize(("machine", "cause"), [(Forgetful, "no effect"), (Counted, r"len\(\)")])
+@pytest.mark.parametrize(
+    ("machine", "cause"),
+    [(Forgetful, "no effect"), (Uncounted, "no effect"), (Counted, r"len\(\)")],
+)
 async def test_a_snapshot_that_loads_as_empty_is_discarded(tmp_path, machine, cause):
     async with node_of(machine, tmp_path) as node:
         await node.propose(b"add 1")
@@ -182,28 +192,6 @@ async def test_a_snapshot_that_loads_as_empty_is_discarded(tmp_path, machine, ca
 
     async with node:
         assert await node.query_bytes(b"total") == b"1"
-
-
-class Drained(Counted):
-    """Once it was emptied, it saves other bytes than a new one, and its `load` copies no row."""
-
-    def apply(self, command):
-        super().apply(command)
-        self.db.execute("DELETE FROM t")
-
-    def save(self, path):
-        path.write_text(str(self.db.total_changes))
-
-    def load(self, path):
-        pass
-
-
-async def test_the_snapshot_of_an_emptied_state_is_kept(tmp_path):
-    async with node_of(Drained, tmp_path) as node:
-        index = (await node.propose(b"add 1")).index
-        await node.take_snapshot()
-
-        assert node.status().snapshot.last_included.index == index
 
 
 async def test_a_copy_of_a_database_in_wal_mode_has_all_commands(tmp_path):
