@@ -11,14 +11,14 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from pkgutil import resolve_name
 from random import Random
 from types import FrameType
 from typing import TYPE_CHECKING, Any, ClassVar, NewType, ParamSpec, Self, TypeVar, cast
 
 from dengine_sm.application._containers import layout
-from dengine_sm.application._model import attribute_check, definition
+from dengine_sm.application._model import attribute_check, definition, periodic
 from dengine_sm.application._model.definition import Field
 from dengine_sm.application._model.operations import Command, Operation, of_part, require
 from dengine_sm.application._model.scope import BareScope, Scope
@@ -101,6 +101,7 @@ class Part:
     converters: ClassVar[Mapping[str, Callable[[Any], Any]]] = {}
     """For fields whose type differs from that in the version before: what converts a value."""
     __dropped__: ClassVar[frozenset[str]] = frozenset()
+    __is_strict__: ClassVar[bool] = False
     __key_retention_ms__: ClassVar[int] = timedelta(hours=24) // _MILLISECOND
     __parts__: ClassVar[frozenset[str]] = frozenset()
     __body__: ClassVar[definition.Body]
@@ -135,7 +136,8 @@ class Part:
     def __delattr__(self, name: str) -> None:
         if name in self.fields:  # Python would only forget the object that stands for the rows
             raise AttributeError(f"{type(self).__name__}.{name} is a field: clear or assign it")
-        super().__delattr__(name)
+        if name in vars(self) or not isinstance(getattr(type(self), name, None), cached_property):
+            super().__delattr__(name)  # a cached value may not have been kept
 
     def __deepcopy__(self, memo: object) -> Self:
         copy = object.__new__(type(self))
@@ -204,6 +206,9 @@ class Machine(Part):
     `data_name` keeps that of a class that was renamed or deleted. `dropped` names fields that were
     removed, so that their data is deleted. `key_retention` is how long idempotency keys are
     remembered, 24 hours unless given.
+
+    With `strict=True`, code that would only get a warning, such as storing one mutable object in
+    two places, is refused. Subclasses inherit that.
     """
 
     def __init_subclass__(
@@ -213,10 +218,15 @@ class Machine(Part):
         data_name: str = "",
         dropped: Iterable[str] = (),
         key_retention: timedelta | None = None,
+        strict: bool | None = None,
     ) -> None:
         """Read the types of fields and methods; raise TypeError for what cannot work."""
         _read(cls, sys._getframe(1))
         base = _extended_by(cls)
+        if strict is not None:
+            if not isinstance(strict, bool):
+                raise TypeError(f"{cls.__name__}: expected True or False as strict")
+            cls.__is_strict__ = strict
         if key_retention is not None:
             if not isinstance(key_retention, timedelta) or key_retention < _MILLISECOND:
                 raise TypeError(f"{cls.__name__}: expected a positive timedelta as key_retention")
@@ -298,7 +308,9 @@ def _define(cls: type[Part], base: type[Machine], dropped: Iterable[str]) -> Non
     cls.operations = definition.operations_of(cls, bodies)
     for name, operation in cls.operations.items():
         # A needless copy would hide the override of a sibling from `super()`.
-        is_inherited = getattr(getattr(cls, name), "function", None) is operation.function
+        inherited = getattr(cls, name)
+        is_inherited = getattr(inherited, "function", None) is operation.function
+        is_inherited = is_inherited and inherited.is_strict == operation.is_strict
         if is_new_version or name in vars(cls) or not is_inherited:
             setattr(cls, name, operation)
     for name, field in cls.fields.items():
@@ -307,6 +319,7 @@ def _define(cls: type[Part], base: type[Machine], dropped: Iterable[str]) -> Non
         else:
             setattr(cls, name, _ContainerField(name, getattr(cls, name, None)))
     attribute_check.check(cls, Machine)
+    periodic.check_schedules(cls)
 
 
 def _schedule(

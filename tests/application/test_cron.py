@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from dengine_sm import command, cron
+from dengine_sm import Machine, command, cron
 from dengine_sm.application._model.cron import next_run
 
 MINUTE = timedelta(minutes=1)
@@ -128,10 +128,12 @@ def test_a_refusal_names_the_cause(expression, cause):
         cron(expression)
 
 
-def test_six_fields_run_and_a_warning_lists_the_next_runs():
-    with pytest.warns(UserWarning, match="first field is the second") as caught:
-        cron("0 9 * * * *")
+def test_six_fields_run_and_a_warning_lists_the_next_runs(caplog):
+    class Clock(Machine):
+        @cron("0 9 * * * *")
+        @command
+        def tick(self) -> None: ...
 
-    assert re.findall(r"\d\d:(\d\d:\d\d)\+00:00", str(caught[0].message)) == ["09:00"] * 3
-    assert caught[0].filename == __file__
+    assert re.findall(r"\d\d:(\d\d:\d\d)\+00:00", caplog.text) == ["09:00"] * 3
+    assert caplog.messages[0].startswith(f"{__file__}:")
     assert next_run("*/20 * * * * *", "Europe/Berlin", 20_000) == 40_000

@@ -9,7 +9,6 @@ Every change is one `Overlay.update`, so that a command which catches an error f
 
 from __future__ import annotations
 
-import logging
 from abc import abstractmethod
 from collections.abc import (
     Callable,
@@ -26,7 +25,6 @@ from collections.abc import (
 from collections.abc import MutableSet as AbstractMutableSet
 from copy import deepcopy
 from enum import IntEnum
-from functools import lru_cache
 from itertools import chain
 from operator import index as as_index
 from struct import Struct
@@ -36,6 +34,7 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.btree import entries_in_leaf
 from dengine_sm.application._containers.layout import GARBAGE, GENERATION, ITEMS, PLAIN, Column
+from dengine_sm.application._doubts import Doubt, doubt
 from dengine_sm.application._types.enums import twins
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
@@ -494,15 +493,6 @@ class StateSet(AbstractMutableSet[K]):
         return f"{{{repr(list(self))[1:-1]}}}" if self else "set()"
 
 
-@lru_cache(1024)  # once for each field
-def _warn_of_missed_items(field: bytes) -> None:
-    logging.getLogger("dengine_sm.application").warning(
-        "a loop over a list field has not visited the items that were added in the loop; to visit "
-        "them, use 'while' with an index, or else loop over a copy",
-        stack_info=True,
-    )
-
-
 @borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
 @borrowing(list, "__lt__", "__le__", "__gt__", "__ge__")
 class StateList(Container, MutableSequence[V]):
@@ -570,7 +560,7 @@ class StateList(Container, MutableSequence[V]):
             yield self._values.unpack(self._present(row))
             at += 1
         if rows is not self._rows and len(self) > at:
-            _warn_of_missed_items(self._key)
+            doubt(Doubt.GROWN_LIST, layout.field_name(self._key))
 
     def __setitem__(self, place: Any, value: Any) -> None:
         if not isinstance(place, slice):

@@ -24,6 +24,7 @@ from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.undo import UndoLog
 from dengine_sm.application._containers.watch import Watch
+from dengine_sm.application._doubts import Doubt, doubt
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -38,10 +39,6 @@ _MANY_HELD, _MANY_COMPARISONS = 100, 200_000
 _QUADRATIC = (
     "%s takes quadratic time: it holds many rows of a table, and each index lookup checks them for "
     "changes in place. Hold the keys instead of the rows, or loop over values() without a list"
-)
-_UNSAVED = (
-    "%s reads an index while a changed row has an invalid value, so the lookup finds that row as "
-    "it was before. Complete the change before the lookup"
 )
 
 
@@ -187,7 +184,7 @@ class IdentityMap:
                 tracked = Tracked(tracked.value, row, tracked.column, tracked.save)
                 self.put((field, place), tracked)
         except (TypeError, ValueError):  # it may be right by the end of the command
-            warn_once("dengine_sm.application", _UNSAVED, self.command)
+            doubt(Doubt.INVALID_ROW)
             return False
         # An inherited index has no types, and only stored names as paths.
         orders = self.orders[field].values()

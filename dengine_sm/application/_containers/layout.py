@@ -101,6 +101,11 @@ def field_key(name: str) -> bytes:
     return b"\x02" + shortened(name.encode())
 
 
+def field_name(key: bytes) -> str:
+    """Return the stored name of a field for a message, given the key of its row."""
+    return key[1:].decode(errors="replace")
+
+
 def last_key_row(field: bytes) -> bytes:
     """Return the key of the row that keeps a table from using a key again, given its field's."""
     return b"\x01#" + field[1:]

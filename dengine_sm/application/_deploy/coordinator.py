@@ -24,6 +24,7 @@ from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_daemon
 from dengine_sm.application._deploy.peers import POLL_S, Peers
+from dengine_sm.application._doubts import Definition, doubt
 from dengine_sm.application._model import migration, periodic, schema_agreement
 from dengine_sm.application._model.migration import Declarations, Outline, Target
 from dengine_sm.application._model.schema_agreement import ANNOUNCE_MS, Offer
@@ -132,7 +133,10 @@ class Deployer:
             self._state().rehearsal = None
         elif self._is_due_without_command(target):
             await self._switch(target)
-        for text in self._outline(self._target(state.newest.version)).warnings:
+        outline = self._outline(self._target(state.newest.version))
+        for kind, place in outline.doubts:  # the outline of a strict class has refused them
+            doubt(kind, place, code=Definition(False, outline.cls))
+        for text in outline.warnings:
             logger.warning("%s", text)
         if self._processes is not None and state.bind(self._state().rows).unknown:
             self._processes.deploys_on("started_outdated")

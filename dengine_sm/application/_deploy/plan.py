@@ -42,7 +42,8 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
     try:
         binding = Binding(newest, rows)
         outline = Outline(binding, target)
-        plan.changes, plan.warnings = outline.changes, outline.warnings
+        plan.changes = outline.changes
+        plan.warnings = [kind.value.format(at) for kind, at in outline.doubts] + outline.warnings
         plan.warnings += [
             f"{change}; a rollback builds it again, and fails if there are duplicates by then"
             for change in outline.changes

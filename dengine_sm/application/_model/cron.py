@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import time
-import warnings
 from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo
 
@@ -22,14 +21,16 @@ _UP_TO_SUNDAY = re.compile(r"\b([1-7]|mon|tue|wed|thu|fri|sat)-(?:sun|0)\b(?=\S*
 
 def checked(expression: str, zone_name: str) -> str:
     """Return a declared expression in the form to store; raise ValueError if it has no run."""
-    runs_ms = [next_run(expression, zone_name, time.time_ns() // 10**6)]
-    if len(expression.split()) == 6:
-        for _ in range(2):
-            runs_ms.append(next_run(expression, zone_name, runs_ms[-1]))
-        runs = ", ".join(shown(one, _zone(zone_name)) for one in runs_ms)
-        cause = f"cron expression {expression!r} has six fields, so its first field is the second"
-        warnings.warn(f"{cause}, not the minute; its next runs are {runs}", stacklevel=3)
+    next_run(expression, zone_name, time.time_ns() // 10**6)
     return _expanded(expression)
+
+
+def next_runs(expression: str, zone_name: str) -> str:
+    """Return the next three runs, for a message."""
+    runs_ms = [time.time_ns() // 10**6]
+    for _ in range(3):
+        runs_ms.append(next_run(expression, zone_name, runs_ms[-1]))
+    return ", ".join(shown(one, _zone(zone_name)) for one in runs_ms[1:])
 
 
 def next_run(expression: str, zone_name: str, time_ms: int) -> int:

@@ -14,6 +14,7 @@ import attrs
 
 from dengine_sm.application._containers.indexes import Declared, Order, orders_of
 from dengine_sm.application._containers.table import Table
+from dengine_sm.application._model.caches import observing
 from dengine_sm.application._model.operations import Command, Operation, named
 from dengine_sm.application._types.hints import require_distinct, stored_name, unaliased
 from dengine_sm.application._types.secret import secret_parts
@@ -57,6 +58,7 @@ class Defined(Protocol):
     defined_at: ClassVar[str]
     converters: ClassVar[Mapping[str, Callable[[Any], Any]]]
     __dropped__: ClassVar[frozenset[str]]
+    __is_strict__: ClassVar[bool]
     __key_retention_ms__: ClassVar[int]
     __parts__: ClassVar[frozenset[str]]
 
@@ -92,7 +94,7 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
                 raise TypeError("expected a type, or ClassVar")
             if isinstance(member, Operation):
                 operations[name] = new = copy(member)  # it may be another name for an inherited one
-                new.name = name
+                new.name, new.function = name, observing(new.function)
                 new.read_types(names)
     return Body(cls, members, _own_fields(cls, names), operations)
 

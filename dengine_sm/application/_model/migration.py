@@ -16,6 +16,7 @@ from dengine_sm.application._containers.containers import discard, span
 from dengine_sm.application._containers.indexes import can_index, paths_in
 from dengine_sm.application._containers.layout import CONVERTING, SCHEMA, field_key
 from dengine_sm.application._containers.table import Table
+from dengine_sm.application._doubts import refusal_of
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.binding import Binding, converted
 from dengine_sm.application._model.definition import Field, MachineClass
@@ -87,7 +88,11 @@ class Outline:
         self.resorted: dict[str, set[str]] = {}
         """Unique ones that only get another order. Release 0.2.0 may have let duplicates in."""
         self.rekeyed: set[str] = set()
-        self.warnings = [*dict.fromkeys(binding.merge.warnings)]
+        self.warnings: list[str] = []
+        self.doubts = [*dict.fromkeys(binding.merge.doubts)]
+        if cls.__is_strict__:
+            refusals = [refusal_of(*one) for one in self.doubts]
+            schema.refuse(cls, refusals, "To accept that, deploy it once without strict=True")
         for key, name, field in fields_by_stored_name(cls):
             if field.container is Table and key in self._stored:
                 self._outline_table(name, field, self._stored[key], self.extended["fields"][key])

@@ -38,6 +38,7 @@ from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers.containers import copied
+from dengine_sm.application._doubts import CALLED
 from dengine_sm.application._model import decimals, spans
 from dengine_sm.application._types import records
 from dengine_sm.application._types.record_origins import TASK_ORIGINS
@@ -91,6 +92,8 @@ class Operation(Generic[M_contra, P, R_co]):
         """The `data_name` of that class."""
         self.versions: Mapping[int, Any] = {}
         """All versions of that class, by number."""
+        self.is_strict = False
+        """Whether that class refuses doubts."""
         self.name: str = function.__name__
         self.__doc__ = function.__doc__
 
@@ -204,7 +207,7 @@ class Operation(Generic[M_contra, P, R_co]):
     def belong_to(self, machine: Any) -> Self:
         """Give calls and answers the version of a class."""
         self.version, self.data_name = machine.version, machine.data_name
-        self.versions = machine.versions
+        self.versions, self.is_strict = machine.versions, machine.__is_strict__
         return self
 
     def fields(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
@@ -239,12 +242,17 @@ class Operation(Generic[M_contra, P, R_co]):
     def received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Sequence[Any]:
         """Return checked copies of all arguments, as if they had been sent; or raise TypeError."""
         copies = [*self.bind(args, kwargs)]
-        for at, value in enumerate(copies):
-            if value is not self._defaults[at] or at in self.encoded_defaults:  # not `int = None`
-                try:
-                    copies[at] = self.types[at].copier(value)
-                except TypeError:  # it may still be converted
-                    copies[at] = self.codecs[at].decode(self._encode(at, value))
+        outer = None if self.has_exact_arguments else CALLED.set(self)  # exact ones raise no doubt
+        try:
+            for at, value in enumerate(copies):
+                if value is not self._defaults[at] or at in self.encoded_defaults:  # `int = None`
+                    try:
+                        copies[at] = self.types[at].copier(value)
+                    except TypeError:  # it may still be converted
+                        copies[at] = self.codecs[at].decode(self._encode(at, value))
+        finally:
+            if outer:
+                CALLED.reset(outer)
         if self._has_records:
             self.validate([*args, *kwargs.values()])
         return copies
@@ -264,7 +272,12 @@ class Operation(Generic[M_contra, P, R_co]):
 
     def encode(self, args: Sequence[Any]) -> list[Any]:
         """Return all arguments as CBOR's data; raise TypeError for a wrong one."""
-        return [*map(self._encode, range(len(self.codecs)), args)]
+        outer = None if self.has_exact_arguments else CALLED.set(self)
+        try:
+            return [*map(self._encode, range(len(self.codecs)), args)]
+        finally:
+            if outer:
+                CALLED.reset(outer)
 
     def _encode(self, at: int, value: Any) -> Any:
         type_ = self.types[at]

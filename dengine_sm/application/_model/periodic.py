@@ -20,8 +20,9 @@ import attrs
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEDULES
+from dengine_sm.application._doubts import Doubt, doubt, first_line
 from dengine_sm.application._model import wall_clock
-from dengine_sm.application._model.cron import checked, next_run
+from dengine_sm.application._model.cron import checked, next_run, next_runs
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command
 from dengine_sm.application._model.timers import MILLISECOND, Scheduled, Timers
@@ -112,6 +113,15 @@ def _declare(schedule: Schedule, call: C) -> C:
     call = copy(call)  # it may be that of an earlier version
     vars(call)["schedule"] = schedule
     return call
+
+
+def check_schedules(machine: MachineClass) -> None:
+    """Doubt each cron expression with six fields, since other tools end those with the year."""
+    for call in machine.operations.values():
+        schedule = vars(call).get("schedule")
+        if schedule and len(str(schedule.when).split()) == 6:
+            runs, line = next_runs(schedule.when, schedule.zone), first_line(call.function)
+            doubt(Doubt.CRON_WITH_SECONDS, schedule.when, runs, code=call, line=line)
 
 
 def in_force(rows: Overlay) -> dict[int, Schedule]:

@@ -12,6 +12,7 @@ from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect, copied
 from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
+from dengine_sm.application._doubts import RUNNING
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
@@ -21,8 +22,6 @@ from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay, Pinned
 
-RUNNING: ContextVar[Scope] = ContextVar("scope")
-"""Of the command or query that is running."""
 _IS_CREATING = ContextVar("is_creating", default=False)
 
 
@@ -38,6 +37,8 @@ class Scope:
         """Of the random numbers; a new object for each command."""
         self.origins: Origins | None = None
         """Set if the scope serves one run of a command for an older caller."""
+        self.function: Any = None
+        """The outermost command or query that runs, or that has run last."""
         self._random: tuple[Any, Random | None] = (None, None)
         self.identity_map = IdentityMap() if binding.mutable else None
         self.machine = object.__new__(binding.cls) if machine is None else machine
@@ -47,6 +48,11 @@ class Scope:
     def timers(self) -> Timers:
         """The scheduled commands."""
         return Timers(self.rows)
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether doubts are errors; a replayed call has to give what it gave."""
+        return self.binding.cls.__is_strict__ and not self.rows.is_replaying
 
     def set_times(self, time_ms: int, elapsed_ms: int) -> None:
         """Set the times for the commands that follow."""
@@ -123,6 +129,8 @@ class Scope:
             identity_map.queries += read_only
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
         untraced = None
+        if savepoint == 1:
+            self.function = function
         if (self.binding.lacks_fields or self.origins) and savepoint == 1 and not read_only:
             untraced, before = ORIGINS.set(origins := self.origins or Origins({})), rows.pin()
         try:

@@ -44,8 +44,8 @@ from dengine_sm.application._containers.layout import (
     Column,
 )
 from dengine_sm.application._containers.table import Table
+from dengine_sm.application._doubts import RUNNING
 from dengine_sm.application._model.operations import named
-from dengine_sm.application._model.scope import RUNNING
 from dengine_sm.application._model.timers import MILLISECOND, code_of
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.unknown_fields import passed_on

@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 
 import attrs
 
+from dengine_sm.application._doubts import Doubt
 from dengine_sm.application._types import widening
 from dengine_sm.application._types.generated import Convert
 from dengine_sm.application._types.record_origins import NewerDataError as NewerDataError
@@ -92,7 +93,8 @@ class Merge:
     unknown: list[str] = attrs.field(factory=list)
     """What is stored and the types lack. That is no problem for code that was in force before."""
     changes: list[Change] = attrs.field(factory=list)
-    warnings: list[str] = attrs.field(factory=list)
+    doubts: list[tuple[Doubt, str]] = attrs.field(factory=list)
+    """About what the types add, each with its place."""
     orders: dict[tuple[str, ...], Sequence[str]] = attrs.field(factory=dict)
     """For the stored order of each named tuple's fields, the order in the class."""
     enums: dict[type, str] = attrs.field(factory=dict)

@@ -10,7 +10,7 @@ from typing import Any, get_origin
 
 import attrs
 
-from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._doubts import Doubt, doubt
 from dengine_sm.application._types import generated, pydantic_support, records
 from dengine_sm.application._types.base import (
     Change,
@@ -30,15 +30,8 @@ from dengine_sm.application._types.scalars import Codec, checker, identity
 from dengine_sm.application._types.secret import has_secret
 from dengine_sm.application._types.shapes import RecordShape, Shape
 
-_SHARED_DEFAULT = "existing rows, and rows that older code inserts, share one value of its factory"
-_OMITTED_KEY = "an older caller omits this optional key, so storing its argument removes the key"
 _DERIVES = "+"
 """Key in the data of a record whose post-init method sets attributes that are no fields."""
-
-_UNFIT_EXTRA = (
-    "%s.%s: a row has an extra key of that name with a value of another type. The field has its "
-    "default there, and model_extra has the stored value"
-)
 
 
 class Structure(Type):
@@ -141,11 +134,11 @@ class Structure(Type):
                 try:
                     fills[key] = self.encoded_default(name)
                     if merge.is_pending and self._new_default(name) != fills[key]:
-                        merge.warnings.append(f"{at}: {_SHARED_DEFAULT}")
+                        merge.doubts.append((Doubt.SHARED_DEFAULT, at))
                 except Exception as exc:  # a factory may raise anything
                     merge.problems.append(f"{at}: is new, and stored values lack it: {exc}")
             elif merge.is_pending and isinstance(self, TypedKeys):
-                merge.warnings.append(f"{at}: {_OMITTED_KEY}")
+                merge.doubts.append((Doubt.OMITTED_KEY, at))
         loosened = sorted(stored.fields.keys() & {*own.optional} - {*stored.optional})
         merge.changes += [Change("widen", place, f"makes {key} optional") for key in loosened]
         # A new field can lead back to `own`, and the values in it need the same fills and marks.
@@ -450,7 +443,7 @@ class Model(Structure):
                     try:
                         values[name] = pydantic_support.field_value(cls, name, extra[name])
                     except ValueError:  # 0.3.0 reads such a row, so it must stay readable
-                        warn_once("dengine_sm.application", _UNFIT_EXTRA, self.name, name)
+                        doubt(Doubt.UNFIT_EXTRA, f"{self.name}.{name}")
                         continue
                     unset.remove(name)
                 elif keys[name] != name:

@@ -1,0 +1,155 @@
+"""Doubts: code that can run, but may not do what its author means.
+
+Where the right result is known, the node gives it, and where data would be lost, it refuses the
+call. Everything else goes through `doubt`, which warns, or raises if the machine is strict. The
+warning goes to the log, so that `-W error` stops no program.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+from contextvars import ContextVar
+from enum import Enum
+from functools import lru_cache
+from types import FrameType
+from typing import Any, NamedTuple, Protocol
+
+logger = logging.getLogger("dengine_sm.application")
+
+
+class Doubt(Enum):
+    """Each doubt with its message, which ends with the remedy. The manual has a row for each."""
+
+    TWO_PLACES = (
+        "one {} object is stored in two places, {}. From the next command on they are two objects, "
+        "so a change of one does not reach the other. Store a key, or a copy.deepcopy of it"
+    )
+    NONE_IN_RANGE = (
+        "this range of {} includes rows with None, which sorts before all values. Pass "
+        "include_none=False to leave them out, or include_none=True to keep them"
+    )
+    GROWN_LIST = (
+        "a loop over the list {} has not visited the items that were added in the loop. To visit "
+        "them, use 'while' with an index; otherwise loop over a copy"
+    )
+    INVALID_ROW = (
+        "an index is read while a changed row has an invalid value, so the lookup finds that row "
+        "as it was before. Complete the change before the lookup"
+    )
+    UNNAMED_ZONE = (
+        "a datetime has a zone with summer time, of the class {}, whose name is not known. Only "
+        "its offset is kept, so adding days to it ignores a change of the clocks. Use "
+        "zoneinfo.ZoneInfo"
+    )
+    AMBIGUOUS_JSON = (
+        "a JSON value matches both {} and {}, and is read as the first. Give each record a Literal "
+        "field with a value of its own, or use separate parameters"
+    )
+    CRASHED_VALIDATOR = (
+        "a validator of {} raised {} when it ran again on an argument, so its remaining checks "
+        "were skipped. Let it accept its own result"
+    )
+    UNSTORED_ATTRIBUTE = "{}. If it is a constant or a cache, mark it as a ClassVar"
+    CRON_WITH_SECONDS = (
+        "the cron expression {!r} has six fields, so its first field is the second, not the "
+        "minute; its next runs are {}. Write five fields, or use @every for seconds"
+    )
+    SHARED_DEFAULT = (
+        "{}: existing rows, and rows that older code inserts, share one value of its factory. "
+        "Deploy the field with a constant default, and set it with a command"
+    )
+    OMITTED_KEY = (
+        "{}: an older caller omits this optional key, so storing its argument removes the key. "
+        "Keep the value in a field of its own"
+    )
+    UNFIT_EXTRA = (
+        "{}: a row has an extra key of that name with a value of another type. The field has its "
+        "default there, and model_extra has the stored value. Give the field another name"
+    )
+    MAY_BE_COPY = (
+        "this code is missing the field {}, and has stored a record that may be a copy of another. "
+        "A copy does not get the original's value in that field. Store the original instead"
+    )
+    MAY_BE_DEFAULT = (
+        "this command has changed {} for an older caller, whose argument has only the default in "
+        "that field. If the new value depends on it, read the stored value instead"
+    )
+
+
+class StrictError(TypeError):
+    """A machine with `strict=True` has met a doubt."""
+
+
+class Code(Protocol):
+    """The user's code that a doubt is about."""
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether its machine refuses doubts."""
+
+    @property
+    def function(self) -> Any:
+        """A command or query; a machine's class for a doubt about its definition; or None."""
+
+
+class Definition(NamedTuple):
+    """The `Code` of a class."""
+
+    is_strict: bool
+    function: Any
+
+
+RUNNING: ContextVar[Any] = ContextVar("scope")
+"""The `Scope` of the command or query that is running."""
+CALLED: ContextVar[Code] = ContextVar("called")
+"""The command or query whose arguments are being checked."""
+_UNKNOWN = Definition(False, None)
+
+
+def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") -> None:
+    """Log a doubt once for each command or query, or raise `StrictError` if the code is strict.
+
+    Args:
+        kind: what is doubtful.
+        *details: the names for its message. They hold no stored values, which would leak into logs.
+        code: unless given, that which is being called, or else that which is running.
+        line: from `user_line`, if the doubt came up earlier.
+    """
+    code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
+    if code.is_strict:
+        raise StrictError(f"{line and f'{line}: '}{refusal_of(kind, *details)}")
+    _warn(kind, details, code.function, line)
+
+
+def refusal_of(kind: Doubt, *details: str) -> str:
+    """Return the message with which a strict machine refuses a doubt."""
+    return f"{kind.value.format(*details)} (refused because of strict=True)"
+
+
+@lru_cache(1024)
+def _warn(kind: Doubt, details: tuple[str, ...], function: Any, line: str) -> None:
+    line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
+    places = [line, getattr(function, "__qualname__", "")]
+    logger.warning("%s", ": ".join([*filter(None, places), kind.value.format(*details)]))
+
+
+def user_line() -> str:
+    """Return file and line of the user's innermost code in this call; nothing if it has ended."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        module = frame.f_globals.get("__name__") or ""
+        package = module.partition(".")[0]
+        if package != "dengine_sm" and package not in sys.stdlib_module_names:
+            return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        if frame.f_code.co_qualname == "Scope.run":  # beyond it is the node, or the caller
+            break
+        frame = frame.f_back
+    return ""
+
+
+def first_line(function: Any) -> str:
+    """Return file and line of a function's definition."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return f"{code.co_filename}:{code.co_firstlineno}" if code else ""

@@ -1,0 +1,99 @@
+"""Keeps a cached value of a machine only if computing it has read no state.
+
+An instance outlives calls and rollbacks, so any other value would go stale.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cached_property, lru_cache, partial, wraps
+from typing import Any
+
+_CACHED_FUNCTION: Any = type(lru_cache(0)(len))
+_SCOPE = "__scope__"
+
+
+class _Observer:
+    """Stands in for the scope of a machine, and notes that it is used."""
+
+    def __init__(self, scope: Any, uses: list[str]) -> None:
+        vars(self).update(scope=scope, uses=uses)
+
+    def __getattr__(self, name: str) -> Any:
+        self.uses.append(name)
+        return getattr(self.scope, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self.scope, name, value)
+
+
+def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any, bool]:
+    """Return a result, and whether computing it has read the state of a machine among some values.
+
+    All reads go through a machine's scope, except those of the containers that it has already made.
+    """
+    uses: list[str] = []
+    hidden = []
+    for machine in arguments:
+        if hasattr(type(machine), "__body__") and _SCOPE in (own := vars(machine)):
+            names = [_SCOPE, *(own.keys() & machine.fields.keys())]
+            hidden.append((own, held := {name: own.pop(name) for name in names}))
+            own[_SCOPE] = _Observer(held[_SCOPE], uses)
+    try:
+        return compute(), bool(uses)
+    finally:
+        for own, held in reversed(hidden):
+            own.update(held)
+
+
+class ObservedProperty(cached_property[Any]):
+    """A `cached_property` of a machine; `check` sees each value before it is kept."""
+
+    def __init__(self, function: Callable[[Any], Any], check: Callable[[Any, Any], None]) -> None:
+        super().__init__(function)
+        self._check = check
+
+    def __get__(self, machine: Any, owner: Any = None) -> Any:
+        if machine is None:
+            return self
+        value, has_read = _observed(partial(self.func, machine), [machine])
+        vars(machine).pop(self.attrname, None)  # a mixin's property may have stored its value
+        if not has_read:
+            self._check(machine, value)
+            vars(machine)[self.attrname] = value
+        return value
+
+
+class _NotKeptError(Exception):
+    """Carries a result past `lru_cache`, which keeps nothing of a call that raises."""
+
+
+def observing(member: Any) -> Any:
+    """Return a class's member that observes its `functools.cache`; any other one unchanged."""
+    if type(member) in (staticmethod, classmethod):
+        inner = observing(member.__func__)
+        return member if inner is member.__func__ else type(member)(inner)
+    if type(member) is property and isinstance(member.fget, _CACHED_FUNCTION):
+        return member.getter(observing(member.fget))
+    if not isinstance(member, _CACHED_FUNCTION):
+        return member
+    function = member.__wrapped__
+
+    def compute(*args: Any, **kwargs: Any) -> Any:
+        value, has_read = _observed(partial(function, *args, **kwargs), [*args, *kwargs.values()])
+        if has_read:
+            raise _NotKeptError(value)
+        return value
+
+    cached = lru_cache(**member.cache_parameters())(compute)
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return cached(*args, **kwargs)
+        except _NotKeptError as passed:
+            return passed.args[0]
+
+    for name in ("cache_info", "cache_clear", "cache_parameters"):
+        setattr(call, name, getattr(cached, name))
+    return call
