@@ -23,8 +23,8 @@ class Doubt(Enum):
     """Each doubt with its message, which ends with the remedy. The manual has a row for each."""
 
     TWO_PLACES = (
-        "one {} object is stored in two places, {}. From the next command on they are two objects, "
-        "so a change of one does not reach the other. Store a key, or a copy.deepcopy of it"
+        "{call} stores one {} object in two places, {}. From the next command on they are two "
+        "objects, so a change of one does not reach the other. Store a key, or a copy.deepcopy"
     )
     NONE_IN_RANGE = (
         "this range of {} includes rows with None, which sorts before all values. Pass "
@@ -69,13 +69,21 @@ class Doubt(Enum):
         "default there, and model_extra has the stored value. Give the field another name"
     )
     MAY_BE_COPY = (
-        "this code is missing the field {}, and has stored a record that may be a copy of another. "
-        "A copy does not get the original's value in that field. Store the original instead"
+        "{call} is missing the field {}, and has stored a record that may be a copy of another. A "
+        "copy does not get the original's value in that field. Store the original instead"
+    )
+    MAY_BE_RESENT = (
+        "{call} removes a record with a value in {}, and inserts a similar one from a caller that "
+        "is missing this field. If that is the same record, move the stored one instead"
     )
     MAY_BE_DEFAULT = (
-        "this command has changed {} for an older caller, whose argument has only the default in "
-        "that field. If the new value depends on it, read the stored value instead"
+        "{call} has changed {} for an older caller, whose argument has only the default in that "
+        "field. If the new value depends on it, read the stored value instead"
     )
+
+    def text(self, *details: str, function: Any = None) -> str:
+        """Return the message, given the names for it and the command or query."""
+        return self.value.format(*details, call=getattr(function, "__qualname__", "this code"))
 
 
 class StrictError(TypeError):
@@ -119,20 +127,19 @@ def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") 
     """
     code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
     if code.is_strict:
-        raise StrictError(f"{line and f'{line}: '}{refusal_of(kind, *details)}")
+        raise StrictError(f"{line and f'{line}: '}{refusal(kind.text(*details))}")
     _warn(kind, details, code.function, line)
 
 
-def refusal_of(kind: Doubt, *details: str) -> str:
+def refusal(text: str) -> str:
     """Return the message with which a strict machine refuses a doubt."""
-    return f"{kind.value.format(*details)} (refused because of strict=True)"
+    return f"{text} (refused because of strict=True)"
 
 
 @lru_cache(1024)
 def _warn(kind: Doubt, details: tuple[str, ...], function: Any, line: str) -> None:
     line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
-    places = [line, getattr(function, "__qualname__", "")]
-    logger.warning("%s", ": ".join([*filter(None, places), kind.value.format(*details)]))
+    logger.warning("%s%s", line and f"{line}: ", kind.text(*details, function=function))
 
 
 def user_line() -> str:

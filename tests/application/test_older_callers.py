@@ -8,7 +8,6 @@ from support.polling import until_async
 from support.site import run, site
 
 from dengine_sm import CommandFailed, ManualClock
-from dengine_sm._base.log_once import warn_once
 from dengine_sm.application import SchemaError
 from dengine_sm.application._model.operations import result_of
 from dengine_sm.client import Client
@@ -166,9 +165,7 @@ async def test_a_timer_with_a_record_of_older_code_keeps_the_stored_value(tmp_pa
         ("frozen", "u = self.users; u[1], u[2] = replace(u[2]), replace(u[1])"),
         ("model", "u = self.users; u[1], u[2] = u[2].model_copy(), u[1].model_copy()"),
         ("tuple", "self.owner = self.users[2]._replace()"),
-        ("dataclass", "after_commit(greet, [self.users[1]])"),
         ("dataclass", "after_commit(greet, [replace(self.users.pop(1), visited=[])])"),
-        ("frozen", "self.call_later(timedelta(1), Site.take, '', self.users[1])"),
     ],
 )
 async def test_a_copy_by_older_code_loses_no_field(tmp_path, kind, code):
@@ -323,7 +320,6 @@ async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, n
 
 
 async def test_a_value_that_may_come_from_an_older_callers_default_is_announced(tmp_path, caplog):
-    warn_once.cache_clear()
     old, new = await releases(tmp_path)
 
     async with node_of(new, tmp_path) as node:

@@ -6,7 +6,6 @@ import pytest
 from support.applications import node_of, program
 
 from dengine_sm import CommandFailed
-from dengine_sm._base.log_once import warn_once
 
 SHOP = """
 import attrs, pydantic
@@ -147,7 +146,6 @@ async def test_a_record_that_may_be_a_copy_gets_a_warning(tmp_path, caplog, name
     old, new = shop("dataclass", NAME), shop("dataclass", NAME, TAG)
     await run(old, tmp_path, "pass")
     await run(new, tmp_path, FILL % name)
-    warn_once.cache_clear()
 
     await run(old, tmp_path, code)
 

@@ -79,11 +79,11 @@ class CallHistory:
             for count in range(len(NEWER) + 1)
         ]
         self.users, self.timers, self.cursor, self.retry = {}, [], None, None
-        self.kept = self.refused = self.count = 0
+        self.kept = self.refused = self.count = self.deployed = 0
 
     async def serve(self, release, following, calls):
         """Run a node with some release, and call it from that release and from older ones."""
-        module = self.releases[release]
+        module, self.deployed = self.releases[release], max(release, self.deployed)
         async with builder(module.Ledger, self.directory).clock(self.clock).build() as node:
             if self.retry:
                 assert await self._send(node, *self.retry[0]) == self.retry[1]
@@ -135,16 +135,19 @@ class CallHistory:
         values = {"name": f"n{self.count}"} | dict.fromkeys(NEWER[:caller], self.count)
         row = self.users.get(key, {})
         known = {name: row.get(name) for name in ["name", *NEWER[:release]]}
+        carried = {name: row.get(name) for name in ["name", *NEWER[: self.deployed]]}
         print(f"release {release}, caller {caller}:", how, key, to, values, self.users)
         try:
             await self._send(node, caller, how, key, to, values)
         except CommandFailed as exc:
             assert "would lose its value" in str(exc)
-            assert how in ("copy", "timer", "task")
+            assert how == "copy"
             self.refused += 1
             return
-        if how in ("copy", "timer", "task"):
-            assert not any(row[name] for name in NEWER[release:]), "the call should have failed"
+        if how == "copy":
+            place = self.users.get(to, {}) if to != key else {}
+            for name in NEWER[release:]:
+                assert row[name] in (0, place.get(name)), "the call should have failed"
         if how == "save":
             self._save(key, values)
         elif how == "move":
@@ -153,4 +156,4 @@ class CallHistory:
             del self.users[key]
             self._save(to, known)
         elif how != "task":
-            self.timers.append((key, values) if how == "save later" else (to, known))
+            self.timers.append((key, values) if how == "save later" else (to, carried))

@@ -207,7 +207,8 @@ class Column:
     def replacing_items(self, rows: Sequence[bytes], old: Sequence[bytes]) -> list[bytes]:
         """Return `replacing` for some items of a list."""
         assert self.marked is not None
-        items = kept_items(self.marked, [*map(self.data_in, rows)], [*map(self.data_in, old)])
+        new, before = [*map(self.data_in, rows)], [*map(self.data_in, old)]
+        items = kept_items(self.marked, new, before, is_ordered=True)
         return [self._head + encode(data) for data in items]
 
 

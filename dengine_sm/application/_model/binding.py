@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
 import attrs
 
-from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
 from dengine_sm.application._containers.identity_map import IdentityMap, TrackingDict, TrackingList
@@ -20,9 +18,8 @@ from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.schema import Schema, version_of
 from dengine_sm.application._types import enums
-from dengine_sm.application._types.record_origins import MAY_BE_COPY, Omitted, Origins, lost
+from dengine_sm.application._types.record_origins import Omitted
 from dengine_sm.application._types.shapes import RecordShape, Shape, parse_shape
-from dengine_sm.application._types.unknown_fields import unknown_in
 from dengine_sm.application._types.values import Merge, Scalar, Type, call_codec
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.storage._overlay import Overlay
@@ -156,34 +153,17 @@ class Binding:
             held.identity_map = identity_map
         return StateSet(held) if field.container is set else held
 
-    def require_kept(self, before: Any, rows: Overlay, origins: Origins) -> None:
-        """Raise `NewerDataError` if a command may have lost a newer value by copying a record.
-
-        A copy cannot be told from a new record. So a command must not both remove a newer value
-        from the state, and store a record of that class that it has not read.
+    def marked_rows(self, before: Any, rows: Overlay) -> Iterator[tuple[Shape, Any, Any]]:
+        """Yield the shape and the old and new data of the rows whose records have unknown fields.
 
         Args:
-            before: the rows, pinned before the command.
-            rows: after the command.
-            origins: of the command.
+            before: the rows, pinned before a command.
+            rows: after the command; only those that it may have changed are yielded.
         """
-        removed, replaced, new = Counter[Any](), Counter[Any](), origins.new
-        for name, (*keys, column) in self.columns.items():
-            for pair in self._changed_values(name, before, rows) if column.marked and new else ():
-                shape, data = column.marked, [row and column.data_in(row) for row in pair]
-                was, now = (Counter(unknown_in(shape, one)) for one in data)  # type: ignore[arg-type]  # it is marked
-                removed.update(was)
-                removed.subtract(now)
-                # The original may have moved to another place, and a new record taken its key.
-                row = encode(data[1])
-                are_copies = [one[row] for one in new.values() if keys and row in one]
-                if any(are_copies):
-                    replaced += was - now
-                elif are_copies:
-                    origins.doubts |= {(MAY_BE_COPY, f"{cls}.{key}") for cls, key, _ in was - now}
-        for cls, key, _ in +removed + replaced:
-            if cls in new:
-                raise lost(cls, key, f"removes such a {cls}, and stores a new or copied one")
+        for name, (*_, column) in self.columns.items():
+            if column.marked is not None:
+                for old, new in self._changed_values(name, before, rows):
+                    yield column.marked, old and column.data_in(old), new and column.data_in(new)
 
     def _changed_values(self, name: str, before: Any, rows: Overlay) -> Iterator[list[Any]]:
         """Yield the old and the new packed value of each row of a field that may have changed."""

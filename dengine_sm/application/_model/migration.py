@@ -16,7 +16,7 @@ from dengine_sm.application._containers.containers import discard, span
 from dengine_sm.application._containers.indexes import can_index, paths_in
 from dengine_sm.application._containers.layout import CONVERTING, SCHEMA, field_key
 from dengine_sm.application._containers.table import Table
-from dengine_sm.application._doubts import refusal_of
+from dengine_sm.application._doubts import refusal
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.binding import Binding, converted
 from dengine_sm.application._model.definition import Field, MachineClass
@@ -91,7 +91,7 @@ class Outline:
         self.warnings: list[str] = []
         self.doubts = [*dict.fromkeys(binding.merge.doubts)]
         if cls.__is_strict__:
-            refusals = [refusal_of(*one) for one in self.doubts]
+            refusals = [refusal(kind.text(place)) for kind, place in self.doubts]
             schema.refuse(cls, refusals, "To accept that, deploy it once without strict=True")
         for key, name, field in fields_by_stored_name(cls):
             if field.container is Table and key in self._stored:

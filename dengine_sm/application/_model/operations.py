@@ -41,9 +41,9 @@ from dengine_sm.application._containers.containers import copied
 from dengine_sm.application._doubts import CALLED
 from dengine_sm.application._model import decimals, spans
 from dengine_sm.application._types import records
+from dengine_sm.application._types.passed_on import sent_by_task
 from dengine_sm.application._types.record_origins import TASK_ORIGINS
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.unknown_fields import sent_by_task
 from dengine_sm.application._types.values import Structure, Type, call_codec, type_of
 from dengine_sm.application._types.wire_compat import without_defaults
 from dengine_sm.application.failures import (

@@ -8,17 +8,17 @@ from functools import cached_property, lru_cache
 from random import Random
 from typing import Any
 
-from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect, copied
 from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
-from dengine_sm.application._doubts import RUNNING
+from dengine_sm.application._containers.undo import UndoLog
+from dengine_sm.application._doubts import RUNNING, StrictError, doubt
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
 from dengine_sm.application._model.timers import Timers
-from dengine_sm.application._types.record_origins import ORIGINS, NewerDataError, Origins
-from dengine_sm.application._types.values import NotInForceError
+from dengine_sm.application._types.record_origins import ORIGINS, Origins
+from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay, Pinned
 
@@ -133,6 +133,8 @@ class Scope:
             self.function = function
         if (self.binding.lacks_fields or self.origins) and savepoint == 1 and not read_only:
             untraced, before = ORIGINS.set(origins := self.origins or Origins({})), rows.pin()
+            origins.arguments = objects = UndoLog()
+            objects.record([*args, *kwargs.values()])
         try:
             result = function(self.machine if machine is None else machine, *args, **kwargs)
             if savepoint == 1:
@@ -140,7 +142,7 @@ class Scope:
                 if identity_map is not None:
                     identity_map.flush()
                 if untraced is not None:
-                    self._require_nothing_lost(function, origins, before)
+                    self._require_nothing_lost(origins, before)
             if rows.deferred:
                 rows.settle()
             if read_only and (
@@ -168,16 +170,18 @@ class Scope:
             identity_map.release()
         return result
 
-    def _require_nothing_lost(self, function: object, origins: Origins, before: Pinned) -> None:
+    def _require_nothing_lost(self, origins: Origins, before: Pinned) -> None:
         """Fail a command that has lost the value of a newer field, or that has to run again."""
         if origins.must_rerun:
             raise NewerDataError("an argument was incomplete")
-        self.binding.require_kept(before, self.rows, origins)
-        if origins.error:
-            raise origins.error
-        for text, field in origins.doubts:
-            name = getattr(function, "__qualname__", "a command")
-            warn_once("dengine_sm.application", text, name, field)
+        binding, copies = self.binding, origins.copies
+        changed = binding.marked_rows(before, self.rows)
+        copies.require_kept(changed, can_wait=binding.waits_for_drop())
+        try:
+            for (kind, field), line in copies.doubts.items():
+                doubt(kind, field, code=self, line=line)
+        except StrictError as exc:  # a timer then waits for the code that has the field
+            raise NewerDataError(str(exc)) from None
 
 
 class OwnRows(dict[bytes, bytes]):

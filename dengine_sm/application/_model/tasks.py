@@ -47,8 +47,8 @@ from dengine_sm.application._containers.table import Table
 from dengine_sm.application._doubts import RUNNING
 from dengine_sm.application._model.operations import named
 from dengine_sm.application._model.timers import MILLISECOND, code_of
+from dengine_sm.application._types.passed_on import passed_on
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.unknown_fields import passed_on
 from dengine_sm.application._types.values import Merge, Type, call_codec, type_of
 from dengine_sm.storage._overlay import Overlay
 
@@ -153,7 +153,10 @@ class Task(Generic[P, R]):
 
     @cached_property
     def _shapes(self) -> tuple[bytes, dict[str, Any]]:
-        shapes = {name: one.shape() for name, one in self._types.items()}
+        return self._signed([one.shape() for one in self._types.values()])
+
+    def _signed(self, in_order: list[Any]) -> tuple[bytes, dict[str, Any]]:
+        shapes = dict(zip(self._types, in_order, strict=True))
         return sha256(encode(shapes)).digest()[:8], shapes
 
     @cached_property
@@ -161,8 +164,9 @@ class Task(Generic[P, R]):
         has_code = hasattr(inspect.unwrap(self.function), "__code__")
         return int.from_bytes(code_of(self)[:4], "big") if has_code else 0
 
-    def _store_signature(self, stored: StateDict[str, list[Any]]) -> None:
-        module, (digest, shapes) = self.function.__module__, self._shapes
+    def _store_signature(self, stored: StateDict[str, list[Any]], given: list[Any] | None) -> None:
+        digest, shapes = self._signed(given) if given else self._shapes
+        module = self.function.__module__
         others = sorted(self._known[self.name].keys() - {module})
         if (key := f"{module} {self.name} {others} {digest.hex()}") not in stored:
             stored[key] = [module, self.name, others, shapes]
@@ -188,12 +192,16 @@ class Task(Generic[P, R]):
         call.apply_defaults()
         return call.arguments
 
-    def _encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    def _encode(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], list[Any] | None]:
+        """Return the data of the arguments by name, and the shapes from `passed_on`."""
         types = self._types
         with named(self.name):
             given = self._bind(args, kwargs)
-            data = {name: call_codec(types[name]).encode(one) for name, one in given.items()}
-        return {name: passed_on(types[name], given[name], data[name]) for name in data}
+            data = [call_codec(types[name]).encode(one) for name, one in given.items()]
+        data, shapes = passed_on([*types.values()], [*given.values()], data)
+        return dict(zip(types, data, strict=True)), shapes
 
 
 class MissingTaskError(TypeError):
@@ -336,8 +344,9 @@ def after_commit(call: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> st
     rows = scope.rows
     number = layout.read(rows, TASK_COUNT, 0) + 1
     id = _uuid_of(sha256(repr((scope.seed, number)).encode()).hexdigest())
-    stored = [id, call.function.__module__, call.name, call._encode(args, kwargs), 0, ""]
-    call._store_signature(StateDict(rows, TASK_SIGNATURES))
+    arguments, shapes = call._encode(args, kwargs)
+    stored = [id, call.function.__module__, call.name, arguments, 0, ""]
+    call._store_signature(StateDict(rows, TASK_SIGNATURES), shapes)
     rows.update({TASK_COUNT: encode(number)})
     new: Table[int, Any] = Table(rows, NEW_TASKS)  # calling `Table[int, Any]` would be slower
     new[number] = stored

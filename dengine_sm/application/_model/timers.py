@@ -29,9 +29,9 @@ from dengine_sm.application._containers.layout import (
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command, Operation
+from dengine_sm.application._types.passed_on import passed_on
 from dengine_sm.application._types.record_origins import arguments_in
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.unknown_fields import passed_on
 from dengine_sm.application._types.values import Merge
 from dengine_sm.storage._deadlines import NEVER, Deadlines
 from dengine_sm.storage._overlay import Overlay
@@ -65,7 +65,10 @@ def _due_key(number: int, timer: Scheduled) -> bytes:
 @lru_cache(1024)
 def _signature(operation: Operation[Any, Any, Any]) -> tuple[bytes, list[Any]]:
     """Return the types of a command's arguments, with an id that its timers hold."""
-    shapes = [one.shape() for one in operation.types]
+    return _signed(operation, [one.shape() for one in operation.types])
+
+
+def _signed(operation: Operation[Any, Any, Any], shapes: list[Any]) -> tuple[bytes, list[Any]]:
     described = [operation.version, operation.name, operation.arguments, shapes]
     return sha256(encode(described)).digest()[:8], described
 
@@ -203,8 +206,8 @@ class Timers(StateDict[int, Scheduled]):
 
     def call_of(self, operation: Operation[Any, Any, Any], args: Sequence[Any]) -> bytes:
         """Return a call for a timer, and store the types of its arguments."""
-        values = [*map(passed_on, operation.types, args, operation.encode(args))]
-        identity, signature = _signature(operation)
+        values, shapes = passed_on(operation.types, args, operation.encode(args))
+        identity, signature = _signed(operation, shapes) if shapes else _signature(operation)
         if identity not in self.signatures:
             self.signatures[identity] = signature
         return encode([operation.version, operation.name, values, identity])

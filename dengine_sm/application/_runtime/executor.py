@@ -256,7 +256,8 @@ class Evaluation:
         while True:
             scope, given = Scope(binding, self.rows), arguments_in(decode, values)
             scope.set_times(self.time_ms, self.elapsed_ms)
-            scope.seed, scope.origins = self.scope.seed, Origins(getattr(given, "incomplete", {}))
+            found = getattr(given, "incomplete", {}), getattr(given, "carriers", ())
+            scope.seed, scope.origins = self.scope.seed, Origins(*found)
             try:
                 return operation.invoke(scope, given, codec_of)
             except Exception:

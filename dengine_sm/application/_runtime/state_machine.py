@@ -40,8 +40,8 @@ from dengine_sm.application._runtime.queries import UNSAFE_TO_RAISE, raise_if_fo
 from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.application._runtime.sessions import SESSION_MS
 from dengine_sm.application._runtime.state import ApplicationState, complete_rows
+from dengine_sm.application._types.passed_on import sent_by_task
 from dengine_sm.application._types.record_origins import TASK_ORIGINS
-from dengine_sm.application._types.unknown_fields import sent_by_task
 from dengine_sm.application.failures import SchemaError
 from dengine_sm.contract import ApplyResult, Entry, EvaluationContext, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock, Results

@@ -215,7 +215,8 @@ class Attempts:
             running.is_missing = True
             raise
         task, arguments = call
-        TASK_ORIGINS.set(Origins(call.incomplete) if isinstance(call, OlderArguments) else None)
+        incomplete = call.incomplete if isinstance(call, OlderArguments) else None
+        TASK_ORIGINS.set(Origins(incomplete) if incomplete else None)
         running.timeout_s = task.timeout.total_seconds()
         running.is_last = running.pending.failures + 1 >= (task.attempts or float("inf"))
         running.pause_ms = backoff_ms(running.pending.failures, *task._delays)

@@ -11,8 +11,8 @@ import attrs
 
 from dengine_sm.application._doubts import Doubt
 from dengine_sm.application._types import widening
+from dengine_sm.application._types.copies import NewerDataError as NewerDataError
 from dengine_sm.application._types.generated import Convert
-from dengine_sm.application._types.record_origins import NewerDataError as NewerDataError
 from dengine_sm.application._types.record_origins import Omitted, traced
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import (

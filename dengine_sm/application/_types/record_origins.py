@@ -10,13 +10,16 @@ record, and the command runs again. Its own code thus works with the stored valu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
+from dengine_sm.application._doubts import Doubt
+from dengine_sm.application._types.copies import Copies, lost
+from dengine_sm.application._types.generated import UNSET
 from dengine_sm.application._types.scalars import Codec
-from dengine_sm.application._types.shapes import RecordShape, Shape
+from dengine_sm.application._types.shapes import RecordShape, StoredShape
 
 ORIGIN = "@"
 """The key of the origin's number in the data of a record."""
@@ -28,105 +31,38 @@ Omitted: TypeAlias = Collection[tuple[type, str]]
 Incomplete: TypeAlias = dict[int, tuple[Any, dict[str, Any], set[str], Callable[[Any], Any]]]
 """Arguments by their ids: the record, its data, the missing fields, and the encoder of calls."""
 INCOMPLETE: ContextVar[Incomplete | None] = ContextVar("incomplete", default=None)
-
-_CACHED_NUMBERS = frozenset(range(-5, 1025))
-"""CPython 3.15 has only one object for each of these integers, and for each single character.
-
-Earlier versions stop at 256, but use the same range, so that all nodes refuse the same commands.
-"""
-_MAY_BE_DEFAULT = (
-    "%s has changed %s for an older caller, whose argument has only the default in that field; "
-    "if the new value depends on it, read the stored value instead"
-)
-MAY_BE_COPY = (
-    "%s is missing the field %s, and has stored a record that may be a copy of another. A copy "
-    "does not get the original's value in that field; store the original instead"
-)
-
-
-class NewerDataError(TypeError):
-    """Older code has met a value that it cannot read, or could not keep."""
+Carrier: TypeAlias = tuple[Any, dict[str, Any], RecordShape]
+"""An argument of a timer that carries fields which its class lacks, with its data and shape."""
+_CARRIERS: ContextVar[list[Carrier] | None] = ContextVar("carriers", default=None)
 
 
 class OlderArguments(list[Any]):
-    """The arguments of a call that has records with missing fields, and how to decode it again."""
+    """The arguments of a call whose records lack or carry fields, and how to decode it again."""
 
     source: tuple[Callable[[list[Any]], Sequence[Any]], list[Any]]
     incomplete: Incomplete
+    carriers: list[Carrier]
 
 
 def arguments_in(decode: Callable[[list[Any]], Sequence[Any]], values: list[Any]) -> Sequence[Any]:
-    """Decode arguments; they are `OlderArguments` if a record among them has missing fields."""
-    token = INCOMPLETE.set(found := Incomplete())
+    """Decode arguments; they are `OlderArguments` if a record among them has other fields."""
+    tokens = INCOMPLETE.set(found := Incomplete()), _CARRIERS.set(carriers := list[Carrier]())
     try:
         args = decode(values)
     finally:
-        INCOMPLETE.reset(token)
-    if found:
+        INCOMPLETE.reset(tokens[0])
+        _CARRIERS.reset(tokens[1])
+    if found or carriers:
         args = OlderArguments(args)
-        args.source, args.incomplete = (decode, values), found
+        args.source, args.incomplete, args.carriers = (decode, values), found, carriers
     return args
-
-
-class Copies:
-    """Finds the records that a record without an origin may be a copy of.
-
-    Equal values are no proof, since a counter may well reach the value of another row. But each
-    read makes new objects for strings and large numbers, and even a deep copy shares these.
-    """
-
-    def __init__(self) -> None:
-        self.unindexed: list[tuple[RecordShape, dict[str, Any], bool]] = []
-        """The data that was decoded (True) or encoded (False) since the last `find`, in order."""
-        self._equal: dict[tuple[str, str], set[frozenset[Any]]] = {}
-        """The newer values of the records read, by class and known fields."""
-        self._read: dict[tuple[Any, ...], dict[str, Any]] = {}
-        """Their data, by class and `_object_ids`. Holding it keeps the ids from being reused."""
-        self._originals: dict[tuple[str, str], dict[str, Any] | None] = {}
-        """By class and known fields, the original of the record that was encoded last."""
-
-    def find(self, shape: RecordShape, new: Any) -> tuple[Any, Collection[frozenset[Any]]]:
-        """Return the original's data or None, and the newer values of all equal records."""
-        for one, data, is_read in self.unindexed:
-            content, ids = (one.name, repr(known_in(one, data))), (*_object_ids(one, data),)
-            if is_read:
-                self._equal.setdefault(content, set()).add(frozenset(newer_values(one, data)))
-                self._read[one.name, ids] = data
-            else:
-                self._originals[content] = self._read.get((one.name, ids)) if ids else None
-        self.unindexed.clear()
-        content = shape.name, repr(known_in(shape, new))
-        return self._originals.get(content), self._equal.get(content, ())
-
-
-def _object_ids(shape: Shape, data: Any) -> Iterator[int]:
-    """Yield the ids of the scalars in some data, except for those that unrelated records share."""
-    is_long = isinstance(data, str | bytes) and len(data) > 1
-    is_large = isinstance(data, int | float) and data not in _CACHED_NUMBERS
-    if (is_long or is_large) and shape.value_kind in ("str", "bytes", "int", "float"):
-        yield id(data)
-    fills = shape.fills if isinstance(shape, RecordShape) else {}
-    for at, part, inner in shape.children(data):
-        if inner != fills.get(at or ""):
-            yield from _object_ids(part, inner)
-
-
-def known_in(shape: Shape, data: Any) -> Any:
-    """Return the known parts of some data, for comparing it without its unknown fields."""
-    unknown = shape.unknown if isinstance(shape, RecordShape) else ()
-    parts = [
-        (at, known_in(one, inner)) for at, one, inner in shape.children(data) if at not in unknown
-    ]
-    if shape.kind in ("set of any", "frozenset of any"):
-        return sorted(parts, key=repr)
-    return parts if parts or isinstance(shape, RecordShape) else data
 
 
 class Origins:
     """The origins of the records that one command has decoded, or received from older code."""
 
-    def __init__(self, incomplete: Incomplete) -> None:
-        self.data: list[dict[str, Any]] = []
+    def __init__(self, incomplete: Incomplete, carriers: Sequence[Carrier] = ()) -> None:
+        self._data: list[dict[str, Any]] = []
         self._numbers: dict[bytes, int] = {}
         """Equal data has one number, so that an unchanged record encodes as its copy does."""
         self._records: dict[int, tuple[object, int, RecordShape]] = {}
@@ -140,53 +76,82 @@ class Origins:
             for key in missing
         }
         self._missing = {one[:2] for one in self._defaults}
-        self.new: dict[str, dict[bytes, bool]] = {}
-        """The classes of the stored records without an origin.
-
-        Each maps the data that the command has inserted to whether it counts as a copy.
-        """
+        self.arguments: Collection[int] = ()
+        """The ids of the objects in the command's arguments."""
         self.copies = Copies()
-        self.doubts: set[tuple[str, str]] = set()
-        """The warnings to log if the command succeeds, each with its field."""
-        self.error: NewerDataError | None = None
-        """Fails the command when it ends, unless it has to run again."""
+        self.carried: dict[str, dict[str, StoredShape]] = {}
+        """By class, the newer fields in the arguments of the timer or task that is being stored."""
+        for carrier in carriers:
+            self.note(*carrier)
+        self._carriers = len(self._data)
+        """The first numbers are those of a timer's arguments."""
+        self._numbers.clear()
 
     def note(self, record: object, data: dict[str, Any], shape: RecordShape) -> None:
         """Remember the data that a record was decoded from."""
         number = data.get(ORIGIN)
         if number is None:
-            number = self._numbers.setdefault(encode(data), len(self.data))
-            self.data += [data] * (number == len(self.data))
+            number = self._numbers.setdefault(encode(data), len(self._data))
+            self._data += [data] * (number == len(self._data))
             self.copies.unindexed.append((shape, data, True))
         self._records[id(record)] = record, number, shape
 
+    def has_read(self, data: dict[str, Any]) -> bool:
+        """Tell whether the command has decoded a record from the state."""
+        return encode(data) in self._numbers
+
+    def data_of(self, number: int, old: dict[str, Any] | None) -> dict[str, Any]:
+        """Return the data whose unknown fields a record gets, given that which it overwrites."""
+        if number < self._carriers and old:  # a field may have been added since the timer was
+            return old | {UNSET: []} | self._data[number]
+        return self._data[number]
+
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
-        """Return a record's data, which names its origin; an incomplete argument's is negative.
+        """Return a record's data, which names its origin; an argument's is negative.
 
         Newer code may have split the class in two, so a record that moves to a place with other
-        unknown fields counts as new.
+        unknown fields counts as built.
         """
         data, found = codec.encode(record), self._records.get(id(record))
-        if shape.unknown is PASSED_ON and found and found[1] >= 0:
-            for cls, key, _ in newer_values(found[2], self.data[found[1]]):
-                if key not in data:
-                    raise lost(cls, key, "passes the record to a timer or task, not its key")
-        elif shape.unknown is PASSED_ON:  # what the caller has omitted stays omitted
-            self.new.setdefault(shape.name, {})
-            return {
+        if shape.unknown is PASSED_ON:
+            self.copies.note_stored(shape.name)
+            if found and found[1] >= 0:
+                return self._carrying(shape.name, data, self._data[found[1]], found[2])
+            self.copies.unindexed.append((shape, data, False))
+            self.copies.insert(shape, data)
+            return {  # what the caller has omitted stays omitted
                 k: v for k, v in data.items() if (type(record), k, encode(v)) not in self._defaults
             }
-        elif id(record) in self._incomplete:
+        if id(record) in self._incomplete:
             if id(record) in self._unstored:
                 self._unstored[id(record)] = codec
             data[ORIGIN] = -id(record)
-        elif found and found[2].unknown == shape.unknown:
+        elif found and self._fits(*found[1:], shape):
             data[ORIGIN] = found[1]
             if self._defaults and found[1] >= 0:
-                self._check_reset(type(record), shape, data, self.data[found[1]])
+                self._check_reset(type(record), shape, data, self._data[found[1]])
         else:
             self.copies.unindexed.append((shape, data, False))
+            if id(record) in self.arguments:
+                data[ORIGIN] = -id(record)
         return data
+
+    def _fits(self, number: int, origin: RecordShape, place: RecordShape) -> bool:
+        if 0 <= number < self._carriers:
+            return origin.unknown.items() <= place.unknown.items()
+        return origin.unknown == place.unknown
+
+    def _carrying(self, cls: str, data: Any, origin: dict[str, Any], shape: RecordShape) -> Any:
+        """Add the newer fields of its origin to the data of an argument for a timer or task."""
+        values, unset = {**shape.fills, **origin}, {*data.get(UNSET, ())}
+        for key, stored in shape.unknown_shapes.items():
+            if key in values:
+                if self.carried.setdefault(cls, {}).setdefault(key, stored) != stored:
+                    raise lost(cls, key, "passes on two records in which it has different types")
+                data[key] = values[key]
+                if key in origin.get(UNSET, ()) or (shape.unset and key not in origin):
+                    unset.add(key)
+        return data | {UNSET: sorted(unset)} if unset else data
 
     def _check_reset(self, cls: type, shape: RecordShape, new: Any, old: Any) -> None:
         """Fail if a field gets its default, which may be copied from an incomplete argument."""
@@ -195,9 +160,9 @@ class Origins:
             if (cls, key) in self._missing and key in new and new[key] != old.get(key):
                 is_fill = new[key] == shape.fills.get(key, new)
                 if is_fill or (cls, key, encode(new[key])) in self._defaults:
-                    self.error = lost(shape.name, key, "resets it to the default")
+                    self.copies.error = lost(shape.name, key, "resets it to the default")
                 else:
-                    self.doubts.add((_MAY_BE_DEFAULT, f"{shape.name}.{key}"))
+                    self.copies.doubt(Doubt.MAY_BE_DEFAULT, shape.name, key)
 
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
         """Give an argument the missing fields of the record that it first overwrites."""
@@ -212,25 +177,15 @@ TASK_ORIGINS: ContextVar[Origins | None] = ContextVar("task_origins", default=No
 """Set while a task runs whose arguments have records with missing fields."""
 
 
-def lost(cls: str, key: str, reason: str) -> NewerDataError:
-    """Return the error for a command that would lose the value of a newer field."""
-    text = f"this code or its caller lacks the field {cls}.{key}, and would lose its value"
-    return NewerDataError(f"{text}: the command {reason}")
-
-
-def newer_values(shape: RecordShape, data: dict[str, Any]) -> Iterator[tuple[str, str, bytes]]:
-    """Yield class, name and value of each unknown field that does not have its default."""
-    for key in shape.unknown:
-        if key in data and data[key] != shape.fills.get(key, data):
-            yield shape.name, key, encode(data[key])
-
-
 def traced(codec: Codec, shape: RecordShape) -> Codec:
     """Wrap the codec of a record, so that decoding notes its origin and encoding names it."""
 
     def decode(data: Any) -> Any:
         if (origins := ORIGINS.get()) is None or type(data) is not dict:
-            return codec.decode(data)
+            record, carriers = codec.decode(data), _CARRIERS.get()
+            if carriers is not None and not data.keys().isdisjoint(shape.unknown):
+                carriers.append((record, data, shape))
+            return record
         record = codec.decode({key: one for key, one in data.items() if key != ORIGIN})
         origins.note(record, data, shape)
         return record

@@ -169,12 +169,16 @@ class RecordShape(Shape):
     """The fields of a named tuple by position."""
     dropped: Sequence[str] = ()
     """The fields that were removed, and that old values may still hold."""
+    carried: Sequence[str] = ()
+    """In the signature of a timer or task, the fields that the scheduling code did not have."""
     pending: Sequence[str] = ()
     """Mark: the fields that cannot be written yet."""
     required: Sequence[str] = ()
     """Mark: the optional fields that the stored type still requires."""
     unknown: Mapping[str, str] = {}
     """Mark: the annotation of each stored field that the class, or the caller, does not have."""
+    unknown_shapes: Mapping[str, StoredShape] = {}
+    """Mark: the shapes of those that the class does not have."""
     needed: Sequence[str] = ()
     """Mark: the unknown fields that have no default."""
     is_key: bool = False

@@ -28,7 +28,7 @@ from dengine_sm.application._types.hints import hints_of, require_distinct, stor
 from dengine_sm.application._types.record_origins import INCOMPLETE
 from dengine_sm.application._types.scalars import Codec, checker, identity
 from dengine_sm.application._types.secret import has_secret
-from dengine_sm.application._types.shapes import RecordShape, Shape
+from dengine_sm.application._types.shapes import RecordShape, Shape, serialize_shape
 
 _DERIVES = "+"
 """Key in the data of a record whose post-init method sets attributes that are no fields."""
@@ -151,6 +151,8 @@ class Structure(Type):
         """Note the stored fields that the class does not have, as `unknown` or as `dropped`."""
         missing = sorted(stored.fields.keys() - own.fields.keys())
         for key in missing:
+            if key in stored.carried:
+                continue
             if key not in self.dropped or not merge.may_drop:
                 merge.lacks(
                     f"{place}: the stored field {key} is missing; if it was renamed, annotate the "
@@ -161,15 +163,22 @@ class Structure(Type):
                 merge.problems.append(f"{place}.{key}: is a part of stored keys, and has to stay")
             else:
                 merge.changes.append(Change("drop", place, f"deletes the field {key}"))
+        kept = [key for key in missing if merge.is_pending or key in stored.carried]
+        shapes = {key: serialize_shape(stored.fields[key]) for key in kept}
+        unknown = {key: str(stored.fields[key]) for key in kept}
         if not merge.is_pending:
             fills = {key: one for key, one in stored.fills.items() if key not in missing}
-            return attrs.evolve(own, fills=fills, dropped=sorted({*stored.dropped, *missing}))
+            dropped = sorted({*stored.dropped, *missing} - {*kept})
+            return attrs.evolve(
+                own, fills=fills, dropped=dropped, unknown=unknown, unknown_shapes=shapes
+            )
         omitted = [k for k in stored.fields if (self.cls, k) in merge.omitted and not merge.is_key]
         return attrs.evolve(
             own,
             fills=stored.fills,
             dropped=stored.dropped,
-            unknown={key: str(stored.fields[key]) for key in missing + omitted},
+            unknown=unknown | {key: str(stored.fields[key]) for key in omitted},
+            unknown_shapes=shapes,
             needed=sorted({*missing} - {*stored.fills, *stored.optional}),
             is_key=merge.is_key and bool(missing),
         )

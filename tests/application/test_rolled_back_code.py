@@ -1,0 +1,201 @@
+"""After a rollback, harmless code runs, doubtful code warns, and jobs carry newer fields."""
+
+from __future__ import annotations
+
+import pytest
+from support.applications import builder, node_of
+from support.polling import until_async
+from support.site import run, site
+
+from dengine_sm import CommandFailed, ManualClock
+from dengine_sm.application._model.operations import result_of
+
+TAKE = """
+    @command
+    def take(self, code: str, user: User) -> None:
+        exec(code, globals() | {"self": self, "user": user})
+"""
+MORE = """
+from copy import deepcopy
+from dataclasses import replace
+from dengine_sm import after_commit, task
+
+greeted = []
+
+@task
+def greet(users: list[User]) -> None:
+    greeted.extend(users)
+
+def later(machine, code, user):
+    machine.call_later(timedelta(minutes=1), Site.take, code, user)
+"""
+BODY = "dataclasses.dataclass\nclass User:"
+KINDS = {
+    "dataclass": [],
+    "model": [(f"@{BODY}", "class User(pydantic.BaseModel):")],
+    "tuple": [
+        (f"@{BODY}", "class User(NamedTuple):"),
+        ("dataclasses.field(default_factory=list)", "[]"),
+    ],
+}
+STRICT = "class Site(Machine)", "class Site(Machine, strict=True)"
+CREDIT = "credit: int = 0"
+FILL = """
+for n in 1, 2:
+    self.users[n] = User(name=f'u{n}', age=30, credit=n * 100, visited=[Address(f'c{n}', n)])
+    self.queue.append(deepcopy(self.users[n]))
+"""
+CREDITS = "{key: one.credit for key, one in self.users.items()}"
+
+
+def release(*edits, **fields):
+    return site(*edits, Site=TAKE, more=MORE, **fields)
+
+
+async def releases(directory, *edits):
+    old, new = release(*edits), release(*edits, User=CREDIT, Address="zip: int = 0")
+    await run(old, directory, "pass")
+    await run(new, directory, FILL)
+    return old, new
+
+
+async def send(node, caller, code, user="User(name='Ann')"):
+    argument = eval(user, caller.take.function.__globals__)
+    return result_of(caller.take, await node.propose(caller.take.to_bytes((code, argument), {})))
+
+
+@pytest.mark.parametrize(
+    ("code", "credits"),
+    [
+        ("del self.users[1]; self.users.add(User('eve'))", {2: 200, 3: 0}),
+        ("del self.users[1]; self.users.add(user)", {2: 200, 3: 0}),
+        ("assert self.users.pop(1).name; self.users.add(User('u1'))", {2: 200, 3: 0}),
+        ("del self.users[1]; self.users[1] = User('eve')", {1: 0, 2: 200}),
+        ("self.users.clear(); self.users[1] = User('eve')", {1: 0}),
+        ("self.queue.append(User('eve')); self.queue.pop(0)", {1: 100, 2: 200}),
+        ("self.queue[:] = [*self.queue[1:], User('eve')]", {1: 100, 2: 200}),
+        (
+            "a, b = self.users.values(); "
+            "self.users[1], self.users[2] = replace(a, age=5000), replace(b, age=6000)",
+            {1: 100, 2: 200},
+        ),
+    ],
+)
+async def test_harmless_older_code_runs_even_if_strict(tmp_path, code, credits):
+    old, new = await releases(tmp_path, STRICT)
+
+    async with node_of(old, tmp_path) as node:
+        await send(node, old, code)
+
+    assert await run(new, tmp_path, show=CREDITS) == repr(credits)
+
+
+@pytest.mark.parametrize(
+    ("code", "credits"),
+    [
+        ("self.users[1].credit += 1; self.users.add(user)", {1: 101, 2: 200, 3: 0}),
+        (
+            "self.users[1] = replace(self.users[1], credit=7); self.users.add(user)",
+            {1: 7, 2: 200, 3: 0},
+        ),
+        ("del self.users[1]; self.users.add(user)", {2: 200, 3: 0}),
+    ],
+)
+async def test_code_that_knows_a_field_changes_it_for_an_older_caller(tmp_path, code, credits):
+    old, new = await releases(tmp_path)
+
+    async with node_of(new, tmp_path) as node:
+        await send(node, old, code)
+
+        assert await node.query(new.show, CREDITS) == repr(credits)
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+@pytest.mark.parametrize(
+    ("code", "text"),
+    [
+        ("self.users[1] = replace(self.users[2], name='new')", "may be a copy"),
+        ("self.users[3] = replace(self.users.pop(1), name='new', visited=[])", "may be a copy"),
+        ("self.users[3] = deepcopy(self.users[1])", "may be a copy"),
+        ("after_commit(greet, [replace(self.users[1])])", "may be a copy"),
+        ("del self.users[1]; self.users[3] = user", "inserts a similar one from a caller"),
+    ],
+)
+async def test_a_record_that_may_be_a_copy_is_a_doubt(tmp_path, caplog, code, text, is_strict):
+    old, new = await releases(tmp_path, *[STRICT] * is_strict)
+
+    async with node_of(old, tmp_path) as node:
+        sent = send(node, old, code, "User(name='u1', age=31)")
+        if is_strict:
+            with pytest.raises(CommandFailed, match=f"{text}.*strict=True"):
+                await sent
+        else:
+            await sent
+
+    assert (text in caplog.text) != is_strict
+    if is_strict:
+        assert await run(new, tmp_path, show=CREDITS) == "{1: 100, 2: 200}"
+
+
+async def test_a_callers_copy_of_a_removed_record_is_refused(tmp_path):
+    old, _ = await releases(tmp_path)
+
+    async with node_of(old, tmp_path) as node:
+        with pytest.raises(CommandFailed, match="stores the caller's copy of it"):
+            user = "User('u1', 30, visited=[Address('c1')])"
+            await send(node, old, "del self.users[1]; self.users[3] = user", user)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("runs_in", ["old", "new", "newer"])
+async def test_a_timer_carries_the_newer_fields(tmp_path, kind, runs_in):
+    old, new = await releases(tmp_path, STRICT, *KINDS[kind])
+    newer = release(*KINDS[kind], User=f"{CREDIT}\n    rank: int = 5", Address="zip: int = 0")
+    clock, machine = ManualClock(), {"old": old, "new": new, "newer": newer}[runs_in]
+    again = "later(self, 'self.users[2] = user', user)"
+
+    async with builder(old, tmp_path).clock(clock).build() as node:
+        await node.execute(old.do, f"later(self, {again!r}, self.users.pop(1))")
+    async with builder(machine, tmp_path).clock(clock).build() as node:
+        for _ in range(2):
+            clock.advance(120)
+            await node.execute(machine.do, "pass")
+
+    shown = "[(one.name, one.credit, one.visited[0].zip) for one in self.users.values()]"
+    assert await run(newer, tmp_path, show=shown) == "[('u1', 100, 1)]"
+
+
+async def test_a_timer_carries_a_default_and_leaves_a_later_field_alone(tmp_path):
+    old, new = await releases(tmp_path)
+    newer = release(User=f"{CREDIT}\n    rank: int = 0", Address="zip: int = 0")
+    clock = ManualClock()
+
+    async with builder(old, tmp_path).clock(clock).build() as node:
+        await node.execute(old.do, "self.users[3] = User('u3')")
+        await node.execute(old.do, "later(self, 'self.users[2] = user', self.users[3])")
+    async with builder(newer, tmp_path).clock(clock).build() as node:
+        await node.execute(newer.do, "self.users[2].rank = 9")
+    async with builder(old, tmp_path).clock(clock).build() as node:
+        clock.advance(120)
+        await node.execute(old.do, "pass")
+
+    shown = "self.users[2].name, self.users[2].credit, self.users[2].rank"
+    assert await run(newer, tmp_path, show=shown) == "('u3', 0, 9)"
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("runs_in", ["old", "new"])
+async def test_a_task_carries_the_newer_fields(tmp_path, kind, runs_in):
+    old, new = await releases(tmp_path, STRICT, *KINDS[kind])
+    machine = old if runs_in == "old" else new
+    greeted = machine.take.function.__globals__["greeted"]
+    code = "greet.function.__module__ = %r; after_commit(greet, [self.users[1], User(name='eve')])"
+
+    async with node_of(old, tmp_path) as node:
+        # Both programs are in this process, so the task's module chooses the one that runs it.
+        await node.execute(old.do, code % machine.__module__)
+        await until_async(lambda: greeted)
+
+    credits = [None, None] if runs_in == "old" else [100, 0]
+    assert [getattr(one, "credit", None) for one in greeted] == credits
+    assert [one.name for one in greeted] == ["u1", "eve"]
