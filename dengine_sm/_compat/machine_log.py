@@ -30,6 +30,7 @@ from dengine_sm.application._runtime.effects import Applying
 from dengine_sm.application._runtime.executor import Answer, Evaluation, logger
 from dengine_sm.application._runtime.sessions import Sessions
 from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.application._types.misfits import IS_REPLAYING
 from dengine_sm.application.failures import ConversionFailed, place_of
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DEngineError
@@ -159,6 +160,7 @@ def replay(state: ApplicationState, block: EntryBlock, start: int, applying: App
     """Implement `EarlierLog`."""
     context = copy_context()
     context.run(ROUNDS_DOWN.set, True)
+    context.run(IS_REPLAYING.set, True)
     context.run(GROWS_AS_RELEASED.set, True)
     return context.run(Replay(state).apply, block, start, applying)
 

@@ -39,13 +39,13 @@ class Doubt(Enum):
         "as it was before. Complete the change before the lookup"
     )
     UNNAMED_ZONE = (
-        "a datetime has a zone with summer time, of the class {}, whose name is not known. Only "
-        "its offset is kept, so adding days to it ignores a change of the clocks. Use "
-        "zoneinfo.ZoneInfo"
+        "a datetime has a zone with summer time, of the class {}, whose name is not known or "
+        "does not fit its offset. Only the offset is kept, so adding days to it ignores a change "
+        "of the clocks. Use zoneinfo.ZoneInfo"
     )
     AMBIGUOUS_JSON = (
         "a JSON value matches both {} and {}, and is read as the first. Give each record a Literal "
-        "field with a value of its own, or use separate parameters"
+        "field with a value of its own, put str, dict or JSON last, or use separate parameters"
     )
     CRASHED_VALIDATOR = (
         "a validator of {} raised {} when it ran again on an argument, so its remaining checks "

@@ -128,7 +128,9 @@ def test_generated_functions_give_the_results_and_errors_of_the_general_ones(kin
         fast = type_.codec(type_.shape())
         with monkeypatch.context() as patch:
             for name in ("record_encoder", "record_decoder", "model_encoder", "model_decoder"):
-                patch.setattr(generated, name, lambda _cls, _fields, general, *_, **__: general)
+                patch.setattr(
+                    generated, name, lambda _cls, *rest, **__: next(filter(callable, rest))
+                )
             general = type_.codec(type_.shape())
         assert fast.encode.__code__ is not general.encode.__code__
         for _ in range(12):

@@ -4,7 +4,8 @@ A record's functions handle the usual case, in which the value or the data has e
 the class. They pass every other case to the general function, whose results and errors they share.
 
 The source is made of fixed text and numbers only. Field names, stored keys and classes reach it as
-variables: field 0 has the name `n0`, the key `k0`, the function `f0` and the value `v0`.
+variables: field 0 has the name `n0`, the key `k0`, the function `f0`, the value `v0`, and for
+errors the place `p0`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any, TypeAlias
 
+from dengine_sm.application._types.misfits import Place, at_field, at_item
 from dengine_sm.application._types.scalars import SCALARS
 
 Convert: TypeAlias = Callable[[Any], Any]
@@ -60,14 +62,20 @@ def _read_model(fields: Fields) -> str:
     return _read(fields, f"type(given) is not cls or {has_others}", "own[n#]")
 
 
-def _converted(fields: Fields, read: str = "v#") -> str:
-    """Return one line that converts each field; most scalars need no call."""
-    steps = []
+def _converted(fields: Fields, read: str = "v#", note: str = "", indent: int = 4) -> str:
+    """Return the source that converts each field; most scalars need no call.
+
+    `note` is the function that tells a TypeError its place.
+    """
+    lines = []
     for at, (_, _, convert) in enumerate(fields):
-        test = _UNCHANGED.get(convert)
-        step = f"v# = v# if {test} else f#(v#)" if test else "v# = f#(v#)"
-        steps.append((step if read == "v#" else f"v# = {read}; {step}").replace("#", str(at)))
-    return "; ".join(steps) or "pass"
+        step = ["v# = f#(v#)"]
+        if note:
+            step = ["try: v# = f#(v#)", f"except TypeError as exc: {note}(exc, p#); raise"]
+        if test := _UNCHANGED.get(convert):
+            step = [f"if not ({test}):", *(f"    {line}" for line in step)]
+        lines += [line.replace("#", str(at)) for line in [f"v# = {read}"] * (read != "v#") + step]
+    return ("\n" + " " * indent).join(lines) or "pass"
 
 
 @lru_cache(1024)
@@ -78,7 +86,11 @@ def _compiled(parameters: str, body: str) -> CodeType:
 
 
 def _function(
-    body: str, fields: Fields, parameters: str = "given", **variables: Any
+    body: str,
+    fields: Fields,
+    parameters: str = "given",
+    places: Iterable[Place | int] = (),
+    **variables: Any,
 ) -> FunctionType:
     """Return a function whose globals are some variables and those of the fields."""
     variables |= {
@@ -86,6 +98,9 @@ def _function(
         "names": frozenset(name for name, _, _ in fields),
         "new": object.__new__,
         "assign": object.__setattr__,
+        "at_field": at_field,
+        "at_item": at_item,
+        **{f"p{at}": place for at, place in enumerate(places)},
     }
     for at, (name, key, convert) in enumerate(fields):
         variables |= {f"n{at}": name, f"k{at}": key, f"f{at}": convert}
@@ -102,23 +117,25 @@ def tuple_converter(
     body = f"""
     if type(given) is not source or len(given) != {len(parts)}:
         refuse(given)
-    {_converted(fields, "given[#]")}
+    {_converted(fields, "given[#]", "at_item")}
     return {f"[{items}]" if target is list else f"({items})"}"""
-    return _function(body, fields, source=source, refuse=refuse)
+    return _function(body, fields, places=range(len(parts)), source=source, refuse=refuse)
 
 
-def record_encoder(cls: type, fields: Fields, general: Convert, *, may_have_more: bool) -> Convert:
+def record_encoder(
+    cls: type, fields: Fields, places: Iterable[Place], general: Convert, *, may_have_more: bool
+) -> Convert:
     """Return the encoder of a dataclass or attrs class, whose values may have more attributes."""
     has_more = "not names.issuperset(getattr(given, '__dict__', ()))" if may_have_more else "False"
     body = f"""
     if type(given) is not cls or {has_more}:
         return general(given)
     try:
-        {_converted(fields, "getattr(given, n#)")}
+        {_converted(fields, "getattr(given, n#)", "at_field", indent=8)}
     except AttributeError as exc:
         raise TypeError(str(exc)) from None
     return {{{_each(fields, "k#: v#")}}}"""
-    return _function(body, fields, cls=cls, general=general)
+    return _function(body, fields, places=places, cls=cls, general=general)
 
 
 def record_decoder(cls: type, fields: Fields, general: Convert, *, caches_hash: bool) -> Convert:
@@ -133,14 +150,16 @@ def record_decoder(cls: type, fields: Fields, general: Convert, *, caches_hash: 
     return _function(body, fields, cls=cls, general=general)
 
 
-def model_encoder(cls: type, fields: Fields, general: Convert, add_unset: Any) -> Convert:
+def model_encoder(
+    cls: type, fields: Fields, places: Iterable[Place], general: Convert, add_unset: Any
+) -> Convert:
     """Return the encoder of a model that has only fields; `add_unset` takes the model and data."""
     body = f"""
     {_read_model(fields)}
-    {_converted(fields)}
+    {_converted(fields, note="at_field")}
     data = {{{_each(fields, "k#: v#")}}}
     return data if names.issubset(given.__pydantic_fields_set__) else add_unset(given, data)"""
-    return _function(body, fields, cls=cls, general=general, add_unset=add_unset)
+    return _function(body, fields, places=places, cls=cls, general=general, add_unset=add_unset)
 
 
 def model_decoder(cls: type, fields: Fields, general: Convert) -> Convert:

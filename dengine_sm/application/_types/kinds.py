@@ -14,6 +14,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm.application._doubts import StrictError
 from dengine_sm.application._types.base import (
     MAX_NESTING,
     TOO_DEEP,
@@ -28,6 +29,7 @@ from dengine_sm.application._types.base import (
     dict_contents,
 )
 from dengine_sm.application._types.generated import Convert, tuple_converter
+from dengine_sm.application._types.misfits import at_item
 from dengine_sm.application._types.scalars import (
     ACCEPTED,
     AWARE,
@@ -211,8 +213,20 @@ class Collection(Type):
         cls, check = self.cls, checker(self.cls)
         if cls is dict:
             key, value = parts
+
+            def encode_pairs(given: Any) -> Any:
+                pairs = []
+                for k, v in check(given).items():
+                    data = key.encode(k)
+                    try:
+                        pairs.append([data, value.encode(v)])
+                    except TypeError as exc:
+                        at_item(exc, k)
+                        raise
+                return pairs
+
             return Codec(
-                lambda given: [[key.encode(k), value.encode(v)] for k, v in check(given).items()],
+                encode_pairs,
                 lambda data: {key.decode(k): value.decode(v) for k, v in map(array, array(data))},
             )
 
@@ -224,7 +238,14 @@ class Collection(Type):
             return items
 
         def encode(given: Any) -> Any:
-            items = [parts[0].encode(item) for item in check(given)]
+            items, encode_item = [], parts[0].encode
+            for item in check(given):
+                try:
+                    items.append(encode_item(item))
+                except TypeError as exc:
+                    if is_ordered:
+                        at_item(exc, len(items))
+                    raise
             return items if is_ordered else sorted(items, key=repr)
 
         def decode(data: Any) -> Any:
@@ -351,8 +372,12 @@ class OneOf(Type):
         def member_of(value: Any) -> tuple[str, Any]:
             *first, last = by_class.get(type(value)) or [""]
             for name in first:
-                with suppress(TypeError):
+                try:
                     return name, codecs[name].encode(value)
+                except StrictError:
+                    raise
+                except TypeError:
+                    continue
             if not last:
                 raise TypeError(f"expected {self}, observed {value!r:.80}")
             return last, codecs[last].encode(value)

@@ -47,6 +47,13 @@ def _pydantic_field(cls: Any, name: str) -> Any:
     return getattr(cls, "__pydantic_fields__", {}).get(name)
 
 
+def hidden_in_repr(cls: Any) -> set[str]:
+    """Return the fields with `repr=False` of any class with named fields."""
+    fields = {one.name: one for one in _fields(cls)} if has_fields(cls) else {}
+    fields |= getattr(cls, "__pydantic_fields__", {})
+    return {name for name, one in fields.items() if one.repr is not True}
+
+
 def always(value: Any) -> bool:
     """Stand for `exclude=True`."""
     return True

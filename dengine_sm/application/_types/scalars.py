@@ -14,6 +14,8 @@ from zoneinfo import ZoneInfo
 
 import attrs
 
+from dengine_sm.application._types.zones import FIXED, in_zone, name_of
+
 EPOCH = datetime.fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _ZONE_AT, _LONGEST_PLAIN = len("2030-01-31T20:00:00.000000"), 32
@@ -115,10 +117,9 @@ def _aware(value: datetime) -> str:
     """
     if value.utcoffset() is None:
         raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
-    zone = value.tzinfo
-    if not isinstance(zone, ZoneInfo) or not zone.key:
+    if type(value.tzinfo) in FIXED or not (name := name_of(value).encode()):
         return value.isoformat()
-    text, name = value.isoformat(timespec="microseconds"), zone.key.encode()
+    text = value.isoformat(timespec="microseconds")
     return text[:_ZONE_AT] + "%03d" * len(name) % tuple(name) + text[_ZONE_AT:]
 
 
@@ -128,7 +129,7 @@ def _zoned(text: str) -> datetime:
         # If this host lacks the zone, or has other rules for it, the instant still holds.
         with suppress(LookupError, ValueError, OSError, OverflowError):
             zone = ZoneInfo(bytes(map(int, re.findall("...", found[0]))).decode())
-            for same in (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1)):
+            for same in in_zone(value, zone):
                 if same.utcoffset() == value.utcoffset():
                     return same
             return value.astimezone(zone)

@@ -25,6 +25,7 @@ from dengine_sm.application._types.base import (
 )
 from dengine_sm.application._types.generated import UNSET as UNSET
 from dengine_sm.application._types.hints import hints_of, require_distinct, stored_name, unqualified
+from dengine_sm.application._types.misfits import Place, at_field
 from dengine_sm.application._types.record_origins import INCOMPLETE
 from dengine_sm.application._types.scalars import Codec, checker, identity
 from dengine_sm.application._types.secret import has_secret
@@ -70,6 +71,18 @@ class Structure(Type):
         self.attributes = attributes
         self.fields = {name: one for name, one in attributes.items() if self._is_field(name)}
         self.parts = [*attributes.values()]
+
+    @cached_property
+    def _places(self) -> dict[str, Place]:
+        hidden = records.hidden_in_repr(self.cls)
+        return {
+            name: Place(
+                self.name,
+                "model_extra" if name == pydantic_support.EXTRA else name,
+                key in self.secrets or name in hidden,
+            )
+            for name, key in self.keys.items()
+        }
 
     def construct(self, values: dict[str, Any]) -> Any:
         """Return a new value of some fields, with defaults and after its validators."""
@@ -196,10 +209,14 @@ class Structure(Type):
             self._refuse_unknown(values.keys() - codecs.keys())
             if missing := codecs.keys() - values.keys() - self.optional:
                 raise TypeError(f"{self.name} lacks the field {min(missing)!r}")
-        keys = self.keys
-        data = {
-            keys[name]: one.encode(values[name]) for name, one in codecs.items() if name in values
-        }
+        keys, data = self.keys, {}
+        try:
+            for name, codec in codecs.items():
+                if name in values:
+                    data[keys[name]] = codec.encode(values[name])
+        except TypeError as exc:
+            at_field(exc, self._places[name])
+            raise
         for key in shape.pending:
             if key in data and (key not in shape.fills or data.pop(key) != shape.fills[key]):
                 raise NotInForceError(f"the field {self.name}.{key}")
@@ -332,6 +349,9 @@ class Record(Structure):
                     data[key] = encode_field(getattr(value, name))
             except AttributeError as exc:  # deleted, or never set
                 raise TypeError(str(exc)) from None
+            except TypeError as exc:
+                at_field(exc, self._places[name])
+                raise
             for name in pending:
                 if data.pop(name) != fills[name]:
                     raise NotInForceError(f"the field {self.name}.{name}")
@@ -356,7 +376,9 @@ class Record(Structure):
         if pending or shape.dropped:
             return own
         return Codec(
-            generated.record_encoder(cls, encoders, encode, may_have_more=may_have_more),
+            generated.record_encoder(
+                cls, encoders, self._places.values(), encode, may_have_more=may_have_more
+            ),
             generated.record_decoder(cls, decoders, decode, caches_hash=records.caches_hash(cls)),
             own.identify,
         )
@@ -467,7 +489,7 @@ class Model(Structure):
         if is_marked or not pydantic_support.has_only_fields(cls):
             return own
         return Codec(
-            generated.model_encoder(cls, encoders, encode, add_unset),
+            generated.model_encoder(cls, encoders, self._places.values(), encode, add_unset),
             generated.model_decoder(cls, decoders, decode),
             own.identify,
         )

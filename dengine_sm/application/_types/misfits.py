@@ -1,0 +1,40 @@
+"""Names the place of a value that cannot be encoded, as in `Order.lines[2].price`.
+
+The codecs add their steps while the error passes through them, so a valid value costs nothing.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+IS_REPLAYING = ContextVar("is_replaying", default=False)
+"""Set while logged calls run again: they have to store and to answer what they did before."""
+
+_LONGEST_PATH = 200
+
+
+class Place(NamedTuple):
+    """A field of a class."""
+
+    owner: str
+    name: str
+    is_hidden: bool
+    """Whether the path ends here, because the keys within the field are secret."""
+
+
+def at_item(error: TypeError, key: Any) -> None:
+    """Note the index or key of the item that an error is about; a field around it shows that."""
+    vars(error)["_path"] = f"[{key!r:.40}]{vars(error).get('_path', '')}"
+
+
+def at_field(error: TypeError, place: Place) -> None:
+    """Begin the message of an error with a field and the path within it."""
+    if IS_REPLAYING.get():
+        return
+    notes = vars(error)
+    text = notes.setdefault("_text", str(error))
+    notes["_path"] = path = f".{place.name}{'' if place.is_hidden else notes.get('_path', '')}"
+    if len(path) > _LONGEST_PATH:
+        path = f"{path[: _LONGEST_PATH // 2]} ... {path[-_LONGEST_PATH // 2 :]}"
+    error.args = (f"{place.owner}{path}: {text}",)

@@ -1,0 +1,88 @@
+"""The IANA names of time zones, also of those from pytz and dateutil, which are never imported."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from datetime import datetime, timedelta, timezone, tzinfo
+from functools import lru_cache
+from zoneinfo import ZoneInfo
+
+from dengine_sm.application._doubts import Doubt, doubt
+from dengine_sm.application._types.misfits import IS_REPLAYING
+
+FIXED: set[type] = {timezone}
+"""The classes of fixed offsets that have been seen."""
+_FIXED_NAMES = {
+    "pydantic_core": ("TzInfo",),
+    "dateutil": ("tzutc", "tzoffset"),
+    "pytz": ("UTC", "_FixedOffset"),
+    "pendulum": ("FixedTimezone",),
+}
+_FILE_IN_REPR = re.compile(r"name='([^']+)'")
+
+
+def name_of(value: datetime) -> str:
+    """Return the name to store with an aware datetime; nothing if only its offset is kept.
+
+    Raises:
+        StrictError: a zone with summer time is lost, and the machine is strict.
+    """
+    zone = value.tzinfo
+    assert zone is not None
+    key = (zone.key or "") if isinstance(zone, ZoneInfo) else ""
+    if (key and _zone_named(key)) or IS_REPLAYING.get():
+        return key
+    library = type(zone).__module__.partition(".")[0]
+    if type(zone).__name__ in _FIXED_NAMES.get(library, ()):
+        FIXED.add(type(zone))
+        return ""
+    named = _zone_named(_claimed_name(zone, library))
+    if named and any(same.utcoffset() == value.utcoffset() for same in in_zone(value, named)):
+        return named.key
+    # A zone of pytz is bound to one offset, so only its namesake shows the summer time.
+    if len({*_offsets_in(value.year, named or zone)}) > 1:
+        doubt(Doubt.UNNAMED_ZONE, type(zone).__qualname__)
+    return key  # another host may know it
+
+
+def in_zone(value: datetime, zone: tzinfo) -> Iterator[datetime]:
+    """Yield the same time of day in another zone, before and after the clocks go back."""
+    return (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+
+
+def _claimed_name(zone: tzinfo, library: str) -> str:
+    if isinstance(zone, ZoneInfo):  # from `from_file`, which shows its file only here
+        found = _FILE_IN_REPR.search(repr(zone))
+        return _name_in(found[1]) if found else ""
+    if library == "pytz":
+        return getattr(zone, "zone", None) or ""
+    if library == "dateutil":  # older versions have no key
+        return getattr(zone, "key", None) or _name_in(str(getattr(zone, "_filename", "")))
+    return ""
+
+
+@lru_cache(1024)
+def _name_in(path: str) -> str:
+    """Return the name of a zone, given the path of its file or a link such as /etc/localtime."""
+    if os.path.isabs(path) and "zoneinfo/" not in path:
+        path = os.path.realpath(path)
+    return path.rpartition("zoneinfo/")[2]
+
+
+@lru_cache(1024)
+def _zone_named(name: str) -> ZoneInfo | None:
+    try:
+        return ZoneInfo(name) if name else None
+    except (LookupError, ValueError, OSError):
+        return None
+
+
+def _offsets_in(year: int, zone: tzinfo) -> Iterator[timedelta | None]:
+    """Yield the offset in each month; a zone that was read from text may not know every year."""
+    for month in range(1, 13):
+        try:
+            yield datetime(year, month, 15, 12, tzinfo=zone).utcoffset()
+        except (ValueError, ArithmeticError, LookupError, OSError):
+            continue
