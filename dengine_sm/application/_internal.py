@@ -33,6 +33,7 @@ from dengine_sm.application._runtime.watchdog import Watchdog
 from dengine_sm.application._tasks import admin
 from dengine_sm.application._tasks.scheduler import TaskRunner
 from dengine_sm.application._types import pydantic_support, records
+from dengine_sm.application._types.abstract import CONCRETE
 from dengine_sm.application._types.hints import is_alias, unqualified
 from dengine_sm.application._types.pydantic_support import is_model
 from dengine_sm.application._types.records import compared, has_fields, is_record, values_of

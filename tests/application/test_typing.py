@@ -36,6 +36,8 @@ LINES = [
     "class Labels(Drawer):",
     "    @query",
     "    def name(self, short: bool = False) -> str: return ''",
+    "    @query",
+    "    def widths(self, names: typing.Sequence[str]) -> typing.Mapping[str, int]: return {}",
     "class Safe(Drawer):",
     "    @command",
     "    def fill(self, cents: int) -> int:  # pyright: ignore[reportIncompatibleVariableOverride]",
@@ -49,6 +51,8 @@ LINES = [
     "    typing.assert_type(Till().pay(1), int)",
     "    Till().pay('five')  # wrong",
     "    now.execute(Other.go)  # wrong",
+    "    typing.assert_type(now.query(Till.widths, ('a',)), typing.Mapping[str, int])",
+    "    now.query(Till.widths, {'a'})  # wrong",
 ]
 for door in [*(f"await {one}" for one in DOORS), *BLOCKING]:
     LINES += [

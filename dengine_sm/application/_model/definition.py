@@ -16,6 +16,7 @@ from dengine_sm.application._containers.indexes import Declared, Order, orders_o
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.caches import observing
 from dengine_sm.application._model.operations import Command, Operation, named
+from dengine_sm.application._types.abstract import concrete_origin
 from dengine_sm.application._types.hints import require_distinct, stored_name, unaliased
 from dengine_sm.application._types.secret import secret_parts
 from dengine_sm.application._types.values import Type, call_codec, type_of
@@ -189,7 +190,7 @@ def _after(old: Field | None, field: Field, name: str) -> Field:
 
 
 def _field(hint: Any, default: Any, names: Mapping[str, Any]) -> Field:
-    container = get_origin(hint) if get_origin(hint) in (dict, set, list, Table) else None
+    container = origin if (origin := concrete_origin(hint)) in (dict, set, list, Table) else None
     if hint is Table or (isinstance(default, Declared) and container is not Table):
         raise TypeError("expected the type Table[key, value]")
     types = tuple(type_of(part, names) for part in (get_args(hint) if container else [hint]))

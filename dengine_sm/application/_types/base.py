@@ -123,6 +123,10 @@ class Type:
         self.classes = frozenset(classes)
         """The exact classes of its values."""
 
+    def also_takes(self, cls: type) -> bool:
+        """Tell whether the values of another class fit too, because the annotation is abstract."""
+        return False
+
     def reachable(self) -> list[Type]:
         """Return the type and its parts at any depth, each once."""
         return closure(self, lambda type_: type_.parts)

@@ -68,7 +68,7 @@ def _collection(type_: Collection, value: Any) -> Any:
     cls, parts = type_.cls, type_.parts
     if cls is dict and isinstance(value, Mapping):
         return {coerced(parts[0], key): coerced(parts[1], item) for key, item in value.items()}
-    if isinstance(value, _STANDS_FOR.get(cls, ())):
+    if isinstance(value, _STANDS_FOR.get(cls, ())) or type_.also_takes(type(value)):
         items: Any = value
         if type_.is_open or len(items) == len(parts):
             return cls(map(coerced, repeat(parts[0]) if type_.is_open else parts, items))

@@ -15,6 +15,7 @@ from typing import Any
 import attrs
 
 from dengine_sm.application._doubts import StrictError
+from dengine_sm.application._types.abstract import abstract_checker, concrete_repr, is_allowed
 from dengine_sm.application._types.base import (
     MAX_NESTING,
     TOO_DEEP,
@@ -152,14 +153,22 @@ def flag_names(value: Flag) -> list[Any]:
 
 
 class Collection(Type):
-    """A tuple, list, set, frozenset or dict."""
+    """A tuple, list, set, frozenset or dict; with `abstract`, other classes may stand for it."""
 
-    def __init__(self, cls: type, parts: Sequence[Type], *, is_open: bool) -> None:
+    def __init__(
+        self, cls: type, parts: Sequence[Type], *, is_open: bool, abstract: type | None = None
+    ) -> None:
         super().__init__(cls.__name__, cls)
+        self.abstract = abstract
+        self._check = abstract_checker(abstract) if abstract else checker(cls)
         self.cls, self.parts, self.is_open = cls, parts, is_open
         self.kind = f"{self.name} of {'any' if is_open else len(parts)}"
         self._is_mutable = cls not in (tuple, frozenset)
         self._is_exact = cls is tuple  # a copy of a frozenset may have another order
+
+    def also_takes(self, cls: type) -> bool:
+        """Tell whether the values of a class fit the abstract annotation."""
+        return self.abstract is not None and is_allowed(cls, self.abstract)
 
     def _contents(self) -> Contents:
         return Contents.listed_by(dict_contents if self.cls is dict else tuple)
@@ -170,7 +179,7 @@ class Collection(Type):
             return round_trip
         if not self.is_open:
             return tuple_converter(parts, tuple, tuple, round_trip)
-        check, copy = checker(cls), parts[0]
+        check, copy = self._check, parts[0]
         return lambda given: cls([copy(item) for item in check(given)])
 
     def _described(self, seen: Graph) -> Shape:
@@ -210,7 +219,7 @@ class Collection(Type):
 
     def codec_of(self, parts: list[Codec]) -> Codec:
         """Return the codec, given those of the parts."""
-        cls, check = self.cls, checker(self.cls)
+        cls, check = self.cls, self._check
         if cls is dict:
             key, value = parts
 
@@ -260,8 +269,14 @@ class Collection(Type):
                 return [parts[0].identify(item) for item in items]
             return [one.identify(item) for one, item in zip(parts, counted(items), strict=True)]
 
+        def encode_any(given: Any) -> Any:
+            # The order of a set differs between processes, and a retry has to be the same call.
+            is_set = isinstance(given, set | frozenset)
+            return sorted(encode(given), key=repr) if is_set else encode(given)
+
         if is_open:
-            return Codec(encode, decode, identify)
+            takes_sets = is_ordered and self.also_takes(set)
+            return Codec(encode_any if takes_sets else encode, decode, identify)
         encoders, decoders = [one.encode for one in parts], [one.decode for one in parts]
         return Codec(
             tuple_converter(encoders, tuple, list, lambda bad: counted(check(bad))),
@@ -323,12 +338,16 @@ class OneOf(Type):
         self.annotations, self.parts = annotations, parts
         counts = Counter(part.name for part in parts)
         self.members = {
-            part.name if counts[part.name] == 1 else repr(annotation): part
+            part.name if counts[part.name] == 1 else concrete_repr(annotation): part
             for annotation, part in zip(annotations, parts, strict=True)
         }
         others = [name for name in self.members if name != NONE]
         self.only = others[0] if len(others) == 1 else None
         """The member of `X | None`."""
+
+    def also_takes(self, cls: type) -> bool:
+        """Tell whether the values of a class fit an abstract member."""
+        return any(one.also_takes(cls) for one in self.parts)
 
     def _copier(self, round_trip: Convert) -> Convert:
         if self.only is None or NONE not in self.members:
@@ -361,16 +380,16 @@ class OneOf(Type):
             name: one.graph_codec(shape.members[name], made) for name, one in self.members.items()
         }
         bare, pending = shape.bare, shape.pending
-        by_class = {
-            cls: sorted(
-                (name for name, one in self.members.items() if cls in one.classes),
-                key=lambda name: (name in pending, name),
-            )
-            for cls in self.classes
-        }
+
+        def members_for(cls: type) -> list[str]:
+            members = self.members
+            names = [n for n, one in members.items() if cls in one.classes or one.also_takes(cls)]
+            return sorted(names, key=lambda n: (cls not in members[n].classes, n in pending, n))
+
+        by_class = {cls: members_for(cls) for cls in self.classes}
 
         def member_of(value: Any) -> tuple[str, Any]:
-            *first, last = by_class.get(type(value)) or [""]
+            *first, last = by_class.get(type(value)) or members_for(type(value)) or [""]
             for name in first:
                 try:
                     return name, codecs[name].encode(value)

@@ -13,7 +13,9 @@ Fields have their stored names. Release 0.3.0 ignores the row.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_type_hints
+
+from dengine_sm.application._types.abstract import concrete_origin
 
 SECRETS = b"\x01secrets"
 
@@ -38,7 +40,7 @@ def has_secret(hint: Any, aliases: tuple[Any, ...] = ()) -> bool:
 
 def secret_parts(hint: Any) -> list[str]:
     """Return the suffixes of the marked places of a machine's field: "" for values, " key"."""
-    if getattr(get_origin(hint), "__name__", "") not in ("dict", "Table"):
+    if getattr(concrete_origin(hint), "__name__", "") not in ("dict", "Table"):
         return ["", " key"] * has_secret(hint)
     return [
         part for part, one in zip((" key", ""), get_args(hint), strict=False) if has_secret(one)

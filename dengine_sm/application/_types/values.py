@@ -8,13 +8,14 @@ rows lack: values for record fields that came later, and the union member that h
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, Flag
 from functools import lru_cache
 from types import NoneType, UnionType
 from typing import Any, Literal, Protocol, TypeVar, Union, get_args, get_origin
 
 from dengine_sm.application._types import pydantic_support
+from dengine_sm.application._types.abstract import CONCRETE
 from dengine_sm.application._types.base import (
     MAX_NESTING,
     Change,
@@ -75,7 +76,20 @@ def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
         raise TypeError(f"{annotation} cannot be stored: it stands for itself") from None
     except TypeError as exc:
         raise (TypeError(f"{reader.place}: {exc}") if reader.place else exc) from None
+    _require_hashable_keys(type_)
     return type_
+
+
+def _require_hashable_keys(type_: Type) -> None:
+    """Refuse a key that could be written with a tuple in it, and not be read back with a list."""
+    for one in type_.reachable():
+        if isinstance(one, Collection) and one.cls in (dict, set, frozenset):
+            for part in one.parts[0].reachable():
+                if isinstance(part, Collection) and part.abstract:
+                    raise TypeError(
+                        f"{part.abstract.__name__} is read back as a {part.name}: expected a tuple "
+                        "or a frozenset in keys and in a set"
+                    )
 
 
 class _Reader:
@@ -106,9 +120,12 @@ class _Reader:
             return _literal(parts)
         if origin is tuple and parts:
             return self._collection(tuple, parts, is_open=... in parts)
-        if origin in (list, dict):
-            return self._collection(origin, parts or ([Any] if origin is list else [str, Any]))
-        if origin in (set, frozenset) and parts:
+        cls = CONCRETE.get(origin, origin) if isinstance(origin, type) else None
+        if origin is Iterable and self._model:
+            raise TypeError("pydantic makes an iterator of an Iterable: expected Sequence")
+        if cls in (list, dict):
+            return self._collection(origin, parts or ([Any] if cls is list else [str, Any]))
+        if cls in (set, frozenset) and parts:
             return self._collection(origin, parts)
         if isinstance(origin, type) and (found := self._of_class(origin, hint)):
             return found
@@ -165,11 +182,12 @@ class _Reader:
         self.later.append(complete)
         return type_
 
-    def _collection(self, cls: type, hints: Sequence[Any], *, is_open: bool = True) -> Type:
+    def _collection(self, origin: type, hints: Sequence[Any], *, is_open: bool = True) -> Type:
+        cls, abstract = (CONCRETE[origin], origin) if origin in CONCRETE else (origin, None)
         hints = [hint for hint in hints if hint is not ...]
         if is_open and len(hints) != (2 if cls is dict else 1):
-            raise TypeError(f"{cls.__name__} cannot be stored with {len(hints)} type arguments")
-        type_ = Collection(cls, [Document()] * len(hints), is_open=is_open)
+            raise TypeError(f"{origin.__name__} cannot be stored with {len(hints)} type arguments")
+        type_ = Collection(cls, [Document()] * len(hints), is_open=is_open, abstract=abstract)
         context = self.place, self._model
 
         def complete() -> None:

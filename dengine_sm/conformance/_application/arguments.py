@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from dengine_sm.application import Machine, Operation
 from dengine_sm.application._internal import (
+    CONCRETE,
     JSON,
     Model,
     Record,
@@ -146,6 +147,7 @@ class _Maker:
         """Return the strategy; `model` is the pydantic model in whose field the hint is."""
         hint = pydantic_support.dereferenced(unqualified(hint)[0], model)
         origin, parts = get_origin(hint) or hint, get_args(hint)
+        origin = CONCRETE.get(origin, origin) if isinstance(origin, type) else origin
         for known, strategy in self._values.items():  # a hint may be unhashable
             if known == hint:
                 return strategy

@@ -1,0 +1,61 @@
+"""Abstract collections such as `Sequence[X]`. Each is stored and read back as a built-in one."""
+
+from __future__ import annotations
+
+import re
+from collections import abc
+from collections.abc import Callable
+from typing import Any, get_origin
+
+CONCRETE: dict[Any, type] = {
+    **dict.fromkeys((abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence), list),
+    **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
+    **dict.fromkeys((abc.Set, abc.MutableSet), set),
+}
+_SPELLINGS = {
+    spelling: concrete.__name__
+    for cls, concrete in CONCRETE.items()
+    # `typing.Set` is the built-in class.
+    for spelling in (
+        f"collections.abc.{cls.__name__}",
+        f"typing.{'AbstractSet' if cls is abc.Set else cls.__name__}",
+    )
+}
+
+
+def concrete_origin(hint: Any) -> Any:
+    """Return `get_origin`, with a built-in class in place of an abstract collection."""
+    origin = get_origin(hint)
+    return CONCRETE.get(origin, origin)
+
+
+def concrete_repr(hint: Any) -> str:
+    """Return the `repr` that a hint would have with built-in collections."""
+    return re.sub(r"[\w.]+", lambda found: _SPELLINGS.get(found[0], found[0]), repr(hint))
+
+
+def is_allowed(cls: type, abstract: type) -> bool:
+    """Tell whether the values of a class stand for an abstract collection.
+
+    Text is almost never meant as its characters. An iterator would be empty when a call is encoded
+    again for a retry.
+    """
+    is_read_once = issubclass(cls, abc.Iterator) and not issubclass(cls, abc.Sized)
+    return issubclass(cls, abstract) and not issubclass(cls, str) and not is_read_once
+
+
+def abstract_checker(abstract: type) -> Callable[[Any], Any]:
+    """Return a function that passes the values of an abstract collection."""
+    concrete = CONCRETE[abstract]
+
+    def check(value: Any) -> Any:
+        if type(value) is concrete or is_allowed(type(value), abstract):
+            return value
+        text = f"expected {abstract.__name__}, observed {value!r:.80}"
+        if isinstance(value, abc.Iterator):
+            text += f"; it can be read only once, so put it into a {concrete.__name__}"
+        elif isinstance(value, str) and concrete is list:
+            text += "; for one item, put it into a list"
+        raise TypeError(text)
+
+    return check
