@@ -8,15 +8,13 @@ warning goes to the log, so that `-W error` stops no program.
 from __future__ import annotations
 
 import inspect
-import logging
 import sys
 from contextvars import ContextVar
 from enum import Enum
-from functools import lru_cache
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
-logger = logging.getLogger("dengine_sm.application")
+from dengine_sm._base.log_once import warn_once
 
 
 class Doubt(Enum):
@@ -49,7 +47,7 @@ class Doubt(Enum):
     )
     CRASHED_VALIDATOR = (
         "a validator of {} raised {} when it ran again on an argument, so its remaining checks "
-        "were skipped. Let it accept its own result"
+        "were skipped. Let it accept its own result, and raise ValueError to refuse a value"
     )
     UNSTORED_ATTRIBUTE = "{}. If it is a constant or a cache, mark it as a ClassVar"
     CRON_WITH_SECONDS = (
@@ -117,7 +115,7 @@ _UNKNOWN = Definition(False, None)
 
 
 def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") -> None:
-    """Log a doubt once for each command or query, or raise `StrictError` if the code is strict.
+    """Log a doubt once for each line of the user, or raise `StrictError` if the code is strict.
 
     Args:
         kind: what is doubtful.
@@ -128,18 +126,15 @@ def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") 
     code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
     if code.is_strict:
         raise StrictError(f"{line and f'{line}: '}{refusal(kind.text(*details))}")
-    _warn(kind, details, code.function, line)
+    function = code.function
+    line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
+    text = kind.text(*details, function=function)
+    warn_once("dengine_sm.application", "%s%s", line and f"{line}: ", text, source=function)
 
 
 def refusal(text: str) -> str:
     """Return the message with which a strict machine refuses a doubt."""
     return f"{text} (refused because of strict=True)"
-
-
-@lru_cache(1024)
-def _warn(kind: Doubt, details: tuple[str, ...], function: Any, line: str) -> None:
-    line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
-    logger.warning("%s%s", line and f"{line}: ", kind.text(*details, function=function))
 
 
 def user_line() -> str:

@@ -317,7 +317,8 @@ def _define(cls: type[Part], base: type[Machine], dropped: Iterable[str]) -> Non
         if field.container is None:
             setattr(cls, name, _PlainField(name, field.default))
         else:
-            setattr(cls, name, _ContainerField(name, getattr(cls, name, None)))
+            default = getattr(cls, name, None)  # not an empty default, which would look shared
+            setattr(cls, name, _ContainerField(name, default or None))
     attribute_check.check(cls, Machine)
     periodic.check_schedules(cls)
 

@@ -18,6 +18,7 @@ from support.applications import (
 from dengine_sm import (
     Machine,
     Rejected,
+    Table,
     command,
     query,
     table,
@@ -128,7 +129,7 @@ class Mutable:
         (define(dict[str, list[complex]]), "Sample.field: complex cannot be stored"),
         (define(dict[str, Mutable]), "Sample.field: Mutable.x: object cannot be stored"),
         (define(int), "Sample.field: expected a default"),
-        (define(dict[str, int], field={}), "Sample.field: expected no default: it begins empty"),
+        (define(dict[str, int], field={"a": 1}), "Sample.field: expected no default, or an empty"),
         (define(int, field="3"), "Sample.field: expected int, observed '3'"),
         (define(int, field=3, now=3), "Sample: Machine uses the name 'now' itself"),
         (define(int, field=3, rows=table()), "Sample.rows: expected a type, or ClassVar"),
@@ -200,3 +201,40 @@ def test_a_rejection_whose_fields_do_not_fit_arrives_as_a_plain_one() -> None:
     error = Rejected.decoded("OutOfStock", {"message": "", "more": 0}, {}, module)
 
     assert (type(error), str(error)) == (Rejected, "OutOfStock: more=0")
+
+
+def test_an_empty_default_and_a_missing_none_are_accepted() -> None:
+    class Plain(Machine, strict=True):
+        names: dict[str, int] = {}  # noqa: RUF012
+        queue: list[int] = []  # noqa: RUF012
+        seen: set[int] = set()  # noqa: RUF012
+        rows: Table[int, int] = {}  # noqa: RUF012
+
+        @command
+        def add(self, number: int):
+            self.queue.append(number)
+            return number or None
+
+    first, second = Plain(), Plain()
+    first.add(0)
+
+    with pytest.raises(TypeError, match="add has returned a value of the class int: expected an"):
+        first.add(1)
+    assert (first.queue, second.queue) == ([0], [])
+
+
+def test_the_problems_of_a_class_are_reported_together() -> None:
+    with pytest.raises(TypeError) as caught:
+
+        class Wrong(Machine):
+            total: int
+            ratio: complex = 1j
+
+            @query
+            def count(self, limit): ...
+
+    head, *problems = str(caught.value).splitlines()
+    assert head == "Wrong has 3 problems:"
+    assert [one.partition(":")[0] for one in problems] == [
+        f"  - Wrong.{name}" for name in ("total", "ratio", "count")
+    ]

@@ -166,7 +166,7 @@ async def test_a_timer_carries_the_newer_fields(tmp_path, kind, runs_in):
 
 
 async def test_a_timer_carries_a_default_and_leaves_a_later_field_alone(tmp_path):
-    old, new = await releases(tmp_path)
+    old, _ = await releases(tmp_path)
     newer = release(User=f"{CREDIT}\n    rank: int = 0", Address="zip: int = 0")
     clock = ManualClock()
 

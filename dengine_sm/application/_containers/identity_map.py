@@ -13,6 +13,7 @@ from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._containers import aliases
 from dengine_sm.application._containers.containers import (
     COPIES,
     Changes,
@@ -85,6 +86,7 @@ class IdentityMap:
         Each has a watch and the number of lookups before its first one; None after each read.
         """
         self._lookups = self._comparisons = 0
+        self._has_stored = False
         self.orders: dict[bytes, Mapping[str, Order]] = {}
         """For each table, the orders that its lookups depend on."""
         self.command = "code outside of a command"
@@ -129,7 +131,7 @@ class IdentityMap:
     def put(self, slot: Slot, tracked: Tracked) -> None:
         """Track a value that the command has stored, since it may still change it in place."""
         self._note(slot)
-        self._held[slot] = tracked
+        self._held[slot], self._has_stored = tracked, True
 
     def take(self, slot: Slot) -> Tracked | None:
         """Forget the value of a slot."""
@@ -203,10 +205,13 @@ class IdentityMap:
             for (_, place), tracked in held.items():
                 if tracked.has_changed():
                     tracked.save(place, tracked.value)
+                    self._has_stored = True
+            if self._has_stored:
+                aliases.check(held.items())
             for check in self.checks:
                 check()
         finally:
-            self.checks = []
+            self.checks, self._has_stored = [], False
 
     def prepare_query(self) -> None:
         """Bring all indexes up to date before an inner query, which can store nothing."""

@@ -22,7 +22,7 @@ from hashlib import sha256
 from typing import Any
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._types.base import Contents, NewerDataError, NotInForceError
+from dengine_sm.application._types.base import Contents, NewerDataError, NotInForceError, Type
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import ScalarShape, Shape
 from dengine_sm.application._types.unknown_fields import kept, kept_items
@@ -167,6 +167,8 @@ class Column:
         """Newer code has extended the type; otherwise such fields are about to be dropped."""
         self.contents: Contents | None = None
         """See `Type.contents`."""
+        self.type: Type | None = None
+        """Of the values; None for the node's own containers."""
         self.unpack = cache.cached(self._unpack) if cache else self._unpack
         self._head = bytes([stamp])
         self._max_bytes = max_bytes

@@ -123,7 +123,7 @@ class Binding:
         column = Column(type_.codec_for(own), stamp, cache, max_bytes)
         column.stored, column.is_behind = stored, bool(self.unknown or self._omitted)
         column.marked = own if is_marked else None
-        column.contents = type_.contents
+        column.contents, column.type = type_.contents, type_
         return column
 
     def _decode_earlier(

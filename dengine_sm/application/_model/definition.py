@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from copy import copy
 from itertools import combinations
 from types import NoneType
@@ -80,13 +80,21 @@ class Body:
 
 
 def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Body:
-    """Read a new class; `names` are those of the scope that defines it."""
+    """Read a new class; `names` are those of the scope that defines it.
+
+    Raises:
+        TypeError: with each field and method that cannot work.
+    """
     annotations, members = inspect.get_annotations(cls), {**vars(cls)}
-    if taken := sorted({*annotations, *members} & reserved):
-        raise TypeError(f"{cls.__name__}: Machine uses the name {taken[0]!r} itself")
-    operations = {}
+    taken = sorted({*annotations, *members} & reserved)
+    problems = [f"{cls.__name__}: Machine uses the name {name!r} itself" for name in taken]
+    fields, operations = {}, {}
+    for name, annotation in annotations.items():
+        with _collected(problems, f"{cls.__name__}.{name}"):
+            if name not in taken and (field := _own_field(cls, name, annotation, names)):
+                fields[name] = field
     for name, member in members.items():
-        with named(f"{cls.__name__}.{name}"):
+        with _collected(problems, f"{cls.__name__}.{name}"):
             has_type = name in annotations or name.startswith("__")  # Python's own are fine
             hides_field = name in getattr(cls, "fields", ()) and isinstance(
                 member, dict | list | set
@@ -97,7 +105,25 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
                 operations[name] = new = copy(member)  # it may be another name for an inherited one
                 new.name, new.function = name, observing(new.function)
                 new.read_types(names)
-    return Body(cls, members, _own_fields(cls, names), operations)
+    refuse(cls, problems)
+    return Body(cls, members, fields, operations)
+
+
+@contextmanager
+def _collected(problems: list[str], place: str) -> Iterator[None]:
+    """Note an error in a class, and go on."""
+    try:
+        yield
+    except (TypeError, NameError) as exc:
+        problems += [f"{place}: {line}" for line in getattr(exc, "problems", [exc])]
+
+
+def refuse(cls: type, problems: Sequence[str]) -> None:
+    """Raise TypeError with all problems of a class, if it has any."""
+    if len(problems) > 1:
+        raise TypeError("\n  - ".join([f"{cls.__name__} has {len(problems)} problems:", *problems]))
+    if problems:
+        raise TypeError(problems[0])
 
 
 def bodies_of(cls: type) -> list[Body]:
@@ -135,23 +161,16 @@ def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Bod
             )
 
 
-def _own_fields(cls: type, names: Mapping[str, Any]) -> dict[str, Field]:
-    fields = {}
-    own = inspect.get_annotations(cls)
-    with named(cls.__name__):
-        # Not those of the bases: `names` may have others for what they mean.
-        body = {"__annotations__": own, "__module__": cls.__module__}
-        holder = type(cls.__name__, (), body)
-        hints, extras = (get_type_hints(holder, None, dict(names), one) for one in (False, True))
-    for name in own:
-        hint = hints[name]
-        if (get_origin(hint) or hint) is ClassVar:
-            continue
-        with named(f"{cls.__name__}.{name}"):
-            field = _field(unaliased(hint, names), vars(cls).get(name, _NO_DEFAULT), names)
-            stored_as, secrets = stored_name(extras[name], ""), secret_parts(extras[name])
-            fields[name] = attrs.evolve(field, stored_as=stored_as, secrets=secrets)
-    return fields
+def _own_field(cls: type, name: str, annotation: Any, names: Mapping[str, Any]) -> Field | None:
+    """Return the field of an annotation; None for a `ClassVar`."""
+    # A class without bases, since `names` may have other meanings for their annotations.
+    body = {"__annotations__": {name: annotation}, "__module__": cls.__module__}
+    holder = type(cls.__name__, (), body)
+    hint, extra = (get_type_hints(holder, None, dict(names), one)[name] for one in (False, True))
+    if (get_origin(hint) or hint) is ClassVar:
+        return None
+    field = _field(unaliased(hint, names), vars(cls).get(name, _NO_DEFAULT), names)
+    return attrs.evolve(field, stored_as=stored_name(extra, ""), secrets=secret_parts(extra))
 
 
 def fields_of(cls: type, before: Mapping[str, Field], added: Sequence[Body]) -> dict[str, Field]:
@@ -191,6 +210,8 @@ def _after(old: Field | None, field: Field, name: str) -> Field:
 
 def _field(hint: Any, default: Any, names: Mapping[str, Any]) -> Field:
     container = origin if (origin := concrete_origin(hint)) in (dict, set, list, Table) else None
+    if container and type(default) is (dict if container is Table else container) and not default:
+        default = _NO_DEFAULT  # each container begins empty
     if hint is Table or (isinstance(default, Declared) and container is not Table):
         raise TypeError("expected the type Table[key, value]")
     types = tuple(type_of(part, names) for part in (get_args(hint) if container else [hint]))
@@ -201,7 +222,9 @@ def _field(hint: Any, default: Any, names: Mapping[str, Any]) -> Field:
         orders = orders_of(declared, *types)
         return Field(Table, types, None, orders, inherits_indexes=default is _NO_DEFAULT)
     if container and default is not _NO_DEFAULT:
-        raise TypeError("expected no default: it begins empty")
+        raise TypeError(
+            "expected no default, or an empty one: to begin with items, add them in __init__"
+        )
     if default is _NO_DEFAULT:
         if not container and NoneType not in types[0].classes:
             raise TypeError("expected a default")

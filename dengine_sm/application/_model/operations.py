@@ -32,14 +32,11 @@ from typing import (
     overload,
 )
 
-import attrs
-
 from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers.containers import copied
 from dengine_sm.application._doubts import CALLED
-from dengine_sm.application._model import decimals, spans
+from dengine_sm.application._model import decimals, spans, validators
 from dengine_sm.application._types import records
 from dengine_sm.application._types.passed_on import sent_by_task
 from dengine_sm.application._types.record_origins import TASK_ORIGINS
@@ -66,13 +63,6 @@ M_contra = TypeVar("M_contra", contravariant=True)
 CodecOf: TypeAlias = Callable[[Type], Codec]
 Answer: TypeAlias = tuple[bool, Any]
 """Whether a command succeeded, and its encoded result or error; for a local call, its result."""
-_REFUSALS = ValueError, AssertionError, Rejected
-_CRASHES = TypeError, AttributeError, LookupError
-"""What Python raises when code meets a kind of value that it does not expect."""
-_CRASHED = (
-    "a validator of %s raised %s when it ran again on an argument, so its remaining checks "
-    "were skipped: let it accept its own result, and raise ValueError to refuse a value"
-)
 
 
 class Parsed(list[Any]):
@@ -179,6 +169,9 @@ class Operation(Generic[M_contra, P, R_co]):
         self.names = names
         """The names that were visible where the class was defined, to resolve annotations."""
         hints = get_type_hints(self.function, None, dict(names))
+        self._is_result_declared = "return" in hints
+        if not self.is_read_only:
+            hints.setdefault("return", NoneType)
         if missing := [
             name for name in (*self.signature.parameters, "return") if name not in hints
         ]:
@@ -258,15 +251,11 @@ class Operation(Generic[M_contra, P, R_co]):
         return copies
 
     def validate(self, args: Sequence[Any], *, were_sent: bool = False) -> None:
-        """Run the validators of the records among arguments; raise TypeError if one refuses.
-
-        An exception of the user's own class refuses only what another process has sent, as in
-        0.3.0: an object of this process has passed its validators once.
-        """
+        """Run the validators of the records among arguments; raise TypeError if one refuses."""
         for one in args if self._has_records else ():
             try:
                 if type(one) is not Parsed:
-                    records.validate(one, partial(_excuse_crash, were_sent))
+                    records.validate(one, partial(validators.judge, self, was_sent=were_sent))
             except Exception as exc:  # validators may raise anything
                 raise TypeError(f"{self.name}: {exc} {REFUSED_BY_VALIDATORS}") from exc
 
@@ -300,6 +289,7 @@ class Operation(Generic[M_contra, P, R_co]):
         """Return a result as an answer, with the version that gave it; None for None."""
         if result is None and NoneType in self.result_type.classes:
             return None
+        self._require_declared(result)
         result = copied(result) if self.is_read_only else result
         return encode([self.version, encode_answer(self.result_type, result, codec_of)])
 
@@ -310,8 +300,14 @@ class Operation(Generic[M_contra, P, R_co]):
                 return self.result_type.copier(result)
             self.result.encode(result)
         except TypeError:
+            self._require_declared(result)
             return self.result.decode(encode_answer(self.result_type, copied(result), call_codec))
         return result
+
+    def _require_declared(self, result: Any) -> None:
+        if not self._is_result_declared:
+            found = f"{self.name} has returned a value of the class {type(result).__name__}"
+            raise TypeError(f"{found}: expected an annotation of its result, such as -> int")
 
 
 class Command(Operation[M_contra, P, R_co]):
@@ -330,21 +326,6 @@ class Query(Operation[M_contra, P, R_co]):
 # The decorators. Two statements, because pyright takes only those for aliases of the classes.
 command = Command
 query = Query
-
-
-def _excuse_crash(were_sent: bool, cls: type, error: Exception) -> None:
-    """Raise the error of a validator again, unless it looks like a crash on its own result.
-
-    A validator that splits text, for example, gets a list when it runs again.
-    """
-    cause = error.__cause__ or error
-    is_crash = isinstance(error, _CRASHES) and isinstance(cause, _CRASHES)
-    refuses = isinstance(error, _REFUSALS) or isinstance(cause, _REFUSALS)
-    if refuses or (were_sent and not is_crash):
-        raise error
-    if is_crash and attrs.has(cls) and not records.post_init_of(cls):
-        raise ValueError(str(error)) from error  # validators of attrs have no results
-    warn_once("dengine_sm.application", _CRASHED, cls.__qualname__, type(error).__name__)
 
 
 def require_own(error: BaseException) -> None:

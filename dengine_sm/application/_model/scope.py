@@ -12,7 +12,7 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import collect, copied
 from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
 from dengine_sm.application._containers.undo import UndoLog
-from dengine_sm.application._doubts import RUNNING, StrictError, doubt
+from dengine_sm.application._doubts import CALLED, RUNNING, Definition, StrictError, doubt
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import adopt
@@ -243,10 +243,11 @@ class BareScope(Scope):
 
 def first_rows(cls: MachineClass) -> OwnRows:
     """Return the rows of a new state, with what the class's `__init__` puts into its fields."""
-    token = _IS_CREATING.set(True)
+    token, called = _IS_CREATING.set(True), CALLED.set(Definition(cls.__is_strict__, cls))
     try:
         machine: Any = cls()
+        scope: BareScope = machine.__scope__
+        return scope.commit()
     finally:
         _IS_CREATING.reset(token)
-    scope: BareScope = machine.__scope__
-    return scope.commit()
+        CALLED.reset(called)

@@ -32,7 +32,8 @@ def passed_on(
     """
     if (origins := ORIGINS.get()) is None:
         return data, None
-    origins.carried = carried = {}
+    carried = origins.carried
+    carried.clear()
     data = _encoded(types, args)
     return data, [_shape_with(one, carried) for one in types] if carried else None
 

@@ -1,0 +1,109 @@
+"""Finds a mutable object that a command has stored in two places.
+
+Each place gets a row of its own, so the next command reads two objects where Python would have one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Any, TypeAlias
+
+from dengine_sm.application._containers.layout import field_name
+from dengine_sm.application._doubts import Doubt, doubt
+from dengine_sm.application._types import pydantic_support
+from dengine_sm.application._types.values import Collection, OneOf, Structure, Type
+
+Collect: TypeAlias = Callable[[Any, list[Any]], object]
+"""Appends the mutable objects within a value, which has been checked against its type."""
+_ATTRIBUTES = {pydantic_support.EXTRA: "__pydantic_extra__"}
+
+
+def check(held: Iterable[tuple[tuple[bytes, Any], Any]]) -> None:
+    """Raise a doubt if the tracked values of some slots have a mutable object twice."""
+    found: list[Any] = []
+    for _, tracked in held:
+        if tracked.contents is not None:  # it is flat
+            found.append(tracked.value)
+        else:
+            _collector(tracked.column.type)(tracked.value, found)
+    if len({*map(id, found)}) == len(found):
+        return
+    fields: dict[int, str] = {}
+    for (key, _), tracked in held:
+        _collector(tracked.column.type)(tracked.value, found := [])
+        for one in found:
+            if id(one) in fields:
+                places = " and ".join(dict.fromkeys([fields[id(one)], field_name(key)]))
+                doubt(Doubt.TWO_PLACES, type(one).__name__, f"in {places}")
+                break  # its parts are in two places too
+            fields[id(one)] = field_name(key)
+
+
+@lru_cache(4096)
+def _collector(type_: Type) -> Collect:
+    if not type_.is_mutable:
+        return lambda value, found: None
+    if type_.contents is not None:
+        return lambda value, found: found.append(value)
+    if isinstance(type_, Structure):
+        return _of_structure(type_)
+    if isinstance(type_, Collection):
+        return _of_collection(type_)
+    return _of_union(type_) if isinstance(type_, OneOf) else _collect_json
+
+
+def _of_structure(type_: Structure) -> Collect:
+    parts = [(name, one) for name, one in type_.attributes.items() if one.is_mutable]
+    is_mutable = type_._is_mutable
+
+    def collect(value: Any, found: list[Any]) -> None:
+        if is_mutable:
+            found.append(value)
+        for name, part in parts:
+            if type(value) is dict:
+                inner = value.get(name)
+            else:
+                inner = getattr(value, _ATTRIBUTES.get(name, name), None)
+            if inner is not None:
+                _collector(part)(inner, found)
+
+    return collect
+
+
+def _of_collection(type_: Collection) -> Collect:
+    last = type_.parts[-1]
+
+    def collect(value: Any, found: list[Any]) -> None:
+        if type_._is_mutable:
+            found.append(value)
+        items = value.values() if type_.cls is dict else value
+        if not type_.is_open:
+            for part, item in zip(type_.parts, items, strict=True):
+                _collector(part)(item, found)
+        elif last.contents is not None:
+            found += items if last.is_mutable else ()
+        else:
+            collect_item = _collector(last)
+            for item in items:
+                collect_item(item, found)
+
+    return collect
+
+
+def _of_union(type_: OneOf) -> Collect:
+    def collect(value: Any, found: list[Any]) -> None:
+        members = [one for one in type_.parts if type(value) in one.classes]
+        if len(members) == 1:
+            _collector(members[0])(value, found)
+        else:  # such as `list[int] | list[str]`, of which only encoding would tell the member
+            _collect_json(value, found)
+
+    return collect
+
+
+def _collect_json(value: Any, found: list[Any]) -> None:
+    if type(value) is dict or type(value) is list:
+        found.append(value)
+        for item in value.values() if type(value) is dict else value:
+            _collect_json(item, found)

@@ -1,0 +1,78 @@
+"""Decides what the error of a validator means when it runs again on an argument.
+
+A validator may convert its input, and then crash on its own result: one that splits text gets a
+list the second time. Such a crash says nothing about the value, so it is only a doubt.
+"""
+
+from __future__ import annotations
+
+import sys
+from opcode import opmap
+from traceback import walk_tb
+from types import CodeType
+from typing import Any
+
+import attrs
+
+from dengine_sm.application._doubts import Code, Doubt, StrictError, doubt
+from dengine_sm.application._json.pydantic_rules import is_pydantic
+from dengine_sm.application._types import records
+from dengine_sm.application.failures import Rejected
+
+_REFUSALS = ValueError, AssertionError, Rejected, StrictError
+_WRONG_KIND = TypeError, AttributeError
+"""What Python raises when code meets a kind of value that it does not expect."""
+
+
+def judge(code: Code, cls: type, error: Exception, *, was_sent: bool) -> None:
+    """Raise the error of a validator again if it refuses the call, and otherwise a doubt.
+
+    Within one process, earlier releases have run a call despite any error but `_REFUSALS`.
+    """
+    if isinstance(error, _REFUSALS) or isinstance(error.__cause__, _REFUSALS):
+        raise error
+    only_checks = attrs.has(cls) and not records.post_init_of(cls)
+    if only_checks or (was_sent and not _may_be_of_own_result(cls, error)):
+        # As a ValueError, it also refuses the records that contain this one.
+        raise ValueError(f"{cls.__name__}: {type(error).__name__}: {error}") from error
+    frames = [*walk_tb(error.__traceback__)]
+    own = [f"{one.f_code.co_filename}:{line}" for one, line in frames if _is_users(one, cls)]
+    name = type(error).__name__
+    doubt(Doubt.CRASHED_VALIDATOR, cls.__qualname__, name, code=code, line=own[-1] if own else "")
+
+
+def _may_be_of_own_result(cls: type, error: Exception) -> bool:
+    if _is_own_raise(cls, error):
+        return False
+    if not is_pydantic(cls):  # a post-init method
+        return isinstance(error, _WRONG_KIND)
+    ran = {frame.f_code for frame, _ in walk_tb(error.__traceback__)}
+    return isinstance(error, (*_WRONG_KIND, LookupError)) and ran.isdisjoint(_after_validators(cls))
+
+
+def _is_own_raise(cls: type, error: Exception) -> bool:
+    """Tell whether a `raise` statement of the user has raised it, and not Python or a library."""
+    last = error.__traceback__
+    assert last is not None
+    while last.tb_next is not None:
+        last = last.tb_next
+    frame = last.tb_frame
+    return _is_users(frame, cls) and frame.f_code.co_code[last.tb_lasti] == opmap["RAISE_VARARGS"]
+
+
+def _is_users(frame: Any, cls: type) -> bool:
+    package = (frame.f_globals.get("__name__") or "").partition(".")[0]
+    if package == cls.__module__.partition(".")[0]:
+        return True
+    is_installed = "-packages" in frame.f_code.co_filename
+    return not (is_installed or package in sys.stdlib_module_names or package == "dengine_sm")
+
+
+def _after_validators(cls: Any) -> set[CodeType | None]:
+    """Return the validators of a pydantic class that always get values of the annotated types."""
+    decorators = cls.__pydantic_decorators__
+    declared = [*decorators.field_validators.values(), *decorators.model_validators.values()]
+    functions = [one.func for one in declared if one.info.mode == "after"]
+    for field in cls.__pydantic_fields__.values():
+        functions += [one.func for one in field.metadata if type(one).__name__ == "AfterValidator"]
+    return {getattr(one, "__code__", None) for one in functions}
