@@ -118,7 +118,7 @@ class Origins:
             if found and found[1] >= 0:
                 return self._carrying(shape.name, data, self._data[found[1]], found[2])
             self.copies.unindexed.append((shape, data, False))
-            self.copies.insert(shape, data)
+            self.copies.insert(shape, data, is_argument=id(record) in self.arguments)
             return {  # what the caller has omitted stays omitted
                 k: v for k, v in data.items() if (type(record), k, encode(v)) not in self._defaults
             }
