@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, example, main
 from dengine_sm.cli._ask import Ask, node_options, visitor_option
 from dengine_sm.cli._output import print_result
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from dengine_sm.client import Client
 
 _TASK_ID = "6f1c2a9e-54d7-4b0a-9c3e-8d27f0b1a645"
+_IDS_PER_COMMIT = 500
 
 
 @main.group(epilog=example("dengine-sm tasks list --target ./data --json"))
@@ -59,19 +61,45 @@ def _call(job: dict[str, Any]) -> str:
 
 
 def _add_change(group: click.Group, action: str, done: str, summary: str, sample: str) -> None:
-    @command(f"dengine-sm {group.name} {action} {sample}", group=group, name=action, help=summary)
-    @click.argument("ids", metavar="ID...", nargs=-1, required=True)
+    kind = str(group.name)
+
+    @command(f"dengine-sm {kind} {action} {sample}", group=group, name=action, help=summary)
+    @click.argument("ids", metavar="[ID]...", nargs=-1)
+    @click.option("--failed", is_flag=True, help=f"In place of IDs: all {kind} in that state.")
     @node_options(Use.WRITE)
     @json_option
-    def change_jobs(ids: tuple[str, ...], as_json: bool, ask: Ask) -> None:
-        from dengine_sm.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse
-        from dengine_sm.client._client import call_service
+    def change_jobs(ids: tuple[str, ...], failed: bool, as_json: bool, ask: Ask) -> None:
+        if failed == bool(ids):
+            raise click.UsageError("expected either IDs or --failed")
+        facts: list[dict[str, str]] = []
 
-        named = [*dict.fromkeys(map(inputs.printable, ids))]
-        request = ChangeJobsRequest(kind=group.name, action=action, ids=named)
-        ask(lambda client: call_service(client, request, ChangeJobsResponse))
-        facts = [{"id": id, "result": done} for id in named]
-        print_result(as_json, facts, [(id, done) for id in named])
+        async def change(client: Client, named: list[str]) -> None:
+            from dengine_sm.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse
+            from dengine_sm.client._client import call_service
+
+            request = ChangeJobsRequest(kind=kind, action=action, ids=named)
+            await call_service(client, request, ChangeJobsResponse)
+            facts.extend({"id": id, "result": done} for id in named)
+
+        async def change_failed(client: Client) -> None:
+            # All are listed first, so one that fails again is not retried again.
+            named = []
+            for one in await _read(client, kind):
+                if action == "retry" and (reason := one.get("cannot_retry")):
+                    facts.append({"id": one["id"], "result": "skipped", "reason": reason})
+                elif one["state"] == "failed":
+                    named.append(one["id"])
+            for start in range(0, len(named), _IDS_PER_COMMIT):
+                await change(client, named[start : start + _IDS_PER_COMMIT])
+
+        given = [*dict.fromkeys(map(inputs.printable, ids))]
+        try:
+            ask(change_failed if failed else lambda client: change(client, given))
+        finally:  # earlier commits stay if a later one fails
+            rows = [(one["id"], one["result"], one.get("reason")) for one in facts]
+            print_result(as_json, facts, rows)
+        if any("reason" in one for one in facts):
+            click.get_current_context().exit(_exit_codes.NEGATIVE)
 
 
 _add_list(tasks, "List the tasks that have not succeeded.", "failures", "error")
@@ -80,5 +108,5 @@ _add_change(tasks, "cancel", "cancelled", "Delete tasks; one that is running run
 _add_list(
     timers, "List the timers, with those of periodic commands.", "schedule", "failures", "error"
 )
-_add_change(timers, "retry", "retried", "Run parked timers or failed periodic commands.", "17")
+_add_change(timers, "retry", "retried", "Run failed or parked timers now.", "--failed")
 _add_change(timers, "cancel", "cancelled", "Delete one-off timers, or dismiss failures.", "17 18")

@@ -14,7 +14,7 @@ from dengine_sm.cli._target import Use, json_option
 _OUT_OF_REACH = [
     "backup files, earlier backup targets, old versions in a bucket, and its replicas",
     "exports, restored directories, and what the application has logged",
-    "what is still state, such as the arguments of timers and of failed tasks ('tasks list')",
+    "what is still state, such as the arguments in 'timers list' and 'tasks list'",
     "blocks that the file system or the disk has not overwritten yet",
 ]
 _OF_A_CLUSTER = [

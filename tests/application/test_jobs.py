@@ -151,6 +151,18 @@ def test_operators_list_retry_and_cancel_tasks(tmp_path):
     assert 'send(text="hopeless")' in table
 
 
+def test_all_failed_tasks_are_retried_at_once(tmp_path):
+    with connect(Office, tmp_path) as office:
+        ids = [office.execute(Office.post, "hopeless") for _ in range(3)]
+        next(one for one in office.watch(Office.states) if one == [("failed", 1)] * 3)
+        broken.clear()
+
+        retried = cli_json("tasks", "retry", "--failed", "--target", tmp_path)
+
+        assert retried == [{"id": id, "result": "retried"} for id in ids]
+        next(one for one in office.watch(Office.states) if not one)
+
+
 def test_operators_list_retry_and_cancel_timers(tmp_path):
     with connect(Office, tmp_path) as office:
         parked = office.execute(Office.remind, "interrupted", timedelta())

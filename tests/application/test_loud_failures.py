@@ -210,8 +210,7 @@ async def test_many_crashes_alike_are_counted_and_do_not_flood(tmp_path, caplog,
         await advance(node, clock, 1)
 
         assert "50 earlier ones like it were not logged" in caplog.messages[10]
-        assert await states(node, "timers") == {"pending": 1, "failed": 1}
-        assert listed(node, "timers")[0]["failures"] == 61
+        assert await states(node, "timers") == {"pending": 1, "failed": 61}
 
 
 async def test_a_rejection_in_a_timer_is_only_a_warning(tmp_path, caplog, events):
@@ -275,9 +274,6 @@ async def test_operators_retry_and_dismiss_failed_timers(tmp_path):
             status := cli("status", *target, code=None).output
         )
         assert "failed: close_month 1: KeyError" in status
-        assert (
-            "was deleted when it failed" in cli("timers", "retry", "2", *target, code=None).output
-        )
 
         failures = timers()["close_month"][1]
         cli("timers", "retry", "1", *target)

@@ -1,18 +1,22 @@
-"""Remembers the timers whose command has crashed, for operators.
+"""Records the crashes of timers, for operators.
 
-The row `FAILED_TIMERS` has `{timer: [command, crashes, error, time in ms, is periodic]}`; releases
-up to 0.3.0 ignore it. The one-off timers of a command share one record, under the number of the
-first, so the row stays small. A record has neither arguments nor the text of the exception, since
-those may hold data that a purge has to erase.
+A one-off timer moves to `crashed_timers.py`. A periodic one stays, and gets a record in the row
+`FAILED_TIMERS`: `{timer: [command, crashes, error, time in ms, is periodic]}`. Release 0.4.0
+deleted one-off timers, and left one record there for all those of a command.
+
+An error lacks the text of the exception, since that may hold data that a purge has to erase.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from dengine_sm._base.codec import encode
+from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import FAILED_TIMERS
+from dengine_sm.application._model.crashed_timers import Crashed
 from dengine_sm.application._model.tasks import EXAMPLES
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application.failures import CommandFailed
@@ -20,7 +24,7 @@ from dengine_sm.storage._overlay import Overlay
 
 
 class Failure(NamedTuple):
-    """The crashes of a periodic command since its last success, or of a command's timers."""
+    """The crashes of a periodic command since its last success, or of timers that are gone."""
 
     name: str
     failures: int
@@ -36,15 +40,16 @@ def failures_in(rows: Overlay) -> dict[int, Failure]:
     return {n: one for n, one in found.items() if n in periodic or not one.is_periodic}
 
 
-def record(rows: Overlay, number: int, name: str, error: CommandFailed, time_ms: int) -> None:
-    """Count a crash."""
-    failures, is_periodic = failures_in(rows), number in Timers(rows).periodic()
-    if not is_periodic:
-        shared = (n for n, one in failures.items() if one.name == name and not one.is_periodic)
-        number = next(shared, number)
-    count = failures[number].failures if number in failures else 0
+def record(rows: Overlay, number: int, call: bytes, error: CommandFailed, time_ms: int) -> None:
+    """Count a crash, and keep the call of a one-off timer."""
+    timers, (_, name, _, signature) = Timers(rows), decode_prefix(call)
     text = f"{error.error.partition(':')[0]}: at {error.file}:{error.line}"
-    _store(rows, failures | {number: Failure(name, count + 1, text, time_ms, is_periodic)})
+    if number in timers.periodic():
+        failures = failures_in(rows)
+        count = failures[number].failures if number in failures else 0
+        _store(rows, failures | {number: Failure(name, count + 1, text, time_ms, True)})
+    else:
+        timers.crashed.add(number, call, timers.signatures[signature], text, time_ms)
 
 
 def dismiss(rows: Overlay, number: int) -> None:
@@ -63,11 +68,14 @@ def describe(rows: Overlay) -> dict[str, Any]:
     timers = Timers(rows)
     failed = {n: one for n, one in failures_in(rows).items() if n not in timers.parked}
     pending = len(timers) - len(timers.parked) - sum(number in timers for number in failed)
-    states = {"pending": pending, "failed": len(failed), "parked": len(timers.parked)}
+    crashed = timers.crashed.by_number
+    states = {"pending": pending, "failed": len(failed) + len(crashed)}
+    states["parked"] = len(timers.parked)
+    some: Iterable[tuple[int, Failure | Crashed]] = chain(failed.items(), crashed.items())
     # Every user may read the status, so it has only the class of the error.
     examples = [
         {"id": str(number), "name": one.name, "state": "failed", "failures": one.failures}
         | {"error": one.error.partition(":")[0]}
-        for number, one in [*failed.items()][:EXAMPLES]
+        for number, one in islice(some, EXAMPLES)
     ]
     return {"states": states, "examples": examples} if any(states.values()) else {}

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import sha256
 from types import CodeType
 from typing import Any
@@ -27,6 +27,7 @@ from dengine_sm.application._containers.layout import (
     Column,
 )
 from dengine_sm.application._model import schema
+from dengine_sm.application._model.crashed_timers import CrashedTimers
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command, Operation
 from dengine_sm.application._types.passed_on import passed_on
@@ -45,6 +46,7 @@ _ZERO = 1 << 63
 _GENERATIONS, _FOLLOWERS = 64, 100_000
 _NOTHING_DUE = [[NEVER, b""], [NEVER, b""]]
 _VALUES = Column(Codec(list, tuple))
+_NO_DEFAULT = object()
 MILLISECOND = timedelta(milliseconds=1)
 ROUNDS_DOWN = ContextVar("rounds_down", default=False)
 """Set while calls of release 6286cdb are replayed: their timers have to run where they did."""
@@ -133,6 +135,15 @@ class ArgumentReader:
         return self.bind((), {name: codec.decode(data) for (name, codec), data in pairs})
 
 
+def why_not_runnable(machine: MachineClass, signature: list[Any]) -> str:
+    """Return why a class cannot run the timers with a signature; nothing if it can."""
+    problems: list[str] = []
+    if (name := signature[1]) not in machine.operations:
+        return f"there is no command {name}"
+    ArgumentReader.of(machine, signature, problems)
+    return ", ".join(problems)
+
+
 class Backlog:
     """The timers that one call waits for when they are due; they are finitely many.
 
@@ -173,6 +184,11 @@ class Timers(StateDict[int, Scheduled]):
         self.parked = StateDict[int, bytes](rows, PARKED)
         """Timers that hung, with `code_of` their command. They are not in the index."""
 
+    @property
+    def crashed(self) -> CrashedTimers:
+        """The timers that wait for an operator. They are no items, but cancelling reaches them."""
+        return CrashedTimers(self._rows)
+
     def _setting(self, key: int, value: Scheduled) -> Changes:
         changes = super()._setting(key, value)
         if old := self.get(key):
@@ -187,8 +203,30 @@ class Timers(StateDict[int, Scheduled]):
         changes = super()._deleting(key) | {_due_key(int(key), self[key]): None}
         return changes | self.parked._deleting(key) if key in self.parked else changes
 
+    def __setitem__(self, key: int, value: Scheduled) -> None:
+        super().__setitem__(key, value)
+        self.crashed.discard(key)  # a retry would run it a second time
+
+    def __delitem__(self, key: int) -> None:
+        try:
+            super().__delitem__(key)
+        except KeyError:
+            self.crashed.discard(key)
+            raise
+
+    def pop(self, key: int, default: Any = _NO_DEFAULT) -> Any:
+        """Cancel a timer, and return it if it was pending."""
+        timer = self.get(key, default)
+        try:
+            del self[key]
+        except KeyError:
+            if default is _NO_DEFAULT:
+                raise
+        return timer
+
     def clear(self) -> None:
         """Cancel all timers, except those of periodic commands."""
+        self.crashed.clear()
         periodic = self.periodic()
         for number in self:
             if number not in periodic:
@@ -267,6 +305,17 @@ class Timers(StateDict[int, Scheduled]):
         del self.parked[number]
         self[number] = self[number]
 
+    def retry(self, number: int) -> None:
+        """Make a crashed timer pending again, and due before all others on elapsed time."""
+        call = self.crashed.for_retry(number)
+        if (identity := decode_prefix(call)[3]) not in self.signatures:
+            self.signatures[identity] = self.crashed.signature(identity)
+        self[number] = 0, 0, call
+
+    def first_retried(self) -> int | None:
+        """Return the oldest of the timers that were retried and have yet to run."""
+        return self.first_due(-_ZERO, 0)
+
     def review(self, machine: MachineClass, *, is_older: bool = False) -> list[str]:
         """Resume parked timers whose command was edited; refuse a class that cannot run a timer.
 
@@ -279,6 +328,7 @@ class Timers(StateDict[int, Scheduled]):
         for number, code in self.parked.items():
             if code != code_of(machine.operations.get(name_in(self[number]))):
                 self.resume(number)
+        self.crashed.note_problems(partial(why_not_runnable, machine))
         unreadable: dict[bytes, list[str]] = {}
         for identity, signature in self.signatures.items():
             problems: list[str] = []

@@ -85,7 +85,7 @@ class DueTimers:
         return True
 
     def run(self, number: int, timer: Scheduled, seed: tuple[int, ...]) -> None:
-        """Run a timer that was deleted; it stays deleted if its command fails."""
+        """Run a timer that was deleted; if its command crashes, it is kept for operators."""
         evaluation = self._evaluation
         _, name, values, signature = decode_prefix(timer[2])
         cls, timers = evaluation.scope.binding.cls, evaluation.scope.timers
@@ -129,7 +129,7 @@ class DueTimers:
         if not succeeded:
             self.failures.append((name, number, error := operation.error_in(answer)))
             if isinstance(error, CommandFailed):
-                failed_timers.record(evaluation.rows, number, name, error, evaluation.time_ms)
+                failed_timers.record(evaluation.rows, number, timer[2], error, evaluation.time_ms)
                 return
         if evaluation.rows.get(FAILED_TIMERS):
             failed_timers.dismiss(evaluation.rows, number)

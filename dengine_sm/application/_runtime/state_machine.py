@@ -272,8 +272,10 @@ class Application(MachineOnEngine):
             in_use = [one for one, at in layout.read(rows, OLD_CALLS, {}).items() if at > since_ms]
             in_use += [one for field in fields.values() for one, _ in field["earlier"].values()]
             repeated = periodic.in_force(rows)  # their calls follow the version in force
-            if oldest := next((one for n, one in scheduled.items() if n not in repeated), None):
-                in_use.append(decode_prefix(oldest[2])[0])
+            oldest = next((number for number in scheduled if number not in repeated), None)
+            for number in filter(None, (oldest, scheduled.first_retried())):
+                in_use.append(decode_prefix(scheduled[number][2])[0])
+            in_use += scheduled.crashed.versions()
             schemas = {
                 k: f"{max(v)}:{v[max(v)].hex()}" for k, v in schema_agreement.live(rows).items()
             }

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._inspect import browse, pending_tasks
 from dengine_sm.application._inspect.browse import Json
 from dengine_sm.application._model import failed_timers, periodic
+from dengine_sm.application._model.crashed_timers import Crashed, crashes_of
 from dengine_sm.application._model.failed_timers import Failure
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks, state_of
@@ -20,6 +22,7 @@ from dengine_sm.application._model.timers import (
     Scheduled,
     Timers,
     name_in,
+    why_not_runnable,
 )
 from dengine_sm.application._runtime.calls import ORDER
 from dengine_sm.application._runtime.effects import Effect, Progress
@@ -31,6 +34,10 @@ from dengine_sm.storage._rows import STATE, Rows
 KINDS, ACTIONS = ("tasks", "timers"), ("retry", "cancel")
 _PAGE_ITEMS = 100
 _MOST_POSITIONS = 10_000
+_AMONG_CRASHED = "crashed "
+"""Begins a cursor that has a position among the crashed timers."""
+_DELETED = "was deleted when it failed, since 0.4.0 kept no arguments; 'cancel' dismisses it"
+_NEEDS_CODE = "cannot run on the service's code ({}); start code that can run it, or cancel it"
 
 
 def page(scope: Scope, kind: str, after: str) -> tuple[list[Json], str | None]:
@@ -40,18 +47,7 @@ def page(scope: Scope, kind: str, after: str) -> tuple[list[Json], str | None]:
         Rejected: `after` is no cursor.
     """
     if kind == "timers":
-        items, resume = scope.timers._page(browse._position(after), _MOST_POSITIONS, _PAGE_ITEMS)
-        schedules = periodic.in_force(scope.rows)
-        failures = failed_timers.failures_in(scope.rows)
-        # The records of one-off timers come first; those timers themselves are deleted.
-        shown = [
-            {"id": str(number), "name": one.name, "arguments": {}, "state": "failed"}
-            | {"due": None, "schedule": None, **_crashes(scope, one)}
-            for number, one in failures.items()
-            if not (after or number in scope.timers)
-        ]
-        shown += [_timer(scope, n, one, schedules.get(n), failures.get(n)) for n, one in items]
-        return shown, None if resume is None else str(resume)
+        return _timers_page(scope, after)
     tasks = Tasks(scope.rows)
     (rows, cursor), signatures = tasks.page(_PAGE_ITEMS, after), tasks.signatures()
     return [
@@ -64,29 +60,80 @@ def _next_attempt(scope: Scope, key: Any) -> Json:
     return {"state": state, "due": _time(scope, 0, key[0]) if state == "failing" else None}
 
 
-def _crashes(scope: Scope, failure: Failure | None) -> Json:
-    if failure is None:
-        return {"failures": 0, "error": "", "failed_at": None}
+def _timers_page(scope: Scope, after: str) -> tuple[list[Json], str | None]:
+    """List the timers that 0.4.0 has deleted, then the crashed ones, then the others."""
+    timers, failures = scope.timers, failed_timers.failures_in(scope.rows)
+    shown = [
+        {"id": str(number), "name": one.name, "arguments": {}} | _ended(scope, one, _DELETED)
+        for number, one in failures.items()
+        if not (after or number in timers)
+    ]
+    if not after or after.startswith(_AMONG_CRASHED):
+        start = browse._position(after.removeprefix(_AMONG_CRASHED))
+        crashed, resume = timers.crashed.by_number._page(start, _MOST_POSITIONS, _PAGE_ITEMS)
+        problem_of = _retry_check(scope)
+        for number, one in crashed:
+            id = decode_prefix(one.call)[3]
+            call = _call(scope, number, one.call, timers.crashed.signature(id))[0]
+            shown.append(call | _ended(scope, one, problem_of(id)))
+        if resume is not None:
+            return shown, f"{_AMONG_CRASHED}{resume}"
+        after = ""
+    items, resume = timers._page(browse._position(after), _MOST_POSITIONS, _PAGE_ITEMS)
+    schedules = periodic.in_force(scope.rows)
+    shown += [_timer(scope, n, one, schedules.get(n), failures.get(n)) for n, one in items]
+    return shown, None if resume is None else str(resume)
+
+
+def _retry_check(scope: Scope) -> Callable[[bytes], str]:
+    """Return what tells why the crashed timers with a signature cannot be retried, if so."""
+    cls, crashed = scope.binding.cls, scope.timers.crashed
+
+    @cache
+    def problem_of(id: bytes) -> str:
+        if cls.operations:
+            problem = why_not_runnable(cls, crashed.signature(id))
+        else:  # a stand-in for the class
+            problem = crashed.noted_problem(id)
+        return problem and _NEEDS_CODE.format(problem)
+
+    return problem_of
+
+
+def _ended(scope: Scope, failure: Failure | Crashed, problem: str) -> Json:
+    shown = {"state": "failed", "due": None, "schedule": None} | _crashes(scope, failure)
+    return shown | {"cannot_retry": problem} if problem else shown
+
+
+def _crashes(scope: Scope, failure: Failure | Crashed) -> Json:
     at = _time(scope, 1, failure.time_ms)
     return {"failures": failure.failures, "error": failure.error, "failed_at": at}
+
+
+def _call(scope: Scope, number: int, call: bytes, signature: list[Any]) -> tuple[Json, bool]:
+    """Describe a timer's call; also tell whether this class can read its arguments."""
+    _, name, values, _ = decode_prefix(call)
+    reader = ArgumentReader.of(scope.binding.cls, signature, [])
+    arguments = dict.fromkeys(signature[2], "(unknown type)")
+    with suppress(Exception):  # the class was edited; constructors may raise anything
+        if reader is not None:
+            command = scope.binding.cls.operations[name]
+            arguments = browse.shown_arguments(command, reader.decode(values))
+    return {"id": str(number), "name": name, "arguments": arguments}, reader is not None
 
 
 def _timer(
     scope: Scope, number: int, timer: Scheduled, schedule: object, failure: Failure | None
 ) -> Json:
-    _, name, values, signature = decode_prefix(timer[2])
-    reader = ArgumentReader.of(scope.binding.cls, scope.timers.signatures[signature], [])
-    arguments = dict.fromkeys(scope.timers.signatures[signature][2], "(unknown type)")
-    with suppress(Exception):  # the class was edited; constructors may raise anything
-        if reader is not None:
-            command = scope.binding.cls.operations[name]
-            arguments = browse.shown_arguments(command, reader.decode(values))
-    can_run = reader or not scope.binding.cls.operations  # a stand-in for the class cannot tell
+    signature = scope.timers.signatures[decode_prefix(timer[2])[3]]
+    shown, can_run = _call(scope, number, timer[2], signature)
+    can_run |= not scope.binding.cls.operations  # a stand-in for the class cannot tell
     state = "failed" if failure else "pending" if can_run else "waiting"
-    state = "parked" if number in scope.timers.parked else state
-    times = {"due": _time(scope, *timer[:2]), "schedule": schedule and str(schedule)}
-    shown = {"id": str(number), "name": name, "arguments": arguments, "state": state}
-    return shown | times | _crashes(scope, failure)
+    shown["state"] = "parked" if number in scope.timers.parked else state
+    shown |= {"due": _time(scope, *timer[:2]), "schedule": schedule and str(schedule)}
+    if failure:
+        return shown | _crashes(scope, failure)
+    return shown | {"failures": crashes_of(timer[2]), "error": "", "failed_at": None}
 
 
 def _time(scope: Scope, by_wall_clock: int, due_ms: int) -> str | None:
@@ -119,7 +166,7 @@ def pending_in(rows: Rows) -> dict[str, list[Json]]:
 def cancelling(rows: Rows, ids: Sequence[str]) -> EntryBlock:
     """Return an entry to follow some rows, which cancels timers; raise ValueError if it cannot."""
     overlay, progress = Overlay(rows), Progress.unpack(rows.get(STATE))
-    if problems := _change_timers(overlay, Timers(overlay), "cancel", [*ids], {}):
+    if problems := _change_timers(overlay, "cancel", [*ids], {}):
         raise ValueError("; ".join(problems))
     times = progress.time_ms, progress.elapsed_ms
     notes = encode((*times, [order("timers", "cancel", ids)]))
@@ -139,7 +186,7 @@ def execute(scope: Scope, request: bytes) -> tuple[bool, bytes | None]:
         problems = _change_tasks(scope, action, ids)
     else:
         failed = failed_timers.failures_in(scope.rows)
-        problems = _change_timers(scope.rows, scope.timers, action, ids, failed)
+        problems = _change_timers(scope.rows, action, ids, failed, _retry_check(scope))
     if problems:
         return False, "; ".join([*problems, "nothing was changed"]).encode()
     return True, None
@@ -162,27 +209,37 @@ def _change_tasks(scope: Scope, action: str, ids: list[str]) -> list[str]:
 
 
 def _change_timers(
-    rows: Overlay, timers: Timers, action: str, ids: list[str], failed: dict[int, Failure]
+    rows: Overlay,
+    action: str,
+    ids: list[str],
+    failed: dict[int, Failure],
+    problem_of: Callable[[bytes], str] = lambda id: "",
 ) -> list[str]:
-    schedules, numbers, problems = periodic.in_force(rows), set(), []
+    timers, schedules, numbers, problems = Timers(rows), periodic.in_force(rows), set(), []
+    crashed = timers.crashed.by_number
     for id in ids:
         numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
-        if number in failed and number not in timers.parked:
+        if one := crashed.get(number):
+            if action == "retry" and (problem := problem_of(decode_prefix(one.call)[3])):
+                problems.append(f"timer {id} {problem}")
+        elif number in failed and number not in timers.parked:
             if action == "retry" and number not in timers:
-                problems.append(f"timer {id} was deleted when it failed; 'cancel' dismisses it")
+                problems.append(f"timer {id} {_DELETED}")
         elif number not in timers:
             problems.append(f"no timer {id!r:.80}")
         elif action == "retry" and number not in timers.parked:
-            problems.append(f"timer {id} is not parked")
+            problems.append(f"timer {id} is not parked, and has not failed")
         elif action == "cancel" and number in schedules:
             problems.append(f"timer {id} is periodic: remove its schedule from the code")
-    for number in () if problems else numbers:
-        if action == "retry" and number in timers.parked:
-            timers.resume(number)
-        elif action == "retry":
-            timers[number] = 0, 0, timers[number][2]  # due at once; its run sets the next time
-        elif number in failed:
+    for number in () if problems else sorted(numbers):
+        if action == "cancel" and number in failed:
             failed_timers.dismiss(rows, number)
+        elif action == "cancel":
+            timers.pop(number, None)
+        elif number in crashed:
+            timers.retry(number)
+        elif number in timers.parked:
+            timers.resume(number)
         else:
-            del timers[number]
+            timers[number] = 0, 0, timers[number][2]  # due at once; its run sets the next time
     return problems

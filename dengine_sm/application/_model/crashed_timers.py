@@ -1,0 +1,106 @@
+"""Keeps the one-off timers whose command has crashed, until an operator retries or cancels them.
+
+    CRASHED_TIMERS       a dict: `{timer: [call, crashes, error, time in ms]}`
+    CRASHED_SIGNATURES   a dict: `{id: [signature, how many timers have it, why they cannot run]}`
+
+Releases up to 0.4.0 ignore both, and so never run these timers. The signatures are copies, since a
+node deletes from `SIGNATURES` those that no pending timer needs.
+
+A retry moves the call back among the pending timers, so it is in one place at a time and commits
+once, whichever release runs it. Its count of crashes goes with it, as a CBOR item after the call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from dengine_sm._base.codec import decode_pair, decode_prefix, encode, split_first
+from dengine_sm.application._containers.containers import StateDict
+from dengine_sm.application._containers.layout import CRASHED_SIGNATURES, CRASHED_TIMERS, Column
+from dengine_sm.application._types.scalars import Codec
+from dengine_sm.storage._overlay import Overlay
+
+
+class Crashed(NamedTuple):
+    """A timer that has crashed; `error` is that of the last time."""
+
+    call: bytes
+    failures: int
+    error: str
+    time_ms: int
+
+    @property
+    def name(self) -> str:
+        """The name of the command."""
+        name: str = decode_prefix(self.call)[1]
+        return name
+
+
+class _Signature(NamedTuple):
+    described: list[Any]
+    timers: int
+    problem: str
+
+
+_TIMERS = Column(Codec(list, lambda data: Crashed(*data[:4])))
+_SIGNATURES = Column(Codec(list, lambda data: _Signature(*data[:3])))
+
+
+def crashes_of(call: bytes) -> int:
+    """Return how often a pending timer had crashed before it was retried."""
+    return decode_pair(call)[1] or 0
+
+
+class CrashedTimers:
+    """The crashed timers, and the signatures that their arguments need."""
+
+    def __init__(self, rows: Overlay) -> None:
+        self.by_number = StateDict[int, Crashed](rows, CRASHED_TIMERS, _TIMERS)
+        self._signatures = StateDict[bytes, _Signature](rows, CRASHED_SIGNATURES, _SIGNATURES)
+
+    def add(self, number: int, call: bytes, signature: list[Any], error: str, time_ms: int) -> None:
+        """Keep a timer that has just crashed."""
+        (*_, id), rest = split_first(call)
+        kept = self._signatures.get(id, _Signature(signature, 0, ""))
+        self._signatures[id] = kept._replace(timers=kept.timers + 1, problem="")
+        failures = crashes_of(call) + 1
+        self.by_number[number] = Crashed(call.removesuffix(rest), failures, error, time_ms)
+
+    def discard(self, number: int) -> None:
+        """Delete a timer, if it is here."""
+        if crashed := self.by_number.pop(number, None):
+            kept = self._signatures[id := decode_prefix(crashed.call)[3]]
+            if kept.timers > 1:
+                self._signatures[id] = kept._replace(timers=kept.timers - 1)
+            else:
+                del self._signatures[id]
+
+    def for_retry(self, number: int) -> bytes:
+        """Return the call to schedule, with its count of crashes."""
+        crashed = self.by_number[number]
+        return crashed.call + encode(crashed.failures)
+
+    def clear(self) -> None:
+        """Delete all timers."""
+        if self.by_number:
+            self.by_number.clear()
+            self._signatures.clear()
+
+    def signature(self, id: bytes) -> list[Any]:
+        """Return the types of the arguments of some crashed timers."""
+        return self._signatures[id].described
+
+    def versions(self) -> list[int]:
+        """Return the versions of the class that have scheduled these timers."""
+        return [one.described[0] for one in self._signatures.values()]
+
+    def note_problems(self, problem_of: Callable[[list[Any]], str]) -> None:
+        """Store why the code that starts cannot run a signature, for tools that lack the code."""
+        for id, kept in self._signatures.items():
+            if (problem := problem_of(kept.described)) != kept.problem:
+                self._signatures[id] = kept._replace(problem=problem)
+
+    def noted_problem(self, id: bytes) -> str:
+        """Return what `note_problems` has stored."""
+        return self._signatures[id].problem
