@@ -225,6 +225,8 @@ async def test_the_program_does_not_see_a_crashed_timer_but_can_cancel_it(tmp_pa
 
         assert "no timer '1'" in await order(node, "retry", 1)
         assert "timers" not in await node.describe_machine()
+        await crash(node)
+        assert states(node) == [(2, "failed", 1)]
 
 
 async def test_a_timer_that_the_program_sets_again_is_not_failed(tmp_path):

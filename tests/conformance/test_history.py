@@ -356,3 +356,31 @@ def test_calls_are_checked_however_their_release_split_the_pages(tmp_path, is_of
     assert unchecked == {}
     assert found(Names, file) == []
     assert len(found(OtherNames, file)) == 3
+
+
+CRASHING = """
+    class Mill(Machine):
+        ground: dict[str, int]
+
+        @command
+        def plan(self) -> None:
+            self.call_later(timedelta(), Mill.grind)
+
+        @command
+        def grind(self) -> None:
+            self.ground["rye"] = 1 // {}
+
+        @command
+        def look(self) -> None: ...
+"""
+
+
+def test_a_timer_that_crashed_is_checked_also_if_its_line_has_moved(tmp_path: Path) -> None:
+    broken, moved = (program("\n" * lines + CRASHING.format(0)).Mill for lines in (0, 5))
+    run(broken, tmp_path, [(broken.plan,)], [(broken.look,)])
+
+    file, unchecked = recorded(moved, tmp_path)
+
+    assert (unchecked, found(broken, file)) == ({}, [])
+    fixed = program(CRASHING.format(1)).Mill
+    assert found(fixed, file) == [("timers", "ground['rye'] = nothing", "ground['rye'] = 1")]

@@ -7,6 +7,7 @@
     01 "#" name                 the highest integer key that a table has given out or deleted
     01 "call " id               the parameters of a command; see `commit_metadata.py`
     01 "task trace " id         the trace context of a task, if its command's span was sampled
+    01 "crashed " ...           timers that wait for a retry; see `crashed_timers.py`
     02 name                     a field: its value, or the header of its container
     03 generation "k" identity  an item of a dict or set: position, stamp, value
     03 generation "o" position  its place in the insertion order; or an item of a list

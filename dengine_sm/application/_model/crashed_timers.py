@@ -13,13 +13,16 @@ once, whichever release runs it. Its count of crashes goes with it, as a CBOR it
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from dengine_sm._base.codec import decode_pair, decode_prefix, encode, split_first
-from dengine_sm.application._containers.containers import StateDict
+from dengine_sm.application._containers.containers import Changes, StateDict
 from dengine_sm.application._containers.layout import CRASHED_SIGNATURES, CRASHED_TIMERS, Column
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.storage._overlay import Overlay
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 
 class Crashed(NamedTuple):
@@ -47,6 +50,24 @@ _TIMERS = Column(Codec(list, lambda data: Crashed(*data[:4])))
 _SIGNATURES = Column(Codec(list, lambda data: _Signature(*data[:3])))
 
 
+class _OwnDict(StateDict[K, V]):
+    """A dict whose items are among the node's own rows, after the key of its header.
+
+    So a crash changes the fields' rows and generations just as it did in 0.4.0, wherever the source
+    file is. The kit needs that to compare a logged call with its rerun.
+    """
+
+    __slots__ = ()
+
+    def _new_prefix(self, changes: Changes) -> bytes:
+        return self._key + b" "
+
+    def clear(self) -> None:
+        """Delete each item; a later collection would meet new rows under the same prefix."""
+        for key in [*self]:
+            del self[key]
+
+
 def crashes_of(call: bytes) -> int:
     """Return how often a pending timer had crashed before it was retried."""
     return decode_pair(call)[1] or 0
@@ -56,8 +77,8 @@ class CrashedTimers:
     """The crashed timers, and the signatures that their arguments need."""
 
     def __init__(self, rows: Overlay) -> None:
-        self.by_number = StateDict[int, Crashed](rows, CRASHED_TIMERS, _TIMERS)
-        self._signatures = StateDict[bytes, _Signature](rows, CRASHED_SIGNATURES, _SIGNATURES)
+        self.by_number = _OwnDict[int, Crashed](rows, CRASHED_TIMERS, _TIMERS)
+        self._signatures = _OwnDict[bytes, _Signature](rows, CRASHED_SIGNATURES, _SIGNATURES)
 
     def add(self, number: int, call: bytes, signature: list[Any], error: str, time_ms: int) -> None:
         """Keep a timer that has just crashed."""
@@ -83,9 +104,8 @@ class CrashedTimers:
 
     def clear(self) -> None:
         """Delete all timers."""
-        if self.by_number:
-            self.by_number.clear()
-            self._signatures.clear()
+        self.by_number.clear()
+        self._signatures.clear()
 
     def signature(self, id: bytes) -> list[Any]:
         """Return the types of the arguments of some crashed timers."""
