@@ -28,6 +28,10 @@ class Doubt(Enum):
         "this range of {} includes rows with None, which sorts before all values. Pass "
         "include_none=False to leave them out, or include_none=True to keep them"
     )
+    SECOND_LOOP = (
+        "a second loop over one {0}() of a selection continues where the first one stopped. To "
+        "start again, keep list(selection.{0}()); to continue, keep iter(selection.{0}())"
+    )
     GROWN_LIST = (
         "a loop over the list {} has not visited the items that were added in the loop. To visit "
         "them, use 'while' with an index; otherwise loop over a copy"

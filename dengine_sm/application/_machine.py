@@ -61,10 +61,7 @@ class _ContainerField:
     def __get__(self, machine: Part | None, owner: type) -> Any:
         name = self._name
         if machine is not None:
-            scope = machine.__scope__
-            vars(machine)[name] = held = scope.binding.container(
-                name, scope.rows, scope.identity_map
-            )
+            vars(machine)[name] = held = machine.__scope__.container(name)
             return held
         if self._declared is None:
             raise AttributeError(f"type object {owner.__name__!r} has no attribute {name!r}")
@@ -129,9 +126,7 @@ class Part:
         if field.container is None:
             self.__scope__.write(name, value)
         elif value is not getattr(self, name):  # it is after `+=` or `|=`, which change it in place
-            raise AttributeError(
-                f"{type(self).__name__}.{name} is a {field.container.__name__}: change its items"
-            )
+            self.__scope__.assign(self, name, value)
 
     def __delattr__(self, name: str) -> None:
         if name in self.fields:  # Python would only forget the object that stands for the rows

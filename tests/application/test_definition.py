@@ -160,7 +160,10 @@ class Mutable:
         (lambda: define(dict[str, datetime])()().field.update(a=NOON), "with a time zone"),
         (lambda: command(wait).read_types({}), "not async def"),
         (lambda: setattr(Inventory(), "cache", {}), "Inventory declares no field 'cache'"),
-        (lambda: setattr(Inventory(), "stock", {}), "stock is a dict: change its items"),
+        (
+            lambda: setattr(Inventory(), "stock", []),
+            "stock: expected a dict, observed list: assign",
+        ),
         (lambda: Inventory().stock.update(a=[1]), r"expected int, observed \[1\]"),
         (
             lambda: Inventory.add.to_bytes(("a", "3"), {}),

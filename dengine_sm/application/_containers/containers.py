@@ -28,11 +28,13 @@ from enum import IntEnum
 from itertools import chain
 from operator import index as as_index
 from struct import Struct
-from typing import Any, TypeAlias, TypeVar
+from types import MappingProxyType
+from typing import Any, TypeAlias, TypeVar, cast
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.btree import entries_in_leaf
+from dengine_sm.application._containers.labels import UNNAMED, WRONG_VALUE
 from dengine_sm.application._containers.layout import GARBAGE, GENERATION, ITEMS, PLAIN, Column
 from dengine_sm.application._doubts import Doubt, doubt
 from dengine_sm.application._types.enums import twins
@@ -79,6 +81,26 @@ def _parse(row: bytes | None) -> Header:
     return _EMPTY if row is None else (*_NUMBERS.unpack_from(row), row[24:])
 
 
+class Detached(Overlay):
+    """The rows of a container after its field was assigned; changes go nowhere."""
+
+    writes = 0
+    """How often the container has changed since."""
+
+    def __init__(self, rows: Overlay, own: Changes) -> None:
+        super().__init__(rows)
+        super().update(own)
+
+    def update(self, rows: Mapping[bytes, bytes | None]) -> None:
+        super().update(rows)
+        self.writes += 1
+
+    def pin_base(self) -> None:
+        """Stop seeing changes in the rows of the state."""
+        if isinstance(self._rows, Overlay):
+            self._rows = self._rows.pin()  # type: ignore[assignment]  # a container never scans
+
+
 class Container:
     """Rows under a header.
 
@@ -89,12 +111,17 @@ class Container:
         pending: names the field if it is not in force yet; then it cannot be changed.
     """
 
-    __slots__ = ("_key", "_pending", "_rows", "_values")
+    __slots__ = ("__weakref__", "_key", "_label", "_pending", "_rows", "_values")
 
     def __init__(
         self, rows: Overlay, key: bytes, values: Column = PLAIN, pending: str = ""
     ) -> None:
         self._rows, self._key, self._values, self._pending = rows, key, values, pending
+        self._label = UNNAMED
+
+    def _move(self, rows: Overlay, identity_map: Any) -> None:
+        """Use other rows from now on, and another identity map if it has one."""
+        self._rows = rows
 
     def _header(self) -> Header:
         return _parse(self._rows.get(self._key))
@@ -127,6 +154,18 @@ class MappingContainer(Container, MutableMapping[K, V]):
     """A dict or a table, which can be walked in both directions; `step` is 1 or -1."""
 
     __slots__ = ()
+    _keys: Column
+
+    fromkeys = dict.fromkeys
+
+    def _name_wrong(self, error: Exception, key: K) -> None:
+        """Name the place in an error from packing a key or else its value."""
+        try:
+            self._keys.pack(key)
+        except WRONG_VALUE:
+            self._label.add_key(error, key, is_set=self._values is PLAIN)
+        else:
+            self._label.add_row(error, key)
 
     @abstractmethod
     def _iter_keys(self, step: int) -> Iterator[K]: ...
@@ -181,8 +220,6 @@ class StateDict(MappingContainer[K, V]):
         super().__init__(rows, key, values, pending)
         self._keys, self._compares, self._members = keys, compares, members
 
-    fromkeys = dict.fromkeys
-
     def _identity(self, key: Any) -> bytes:
         """Return what names a key's row; nothing for a key that cannot be there."""
         if self._compares:
@@ -229,7 +266,11 @@ class StateDict(MappingContainer[K, V]):
 
     def _setting(self, key: K, value: V) -> Changes:
         """Return the rows that set a key."""
-        encoded, row = self._keys.pack(key), self._values.pack(value)
+        try:
+            encoded, row = self._keys.pack(key), self._values.pack(value)
+        except WRONG_VALUE as exc:
+            self._name_wrong(exc, key)
+            raise
         identity = self._identity(key)
         changes: Changes = {}
         length, first, end, prefix = self._header()
@@ -390,7 +431,16 @@ def _packed_key(order_row: bytes) -> bytes:
     return order_row[order_row[0] + 1 :] or b"\0" + order_row[1:]
 
 
-class StateKeys(KeysView[K]):
+class _View:
+    _mapping: Any
+
+    @property
+    def mapping(self) -> Mapping[Any, Any]:
+        """The dict or table, read-only."""
+        return MappingProxyType(self._mapping)
+
+
+class StateKeys(_View, KeysView[K]):
     """The keys of a dict or table."""
 
     _mapping: MappingContainer[K, Any]
@@ -402,7 +452,7 @@ class StateKeys(KeysView[K]):
         return reversed(self._mapping)
 
 
-class StateValues(ValuesView[V]):
+class StateValues(_View, ValuesView[V]):
     """The values of a dict or table."""
 
     _mapping: MappingContainer[Any, V]
@@ -414,10 +464,14 @@ class StateValues(ValuesView[V]):
         return self._mapping._iter_values(-1)
 
 
-class StateItems(ItemsView[K, V]):
+class StateItems(_View, ItemsView[K, V]):
     """The items of a dict or table."""
 
     _mapping: MappingContainer[K, V]
+
+    def __contains__(self, item: Any) -> bool:
+        is_pair = isinstance(item, tuple | list) and len(item) == 2
+        return (is_pair or self._mapping._rows.is_replaying) and super().__contains__(item)
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
         return self._mapping._iter_items(1)
@@ -430,7 +484,7 @@ class StateItems(ItemsView[K, V]):
 class StateSet(AbstractMutableSet[K]):
     """A set of immutable values, in insertion order."""
 
-    __slots__ = ("_items",)
+    __slots__ = ("__weakref__", "_items")
 
     def __init__(self, items: MutableMapping[K, None]) -> None:
         self._items = items
@@ -440,7 +494,7 @@ class StateSet(AbstractMutableSet[K]):
         return set(items)
 
     def __contains__(self, item: object) -> bool:
-        return item in self._items
+        return (self._frozen(item) if type(item) in _SETS else item) in self._items
 
     def __iter__(self) -> Iterator[K]:
         return iter(self._items)
@@ -455,7 +509,11 @@ class StateSet(AbstractMutableSet[K]):
 
     def discard(self, item: K) -> None:
         """Remove an item if it is there."""
-        self._items.pop(item, None)
+        self._items.pop(self._frozen(item) if type(item) in _SETS else item, None)
+
+    def _frozen(self, item: Any) -> Any:
+        """Return what Python looks up in place of a set."""
+        return item if cast("Container", self._items)._rows.is_replaying else frozenset(item)
 
     def clear(self) -> None:
         """Remove everything, in constant time."""
@@ -493,6 +551,9 @@ class StateSet(AbstractMutableSet[K]):
         return f"{{{repr(list(self))[1:-1]}}}" if self else "set()"
 
 
+_SETS: frozenset[type] = frozenset([set, StateSet])
+
+
 @borrowing(list, "copy", "__add__", "__mul__", "__rmul__", "__repr__")
 @borrowing(list, "__lt__", "__le__", "__gt__", "__ge__")
 class StateList(Container, MutableSequence[V]):
@@ -516,9 +577,15 @@ class StateList(Container, MutableSequence[V]):
             raise IndexError(f"{what} index out of range")
         return at % length
 
-    def _packed(self, values: Iterable[V], replaced: range = range(0)) -> list[bytes]:
+    def _packed(self, values: Sequence[V], replaced: range) -> list[bytes]:
         """Return the rows of values that take the place of some items."""
-        rows = [*map(self._values.pack, values)]
+        rows, pack = [], self._values.pack
+        try:
+            for value in values:
+                rows.append(pack(value))
+        except WRONG_VALUE as exc:
+            self._label.add_row(exc, replaced.start + len(rows) * replaced.step)
+            raise
         if self._values.marked is None or not rows:
             return rows
         header = self._header()
@@ -551,15 +618,15 @@ class StateList(Container, MutableSequence[V]):
         return unpack(self._row(header, self._index(place)))
 
     def __iter__(self) -> Iterator[V]:
-        return self._walk(self._rows if self._rows.has_changed(self._key) else self._rows.pin())
+        return self._walk(None if self._rows.has_changed(self._key) else self._rows.pin())
 
-    def _walk(self, rows: Overlay | Pinned) -> Iterator[V]:
+    def _walk(self, pinned: Pinned | None) -> Iterator[V]:
         at = 0
-        while at < (header := _parse(rows.get(self._key)))[0]:
+        while at < (header := _parse((rows := pinned or self._rows).get(self._key)))[0]:
             row = rows.get(header[3] + b"o" + _place(header[1] + at))
             yield self._values.unpack(self._present(row))
             at += 1
-        if rows is not self._rows and len(self) > at:
+        if pinned and len(self) > at:
             doubt(Doubt.GROWN_LIST, layout.field_name(self._key))
 
     def __setitem__(self, place: Any, value: Any) -> None:
@@ -567,7 +634,7 @@ class StateList(Container, MutableSequence[V]):
             at = self._index(place, "list assignment")
             self._splice(at, at + 1, self._packed([value], range(at, at + 1)))
             return
-        new = self._packed(value, range(len(self))[place])
+        new = self._packed(list(value), range(len(self))[place])
         start, stop, step = place.indices(len(self))
         if step == 1:
             self._splice(start, max(start, stop), new)
@@ -594,7 +661,7 @@ class StateList(Container, MutableSequence[V]):
     def append(self, value: V) -> None:
         """Add an item at the end."""
         length = len(self)
-        self._splice(length, length, self._packed([value]))
+        self._splice(length, length, self._packed([value], range(length, length)))
 
     def reverse(self) -> None:
         """Reverse the items in place."""

@@ -9,6 +9,7 @@ holds the same objects.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping
+from contextlib import contextmanager
 from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
@@ -22,10 +23,12 @@ from dengine_sm.application._containers.containers import (
     StateList,
 )
 from dengine_sm.application._containers.indexes import Order
+from dengine_sm.application._containers.labels import WRONG_VALUE
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.undo import UndoLog
 from dengine_sm.application._containers.watch import Watch
 from dengine_sm.application._doubts import Doubt, doubt
+from dengine_sm.storage._overlay import Overlay
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -138,10 +141,20 @@ class IdentityMap:
         self._note(slot)
         return self._held.pop(slot, None)
 
-    def take_all(self, field: bytes) -> None:
-        """Forget the values of a field."""
-        for slot in [slot for slot in self._held if slot[0] == field]:
+    def take_all(self, field: bytes) -> dict[Slot, Tracked]:
+        """Forget the values of a field, and return them."""
+        taken = {slot: tracked for slot, tracked in self._held.items() if slot[0] == field}
+        for slot in taken:
             self.take(slot)
+        return taken
+
+    def detached(self, field: bytes, held: dict[Slot, Tracked]) -> IdentityMap:
+        """Return a map for a detached container, given what `take_all` has returned."""
+        own = IdentityMap()
+        own._held, own.orders, own.command = held, self.orders, self.command
+        if field in self._indexed:
+            own._indexed[field] = dict.fromkeys(self._indexed[field])
+        return own
 
     def note_indexed(self, field: bytes, place: Any) -> None:
         """Note that a command holds a value of a table that has indexes."""
@@ -170,6 +183,12 @@ class IdentityMap:
             if self._comparisons > _MANY_COMPARISONS:
                 warn_once("dengine_sm.application", _QUADRATIC, self.command)
         return has_saved
+
+    def has_unsaved(self, field: bytes) -> bool:
+        """Tell whether `save_indexed` may have something to store."""
+        if self.queries or not (places := self._indexed.get(field)):
+            return False
+        return any(one is None or one[0].has_changed() for one in places.values())
 
     def _save_and_watch(self, field: bytes, place: Any) -> bool:
         """Store a value if it has changed, and say so; watch it again if the command holds it."""
@@ -203,9 +222,13 @@ class IdentityMap:
         self.recent, self._comparisons = [] if for_query else None, 0
         try:
             for (_, place), tracked in held.items():
-                if tracked.has_changed():
-                    tracked.save(place, tracked.value)
-                    self._has_stored = True
+                try:
+                    if tracked.has_changed():
+                        tracked.save(place, tracked.value)
+                        self._has_stored = True
+                except WRONG_VALUE as exc:
+                    tracked.save.__self__._name_place(exc, place)  # type: ignore[attr-defined]  # a method
+                    raise
             if self._has_stored:
                 aliases.check(held.items())
             for check in self.checks:
@@ -273,11 +296,33 @@ _FEWEST_REFERENCES = getrefcount(_UNUSED.value)
 """The reference count of a value that only the identity map holds."""
 
 
+@contextmanager
+def atomically(rows: Overlay, identity_map: IdentityMap | None) -> Iterator[None]:
+    """Roll back the changes of a block if it raises."""
+    savepoint = rows.savepoint()
+    if identity_map is not None:
+        identity_map.begin(())
+    try:
+        yield
+        rows.settle()
+    except BaseException:
+        rows.rollback(savepoint)
+        if identity_map is not None:
+            identity_map.rollback(is_outermost=False)
+        raise
+    rows.release(savepoint)
+    if identity_map is not None:
+        identity_map.release()
+
+
 class _Tracking(Container):
     """A container whose values are loaded through an identity map."""
 
     __slots__ = ()
     identity_map: IdentityMap
+
+    def _move(self, rows: Overlay, identity_map: Any) -> None:
+        self._rows, self.identity_map = rows, identity_map  # type: ignore[misc]  # subclasses have the slot
 
     def clear(self) -> None:
         """Remove everything, in constant time."""
@@ -294,6 +339,10 @@ class TrackingDict(_Tracking, StateDict[K, V]):
         old = self._present(self._rows.get(item))
         row = self._values.replacing(self._values.pack(value), old[8:])
         self._rows.update({item: old[:8] + row})
+
+    def _name_place(self, error: Exception, item: bytes) -> None:
+        key = self._item_in(self._present(self._rows.get(item)))[0]
+        self._label.add_row(error, self._keys.unpack(key))
 
     def _value(self, item: bytes, row: bytes) -> V:
         value: V = self.identity_map.load((self._key, item), row[8:], self._values, self._save)
@@ -320,6 +369,9 @@ class TrackingList(_Tracking, StateList[V]):
         header, column = self._header(), self._values
         at = position - header[1]
         super()._splice(at, at + 1, [column.replacing(column.pack(value), self._row(header, at))])
+
+    def _name_place(self, error: Exception, position: int) -> None:
+        self._label.add_row(error, position - self._header()[1])
 
     def __getitem__(self, place: Any) -> Any:
         if isinstance(place, slice):

@@ -60,6 +60,8 @@ class Order:
     """Those of the class, if they have other fields."""
     reads_values: bool = True
     """False unless `keys_of` gives the stored sort key."""
+    is_nullable: bool = attrs.field(default=False, eq=False)
+    """Whether a sort key, or a part of one, may be None."""
     _plain: frozenset[type] = attrs.field(init=False, eq=False, repr=False)
     """The classes of the lookups that need neither a conversion nor a check."""
 
@@ -74,7 +76,7 @@ class Order:
     def named(cls, name: str, is_unique: bool) -> Order:
         """Return the order of an index."""
         paths = paths_in(name)
-        return cls(name, paths, is_unique, len(paths) > 1)
+        return cls(name, paths, is_unique, len(paths) > 1, is_nullable=True)
 
     @property
     def label(self) -> str:
@@ -254,7 +256,8 @@ def orders_of(declared: Declared, key: Type, value: Type) -> dict[str, Order]:
     is_tuple = all(issubclass(cls, tuple) for cls in key.classes)
     parts = key.parts if is_tuple and not isinstance(key, OneOf) else [key]
     by_value = tuple(_enum([part]) for part in parts)
-    orders = {"": Order(is_compound=is_tuple, types=((key,),), enums=by_value)}
+    by_key = Order(is_compound=is_tuple, types=((key,),), enums=by_value)
+    orders = {"": attrs.evolve(by_key, is_nullable=_may_be_none(key, ()))}
     for name, is_unique in declared.indexes.items():
         order = Order.named(name, is_unique)
         fields = [_types_at(value, path) for path in order.paths]
@@ -265,8 +268,20 @@ def orders_of(declared: Declared, key: Type, value: Type) -> dict[str, Order]:
             if not isinstance(one, Document):
                 _require_sortable(one, "an indexed field")
         stored = ",".join(".".join(_stored_path(value, path)) for path in order.paths)
+        order = attrs.evolve(order, is_nullable=any(_may_be_none(value, p) for p in order.paths))
         orders[name] = attrs.evolve(order, name=stored, types=types, enums=tuple(map(_enum, types)))
     return orders
+
+
+def _may_be_none(type_: Type, path: Sequence[str]) -> bool:
+    """Tell whether a field or a part of it may be None, or missing."""
+    if not path:
+        return any(NoneType in one.classes for one in type_.reachable())
+    if not type_.classes.isdisjoint([NoneType, dict]):
+        return True
+    if isinstance(type_, Structure):
+        return _may_be_none(type_.fields[path[0]], path[1:])
+    return any(_may_be_none(one, path) for one in type_.parts)
 
 
 def _stored_path(type_: Type, path: tuple[str, ...]) -> tuple[str, ...]:

@@ -3,31 +3,42 @@
 from __future__ import annotations
 
 from base64 import b64decode, urlsafe_b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from operator import index as as_index
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeAlias, TypeVar, overload
 
+from dengine_sm.application._containers.containers import COPIES
 from dengine_sm.application._containers.indexes import Order
+from dengine_sm.application._containers.selection_views import (
+    MOST_ROWS,
+    Rows,
+    SelectedItems,
+    SelectedKeys,
+    SelectedValues,
+)
+from dengine_sm.application._containers.spans import (
+    END,
+    Spans,
+    clipped,
+    span_of,
+    spans_of,
+    undecided_in,
+)
+from dengine_sm.application._containers.table_reader import ITEMS, PAGED, VALUES, Reader
+from dengine_sm.application._doubts import Doubt, doubt
 from dengine_sm.application.failures import Rejected
+
+__all__ = ["END", "Index", "Page", "Selection"]
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-END = b"\xff"
-"""Follows every sort key, and every part of one."""
-_MOST_ROWS = 1 << 62
-
-Walk: TypeAlias = Callable[[bytes, bytes, bool, bool, bool], Iterator[tuple[bytes, K, V]]]
-"""Yields entry, key and value, from a start to before a stop, or in reverse.
-
-The last two arguments say whether keys and values are needed; None stands for the others.
-"""
+Walk: TypeAlias = Callable[[bool], Reader]
+"""Returns a reader of the table as it is now, given whether it has to pin the rows."""
 Renew: TypeAlias = Callable[[bytes], bytes]
 """Returns the present form of an entry that a cursor holds; raises ValueError for another kind."""
-Skip: TypeAlias = Callable[[bytes, bytes, int, bool], tuple[int, bytes | None]]
-"""See `Tree.skip`."""
 
 
 @dataclass(frozen=True)
@@ -40,50 +51,163 @@ class Page(Generic[K, V]):
     """Pass it as `after` for the next page; None on the last one."""
 
 
-class Selection(Generic[K, V]):
-    """Rows of a table in some order; iterating reads them, as pairs of key and value."""
+class Selection(Rows, Generic[K, V]):
+    """Rows of a table in some order, which are read when they are used.
+
+    Iterating yields pairs of key and value, and so does a slice. `key in selection` and
+    `selection[key]` are lookups, as in a dict.
+    """
+
+    _form = ITEMS
+    _undecided: tuple[bytes, ...] = ()
+    """How the entries begin that are in a range only because None sorts first."""
+    _order = Order()
+    """For a doubt about them."""
+    _waiting: list[Any] | None = None
+    """The entries and the reader of the latest loop, until it begins."""
 
     def __init__(
         self,
-        walk: Walk[K, V],
+        walk: Walk,
         start: bytes,
         stop: bytes,
         reverse: bool,
         renew: Renew = bytes,
-        skip: Skip | None = None,
+        skip: object = None,  # a released name
     ) -> None:
-        self._walk, self._start, self._stop, self._reverse = walk, start, stop, reverse
-        self._renew, self._skip = renew, skip or self._skip_by_walking
+        """Bind it to a table; `range` and `find` do this."""
+        self._open, self._reverse, self._renew = walk, reverse, renew
+        self._spans: Spans = ((start, stop),)
 
-    def _skip_by_walking(self, *arguments: Any) -> tuple[int, bytes | None]:
-        start, stop, most, reverse = arguments
-        rows = self._walk(start, stop, reverse, False, False)
-        return sum(1 for _ in islice(rows, most)), next(rows, [None])[0]
+    def _source(self, *, pins: bool = False) -> tuple[Selection[K, V], Reader]:
+        return self, self._open(pins)
 
-    def _read(self, *, keys: bool, values: bool) -> Iterator[tuple[bytes, K, V]]:
-        return self._walk(self._start, self._stop, self._reverse, keys, values)
+    def _entries(self, reader: Reader, spans: Spans, reverse: bool) -> Iterator[bytes]:
+        entries = reader.entries(spans, reverse)
+        return chain(self._checked(entries, reverse), entries) if self._undecided else entries
+
+    def _checked(self, entries: Iterator[bytes], reverse: bool) -> Iterator[bytes]:
+        """Yield entries until one has raised the doubt about None, or none of the others can."""
+        undecided = self._undecided
+        last = END if reverse else max(undecided)
+        for entry in entries:
+            if is_met := entry.startswith(undecided):
+                self._doubt()
+            yield entry
+            if is_met or entry > last:
+                return
+
+    def _doubt(self) -> None:
+        order = self._order
+        doubt(Doubt.NONE_IN_RANGE, f"the index {order.label!r}" if order.name else "keys")
+
+    def _skip(self, reader: Reader, spans: Spans, most: int, reverse: bool) -> tuple[int, Spans]:
+        """Skip up to `most` rows; return how many were skipped, and the spans of the others."""
+        count, entry = reader.skip(spans, most, reverse)
+        rest: Spans = ()
+        if entry is not None:
+            cut = entry + b"\0" * reverse
+            sides = clipped(spans, b"", cut), clipped(spans, cut, END)
+            spans, rest = sides[::-1] if reverse else sides
+        for prefix in self._undecided:
+            if any(reader.entries(clipped(spans, *span_of(prefix)), False)):
+                self._doubt()
+        return count, rest
+
+    def _lookup(self, reader: Reader, key: object) -> list[bytes]:
+        """Return the selected entries of a key."""
+        spans = self._spans
+        found = [one for one in reader.entries_of(key) if any(a <= one < b for a, b in spans)]
+        if found and all(one.startswith(self._undecided) for one in found):
+            self._doubt()
+        return found
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
-        return ((key, value) for _, key, value in self._read(keys=True, values=True))
+        reader = self._open(True)
+        self._waiting = waiting = [self._entries(reader, self._spans, self._reverse), reader]
+        return reader.read(waiting, ITEMS)
 
-    def __bool__(self) -> bool:
-        return any(self._read(keys=False, values=False))
+    def __len__(self) -> int:
+        waiting = self._waiting
+        if waiting and waiting[1].is_current():
+            return self._count_ahead(waiting[1], waiting)
+        return self.count()
 
-    def keys(self) -> Iterator[K]:
-        """Yield the keys."""
-        return (key for _, key, _ in self._read(keys=True, values=False))
+    def _count_ahead(self, reader: Reader, waiting: list[Any]) -> int:
+        """Count the entries of a loop that has not begun, and leave them to it.
 
-    def values(self) -> Iterator[V]:
-        """Yield the values."""
-        return (value for _, _, value in self._read(keys=False, values=True))
+        `list` asks for the length between `iter` and the first row, and so both share one walk.
+        """
+        try:
+            waiting[0] = entries = [*waiting[0]]
+        except TypeError:  # `list` ignores it, so the loop has to meet it again
+            waiting[0] = self._entries(reader, self._spans, self._reverse)
+            raise
+        return len(entries)
+
+    def __contains__(self, key: object) -> bool:
+        reader = self._open(False)
+        is_pair = isinstance(key, tuple) and len(key) == 2
+        if is_pair and self._has_item(reader, *key):  # type: ignore[misc]  # a pair
+            return True
+        return (not is_pair or _has_hash(key)) and bool(self._lookup(reader, key))
+
+    def _has_item(self, reader: Reader, key: object, value: object) -> bool:
+        return value in reader.read([self._lookup(reader, key)[:1]], VALUES)
+
+    @overload
+    def __getitem__(self, key: slice) -> list[tuple[K, V]]: ...
+    @overload
+    def __getitem__(self, key: K) -> V: ...
+    def __getitem__(self, key: Any) -> Any:
+        # An int is no position, because `dict` and `update` subscript whatever has `keys`.
+        if isinstance(key, slice):
+            return self._slice(key)
+        if (value := self.get(key, self)) is not self:
+            return value
+        if type(key) is int:
+            raise KeyError(
+                f"no selected row has the key {key}: for a position, write items()[{key}]"
+            )
+        raise KeyError(key)
+
+    def get(self, key: K, default: Any = None) -> Any:
+        """Return the value of a key if its row is selected, or else the default."""
+        reader = self._open(False)
+        return next(reader.read([self._lookup(reader, key)], VALUES), default)
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, Mapping):
+            return dict(self._copy()) == dict(other.items())
+        return super().__eq__(other)
+
+    __hash__ = Rows.__hash__
+
+    def __copy__(self) -> Selection[K, V]:
+        return self
+
+    def keys(self) -> SelectedKeys[K]:
+        """Return the keys of the rows that are there now."""
+        return SelectedKeys(self, self._open(True))
+
+    def values(self) -> SelectedValues[V]:
+        """Return the values of the rows that are there now."""
+        return SelectedValues(self, self._open(True))
+
+    def items(self) -> SelectedItems[K, V]:
+        """Return the keys and values of the rows that are there now."""
+        return SelectedItems(self, self._open(True))
 
     def first(self) -> tuple[K, V] | None:
         """Return the first key and value; None if there is no row."""
-        return next(iter(self), None)
+        reader = self._open(False)
+        return next(reader.read([self._entries(reader, self._spans, self._reverse)], ITEMS), None)
 
     def count(self) -> int:
         """Return the number of rows, without reading them."""
-        return self._skip(self._start, self._stop, _MOST_ROWS, self._reverse)[0]
+        if self._undecided:
+            return self._count()
+        return self._open(False).skip(self._spans, MOST_ROWS, False)[0]
 
     def page(self, limit: int, after: str | None = None, *, offset: int = 0) -> Page[K, V]:
         """Return at most `limit` rows, from the start or after the cursor of the page before.
@@ -99,48 +223,82 @@ class Selection(Generic[K, V]):
             raise Rejected(f"expected an offset of at least 0, observed {offset}")
         if limit < 1:
             raise Rejected(f"expected a limit of at least 1, observed {limit}")
-        start, stop = self._start, self._stop
+        spans, reverse = self._spans, self._reverse
         if after:
             try:
                 entry = b64decode(after + "=" * (-len(after) % 4), b"-_", validate=True)
                 entry = self._renew(entry)
             except (ValueError, RecursionError):
                 raise Rejected(f"expected the cursor of a page, observed {after!r:.80}") from None
-            if self._reverse:
-                stop = min(stop, entry)
-            else:
-                start = max(start, entry + b"\0")
+            spans = clipped(spans, b"", entry) if reverse else clipped(spans, entry + b"\0", END)
+        reader = self._open(False)
         if offset:
-            if (first := self._skip(start, stop, offset, self._reverse)[1]) is None:
-                return Page([], None)
-            start, stop = (start, first + b"\0") if self._reverse else (first, stop)
-        walk = self._walk(start, stop, self._reverse, True, True)
-        rows = [*islice(walk, min(limit + 1, _MOST_ROWS))]
+            spans = self._skip(reader, spans, offset, reverse)[1]
+        walk = reader.read([self._entries(reader, spans, reverse)], PAGED)
+        rows = [*islice(walk, min(limit + 1, MOST_ROWS))]
         last = rows[limit - 1][0] if len(rows) > limit else None
         cursor = None if last is None else urlsafe_b64encode(last).decode().rstrip("=")
         return Page([row[1:] for row in rows[:limit]], cursor)
+
+
+def _has_hash(value: object) -> bool:
+    try:
+        hash(value)
+    except TypeError:
+        return False
+    return True
 
 
 class Index(Generic[K, V]):
     """The rows of a table in the order of some fields, and then of their keys."""
 
     def __init__(
-        self, walk: Walk[K, V], order: Order, renew: Renew = bytes, skip: Skip | None = None
+        self,
+        walk: Walk,
+        order: Order,
+        renew: Renew = bytes,
+        skip: object = None,  # a released name
     ) -> None:
-        self._walk, self._order, self._renew, self._skip = walk, order, renew, skip
+        """Bind it to a table; `Table.index` does this."""
+        self._open, self._order, self._renew = walk, order, renew
 
     def range(
-        self, start: Any = None, stop: Any = None, *, reverse: bool = False
+        self,
+        start: Any = None,
+        stop: Any = None,
+        *,
+        reverse: bool = False,
+        include_none: bool | None = None,
     ) -> Selection[K, V]:
         """Select the rows with `start <= field < stop`; None leaves that end open.
 
-        For several fields, a bound is a tuple, which may be shorter.
+        For several fields, a bound is a tuple, which may be shorter. `include_none` says whether
+        the rows are selected whose None a bound would be compared with. Without it, None sorts
+        first, and meeting such a row logs a warning, or raises in a strict machine.
         """
-        low = b"" if start is None else self._order.bound(start)
-        high = END if stop is None else self._order.bound(stop)
-        return Selection(self._walk, low, high, reverse, self._renew, self._skip)
+        order = self._order
+        low = b"" if start is None else order.bound(start)
+        high = END if stop is None else order.bound(stop)
+        selection: Selection[K, V] = Selection(self._open, low, high, reverse, self._renew)
+        if include_none is not None:
+            selection._spans = spans_of(low, high, order.is_compound, include_none)
+        elif order.is_nullable and (undecided := undecided_in(low, high, order.is_compound)):
+            selection._undecided, selection._order = undecided, order
+        return selection
 
     def find(self, *values: Any, reverse: bool = False) -> Selection[K, V]:
         """Select the rows whose field has a value, or whose first fields have these values."""
         prefix = self._order.prefix(values)
-        return Selection(self._walk, prefix, prefix + END, reverse, self._renew, self._skip)
+        return Selection(self._open, prefix, prefix + END, reverse, self._renew)
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise TypeError("an index is no collection: write index.find(value) or index.range()")
+
+    if not TYPE_CHECKING:  # loops and `in` end up in `__getitem__`
+        __getitem__ = __len__ = _refuse
+
+    def __bool__(self) -> bool:
+        return True
+
+
+COPIES[Selection] = Selection._copy

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import islice
 from struct import Struct
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
@@ -23,16 +23,29 @@ from dengine_sm.application._containers.btree import GROWS_AS_RELEASED, Addition
 from dengine_sm.application._containers.containers import (
     COPIES,
     Changes,
+    Detached,
     Discarded,
     MappingContainer,
     StateDict,
     borrowing,
     leave_to_collect,
 )
-from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
+from dengine_sm.application._containers.identity_map import IdentityMap, Tracked, atomically
 from dengine_sm.application._containers.indexes import Declared, Fields, Keys, Order
+from dengine_sm.application._containers.labels import WRONG_VALUE
 from dengine_sm.application._containers.layout import PLAIN, Column
-from dengine_sm.application._containers.selection import END, Index, Selection
+from dengine_sm.application._containers.selection import Index, Selection
+from dengine_sm.application._containers.spans import END
+from dengine_sm.application._containers.table_reader import (
+    ITEMS,
+    KEYS,
+    PACKED,
+    VALUES,
+    Form,
+    Reader,
+    index_entry,
+    item_key,
+)
 from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
 from dengine_sm.application.failures import DeployPending, Rejected
@@ -73,7 +86,7 @@ def table(*, indexes: Iterable[Fields] = (), unique: Iterable[Fields] = ()) -> T
     return cast("Table[Any, Any]", Declared.of(indexes, unique))
 
 
-@borrowing(dict, "copy")
+@borrowing(dict, "copy", "__or__", "__ror__")
 class Table(MappingContainer[K, V]):
     """A field of a `Machine` that maps keys to values like a dict, but in the order of the keys.
 
@@ -103,6 +116,11 @@ class Table(MappingContainer[K, V]):
         if loans is not None:
             loans.orders[key] = orders
 
+    def _move(self, rows: Overlay, identity_map: Any) -> None:
+        self._rows = rows
+        if self._identity_map is not None:
+            self._identity_map = identity_map
+
     def _read_header(self) -> tuple[int, dict[str, bytes], list[str]]:
         row = self._rows.get(self._key)
         if row is None:
@@ -130,9 +148,9 @@ class Table(MappingContainer[K, V]):
             return b"", None
         if (prefix := self._trees()[0].get("")) is None:
             return sort, None
-        row = self._rows.get(_item_key(prefix, sort))
+        row = self._rows.get(item_key(prefix, sort))
         if row is None and self._orders[""].values:  # it may be the twin that `_rekey` has kept
-            twin = self._rows.get(_item_key(prefix, sort + b"\0"))
+            twin = self._rows.get(item_key(prefix, sort + b"\0"))
             return (sort + b"\0", twin) if twin else (sort, None)
         return sort, row
 
@@ -159,7 +177,7 @@ class Table(MappingContainer[K, V]):
         """Return the trees, before one of them is read."""
         if name and self._identity_map is not None:
             self._identity_map.save_indexed(self._key)
-        trees, unready = self._trees()
+        trees, unready = _trees_in(self._rows.get_from(self._key, _LENGTH.size))
         if name in unready:
             self._rows.has_missed_index = True
             raise IndexNotReady(f"the index {name!r} is still being built")
@@ -167,74 +185,40 @@ class Table(MappingContainer[K, V]):
             self._rows.settle(trees[name])
         return trees
 
-    def _skip(self, name: str, *stretch: Any) -> tuple[int, bytes | None]:
-        trees = self._ready_trees(name)
-        return self._tree(trees[name], {}).skip(*stretch) if name in trees else (0, None)
-
-    def _read(
-        self,
-        name: str,
-        key_in: Callable[[bytes], Any],
-        value_in: Callable[[bytes, bytes], Any],
-        start: bytes,
-        stop: bytes,
-        reverse: bool,
-        keys: bool = True,
-        values: bool = True,
-    ) -> Iterator[tuple[bytes, Any, Any]]:
-        """Do what `selection.Walk` says, in one of the trees.
-
-        `key_in` gets the packed key of each row, and `value_in` its sort key and packed value.
-        """
-        trees = self._ready_trees(name)
-        pinned = self._rows.pin()
-
-        def read(tree: Tree, items: bytes) -> Iterator[tuple[bytes, Any, Any]]:
-            get, prefix, overwritten = self._rows.get, _item_key(items, b""), pinned.overwritten
-            # This loop runs for every row, so it has `sort_key_in` and `_item_key` written out.
-            for entry in tree.walk(start, stop, reverse=reverse):
-                sort = entry[-2 - (entry[-2] << 8 | entry[-1]) : -2] if name else entry
-                is_short = len(sort) <= layout.LONGEST_IDENTITY
-                row = get(prefix + sort if is_short else _item_key(items, sort))
-                may_be_deleted = self._key in overwritten
-                if may_be_deleted and (row is None or self._trees()[0].get("") != items):
-                    continue
-                key, value = decode_prefix(row or self._present(row))
-                yield (
-                    entry,
-                    key_in(key) if keys else None,
-                    value_in(sort, value) if values else None,
-                )
-
-        if name not in trees:
-            return iter(())
-        return read(Tree(trees[name], pinned.get, {}, self._rows.fail), trees[""])
+    def _read(self, form: Form, step: int) -> Iterator[Any]:
+        reader = Reader(self, "")
+        return reader.read([reader.entries(((b"", END),), step < 0)], form)
 
     def _walk(
         self, name: str, start: bytes, stop: bytes, reverse: bool
     ) -> Iterator[tuple[bytes, bytes, list[bytes]]]:
         """Return an iterator of the entries of a tree, each with a sort key and its item."""
-        rows = self._read(name, bytes, lambda *both: both, start, stop, reverse)
-        return ((entry, sort, [key, value]) for entry, key, (sort, value) in rows)
+        reader = Reader(self, name)
+        return reader.read([reader.entries(((start, stop),), reverse)], PACKED)
 
     def _iter_keys(self, step: int) -> Iterator[K]:
-        return self.range(reverse=step < 0).keys()
+        return self._read(KEYS, step)
 
     def _iter_values(self, step: int) -> Iterator[V]:
-        return self.range(reverse=step < 0).values()
+        return self._read(VALUES, step)
 
     def _iter_items(self, step: int) -> Iterator[tuple[K, V]]:
-        return iter(self.range(reverse=step < 0))
+        return self._read(ITEMS, step)
 
     def range(
-        self, start: Any = None, stop: Any = None, *, reverse: bool = False
+        self,
+        start: Any = None,
+        stop: Any = None,
+        *,
+        reverse: bool = False,
+        include_none: bool | None = None,
     ) -> Selection[K, V]:
-        """Select the rows with `start <= key < stop`; None leaves that end open."""
-        return self._index("").range(start, stop, reverse=reverse)
+        """Select the rows with `start <= key < stop`, as `Index.range` does for a field."""
+        return self._by_key().range(start, stop, reverse=reverse, include_none=include_none)
 
     def find(self, *leading: Any, reverse: bool = False) -> Selection[K, V]:
         """Select the rows whose keys, which are tuples, begin with some values."""
-        return self._index("").find(*leading, reverse=reverse)
+        return self._by_key().find(*leading, reverse=reverse)
 
     def index(self, field: str, /, *more: str) -> Index[K, V]:
         """Return the index on some fields, named as in `table`.
@@ -244,25 +228,24 @@ class Table(MappingContainer[K, V]):
             IndexNotReady: it is new, and its deploy waits for nodes with other code.
         """
         name = ",".join([field, *more])
-        if not name or name not in self._orders:
+        if not name or (order := self._orders.get(name)) is None:
             known = ", ".join(map(repr, filter(None, self._orders))) or "none"
             raise LookupError(f"no index on {name!r:.80}: the table has {known}")
-        if self._orders[name].name not in self._in_force:
+        if order.name not in self._in_force:
             self._rows.has_missed_index = True
             raise IndexNotReady(f"the index {name!r} takes force when all nodes have it")
-        return self._index(name)
+        return Index(partial(Reader, self, order.name), order, partial(self._renewed, order))
 
-    def _index(self, name: str) -> Index[K, V]:
-        order = self._orders[name]
-        walk = partial(self._read, order.name, self._keys.unpack, self._value)
-        return Index(walk, order, partial(self._renewed, order), partial(self._skip, order.name))
+    def _by_key(self) -> Index[K, V]:
+        order = self._orders[""]
+        return Index(partial(Reader, self, ""), order, partial(self._renewed, order))
 
     def _renewed(self, order: Order, entry: bytes) -> bytes:
         by_key = self._orders[""]
         if any(one.stored and one.stored.has_fills() for one in (order, by_key)):
             first, rest = order.renewed(entry)
             key = by_key.renewed(rest)[0][:LONGEST_SORT_KEY]
-            entry = _entry(first, key) if order.name else first
+            entry = index_entry(first, key) if order.name else first
         if not self._values.is_behind:  # newer code may have written other kinds
             rest = order.split(entry)
             if len(by_key.split(rest) if order.name else rest) != 2 * bool(order.name):
@@ -276,20 +259,35 @@ class Table(MappingContainer[K, V]):
 
     def __setitem__(self, key: K, value: V) -> None:
         """Set a row; raises `UniqueViolation`."""
-        packed_key, packed = self._keys.pack(key), self._values.pack(value)
-        sort = _limited(self._orders[""].key(key), "the key")
         identity_map = self._identity_map
         try:
-            self._change(sort, [packed_key, packed], value)
-        except UniqueViolation:
-            # The other row may have been changed in place.
-            if identity_map is None or not identity_map.save_indexed(self._key):
-                raise
-            self._change(sort, [packed_key, packed], value)
+            packed_key, packed = self._keys.pack(key), self._values.pack(value)
+            sort = _limited(self._orders[""].key(key), "the key")
+            try:
+                self._change(sort, [packed_key, packed], value)
+            except UniqueViolation:
+                # The other row may have been changed in place.
+                if identity_map is None or not identity_map.save_indexed(self._key):
+                    raise
+                self._change(sort, [packed_key, packed], value)
+        except WRONG_VALUE as exc:
+            self._name_wrong(exc, key)
+            raise
         if identity_map is not None:
             identity_map.put((self._key, sort), Tracked(value, packed, self._values, self._save))
             if self._in_force:
                 identity_map.note_indexed(self._key, sort)
+
+    def __ior__(self, rows: Any) -> Self:  # type: ignore[misc]  # as a dict's
+        """Set some rows; if one is refused, none has changed."""
+        with atomically(self._rows, self._identity_map):
+            self.update(rows)
+        return self
+
+    if TYPE_CHECKING:
+
+        def __or__(self, other: Mapping[K, V]) -> dict[K, V]: ...
+        def __ror__(self, other: Mapping[K, V]) -> dict[K, V]: ...
 
     def add(self: Table[int, V], value: V) -> int:
         """Store a value under `next_key()`, and return that key."""
@@ -326,6 +324,10 @@ class Table(MappingContainer[K, V]):
         assert self._identity_map is not None
         self._change(sort, [b"", self._values.pack(value)], value, self._identity_map.checks)
 
+    def _name_place(self, error: Exception, sort: bytes) -> None:
+        row = self._present(self._rows.get(item_key(self._trees()[0][""], sort)))
+        self._label.add_row(error, self._keys.unpack(self._item_in(row)[0]))
+
     def __delitem__(self, key: K) -> None:
         sort, row = self._find(key)
         if row is None:
@@ -359,7 +361,7 @@ class Table(MappingContainer[K, V]):
             if name not in trees:
                 trees = {**trees, name: self._new_prefix(changes)}
                 rest = encode([trees, unready])
-        old = rows.get(key := _item_key(trees[""], sort))
+        old = rows.get(key := item_key(trees[""], sort))
         stored_key, packed = decode_prefix(old) if old else (None, None)
         item = item and [stored_key or item[0], self._values.replacing(item[1], packed)]
         changes[key] = None if item is None else layout.encode_strings(item)
@@ -372,7 +374,7 @@ class Table(MappingContainer[K, V]):
             if was == now:
                 continue
             for fields in sorted(was.keys() - now.keys()) if was else ():
-                self._tree(prefix, changes).remove(_entry(fields, sort))
+                self._tree(prefix, changes).remove(index_entry(fields, sort))
             for fields in sorted(now.keys() - was.keys() if was else now):
                 added.append((prefix, entry := self._entry_of(name, fields, sort)))
                 if now[fields] and later is None:
@@ -423,7 +425,7 @@ class Table(MappingContainer[K, V]):
     def _entry_of(self, name: str, fields: bytes, sort: bytes) -> bytes:
         if len(fields) > LONGEST_SORT_KEY:
             _limited(fields, f"the value for the index {self._in_force[name].label!r}")
-        return _entry(fields, sort)
+        return index_entry(fields, sort)
 
     def _require_free(self, name: str, tree: Tree, fields: bytes, entry: bytes) -> None:
         """Raise if a unique index has another entry with some value."""
@@ -435,9 +437,9 @@ class Table(MappingContainer[K, V]):
 
     def _require_unique(self, name: str, fields: bytes, sort: bytes) -> None:
         """Raise if a row still has some value in an index, and so does another."""
-        if prefix := self._trees()[0].get(name):
+        if not isinstance(self._rows, Detached) and (prefix := self._trees()[0].get(name)):
             entries = [*self._tree(prefix, {}).walk(fields, fields + END)]
-            if len(entries) > 1 and _entry(fields, sort) in entries:
+            if len(entries) > 1 and index_entry(fields, sort) in entries:
                 raise UniqueViolation(index=self._in_force[name].label)
 
     def _renew_bounds(self) -> None:
@@ -497,7 +499,7 @@ class Table(MappingContainer[K, V]):
             prefix = self._new_prefix(changes)
             self._tree(prefix, changes).load(sorted(items))
             self._rows.update(
-                changes | {_item_key(prefix, one): encode(items[one]) for one in items}
+                changes | {item_key(prefix, one): encode(items[one]) for one in items}
             )
             self._discard(trees, _header(len(items), {"": prefix}, []))
 
@@ -536,7 +538,7 @@ class Table(MappingContainer[K, V]):
             row = packed
             if packed[0] != column.stamp:
                 row = column.replacing(column.pack(column.unpack(packed)), packed)
-                changes[_item_key(trees[""], sort)] = encode([key, row])
+                changes[item_key(trees[""], sort)] = encode([key, row])
             for name in unready:
                 tree = self._tree(trees[name], changes)
                 try:
@@ -572,14 +574,6 @@ def _header(length: int, trees: Mapping[str, bytes], unready: list[str]) -> byte
 def _trees_in(rest: bytes | None) -> tuple[Mapping[str, bytes], Sequence[str]]:
     trees, unready = decode_prefix(rest) if rest else ({}, [])
     return trees, unready
-
-
-def _item_key(prefix: bytes, sort: bytes) -> bytes:
-    return prefix + b"k" + layout.shortened(sort)
-
-
-def _entry(fields: bytes, sort: bytes) -> bytes:
-    return fields + sort + len(sort).to_bytes(2, "big")
 
 
 def sort_key_in(entry: bytes) -> bytes:

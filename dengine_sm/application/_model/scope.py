@@ -9,8 +9,10 @@ from random import Random
 from typing import Any
 
 from dengine_sm.application._containers import layout
-from dengine_sm.application._containers.containers import collect, copied
+from dengine_sm.application._containers.assignment import Assignment, require_unchanged
+from dengine_sm.application._containers.containers import StateSet, collect, copied
 from dengine_sm.application._containers.identity_map import IdentityMap, Tracked
+from dengine_sm.application._containers.labels import UNNAMED, WRONG_VALUE, Label
 from dengine_sm.application._containers.undo import UndoLog
 from dengine_sm.application._doubts import CALLED, RUNNING, Definition, StrictError, doubt
 from dengine_sm.application._model.binding import Binding
@@ -40,6 +42,8 @@ class Scope:
         self.function: Any = None
         """The outermost command or query that runs, or that has run last."""
         self._random: tuple[Any, Random | None] = (None, None)
+        self._assignments: list[Assignment] = []
+        """Of whole containers, in the outermost call."""
         self.identity_map = IdentityMap() if binding.mutable else None
         self.machine = object.__new__(binding.cls) if machine is None else machine
         vars(self.machine)["__scope__"] = self
@@ -70,6 +74,26 @@ class Scope:
             self._random = self.seed, source
         return source
 
+    def container(self, name: str) -> Any:
+        """Return a new object for a field that is a container."""
+        held = self.binding.container(name, self.rows, self.identity_map)
+        if not self.rows.is_replaying:
+            inner: Any = held._items if type(held) is StateSet else held
+            inner._label = _label_of(self.binding.cls, name)
+        return held
+
+    def assign(self, machine: Any, name: str, value: Any) -> None:
+        """Replace the contents of a container, which the machine has made before."""
+        if self.rows.is_replaying:  # the call has failed when it was logged
+            kind = machine.fields[name].container.__name__
+            raise AttributeError(f"{type(machine).__name__}.{name} is a {kind}: change its items")
+        new = self.container(name)
+        self._assignments.append(Assignment(vars(machine), name, new, value, self.identity_map))
+
+    def _end_assignments(self) -> None:
+        """Forget the assignments of a call that has succeeded."""
+        self._assignments.clear()
+
     def read(self, name: str) -> Any:
         """Return the value of a field that is no container."""
         binding = self.binding
@@ -87,10 +111,17 @@ class Scope:
 
     def write(self, name: str, value: Any) -> None:
         """Set a field that is no container."""
-        row, binding = self._save(name, value), self.binding
+        try:
+            row, binding = self._save(name, value), self.binding
+        except WRONG_VALUE as exc:
+            self._name_place(exc, name)
+            raise
         if self.identity_map is not None and name in binding.mutable:
             tracked = Tracked(value, row, binding.columns[name][0], self._save)
             self.identity_map.put((binding.keys[name], name), tracked)
+
+    def _name_place(self, error: Exception, name: str) -> None:
+        (UNNAMED if self.rows.is_replaying else Label(name)).add_field(error)
 
     def _save(self, name: str, value: Any) -> bytes:
         binding = self.binding
@@ -128,7 +159,7 @@ class Scope:
                 identity_map.begin((*args, *kwargs.values()))
             identity_map.queries += read_only
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
-        untraced = None
+        untraced, assigned = None, len(self._assignments)
         if savepoint == 1:
             self.function = function
         if (self.binding.lacks_fields or self.origins) and savepoint == 1 and not read_only:
@@ -138,6 +169,8 @@ class Scope:
         try:
             result = function(self.machine if machine is None else machine, *args, **kwargs)
             if savepoint == 1:
+                if self._assignments:
+                    require_unchanged(self._assignments[assigned:])
                 result = result if read_only and finish else copied(result)
                 if identity_map is not None:
                     identity_map.flush()
@@ -154,6 +187,8 @@ class Scope:
                 result = finish(result)
         except BaseException as exc:
             rows.rollback(savepoint)
+            while len(self._assignments) > assigned:
+                self._assignments.pop().undo()
             if identity_map is not None:
                 identity_map.rollback(is_outermost=savepoint == 1)
             if isinstance(exc, NewerDataError) and self.binding.waits_for_drop():
@@ -166,6 +201,8 @@ class Scope:
             if untraced is not None:
                 ORIGINS.reset(untraced)
         rows.release(savepoint)
+        if self._assignments and savepoint == 1:
+            self._end_assignments()
         if identity_map is not None and savepoint > 1:
             identity_map.release()
         return result
@@ -182,6 +219,13 @@ class Scope:
                 doubt(kind, field, code=self, line=line)
         except StrictError as exc:  # a timer then waits for the code that has the field
             raise NewerDataError(str(exc)) from None
+
+
+@lru_cache(4096)
+def _label_of(cls: MachineClass, name: str) -> Label:
+    field = cls.fields[name]
+    has_secrets = any(getattr(one, "secrets", ()) for one in field.types[0].reachable())
+    return Label(name, field.container is not list and (" key" in field.secrets or has_secrets))
 
 
 class OwnRows(dict[bytes, bytes]):
@@ -231,10 +275,17 @@ class BareScope(Scope):
             self.commit()
         return result
 
+    def _end_assignments(self) -> None:
+        for assignment in self._assignments:  # a test may still hold the old containers
+            assignment.keep_old_rows()
+        super()._end_assignments()
+
     def commit(self) -> OwnRows:
         """Write the changes, and return all rows."""
         if self.identity_map is not None:
             self.identity_map.flush()
+        if self._assignments:
+            self._end_assignments()
         while collect(self.rows, 10_000):
             pass
         self.own.write(self.rows.take())
@@ -247,6 +298,7 @@ def first_rows(cls: MachineClass) -> OwnRows:
     try:
         machine: Any = cls()
         scope: BareScope = machine.__scope__
+        require_unchanged(scope._assignments)
         return scope.commit()
     finally:
         _IS_CREATING.reset(token)

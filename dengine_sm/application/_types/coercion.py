@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, MappingView, Set
+from collections.abc import Callable, ItemsView, Mapping, MappingView, Set
 from contextlib import suppress
 from copy import copy
 from datetime import timedelta
@@ -15,6 +15,17 @@ from dengine_sm.application._types.kinds import Collection, Document, OneOf, Sca
 from dengine_sm.application._types.structures import NamedItems, Structure, TypedKeys
 from dengine_sm.application._types.values import call_codec
 
+
+@MappingView.register
+class Selected(list[Any]):
+    """A copy of the keys or values of a selection, which stands for a list, tuple or set."""
+
+
+@ItemsView.register
+class SelectedPairs(Selected):
+    """A copy of the rows of a selection, which also stands for a dict."""
+
+
 _BASE_VALUE: dict[type, Callable[[Any], Any]] = {
     str: str.__str__,
     int: int.__int__,
@@ -23,9 +34,9 @@ _BASE_VALUE: dict[type, Callable[[Any], Any]] = {
 }
 _STANDS_FOR: dict[type, tuple[type, ...]] = {
     list: (list, MappingView),
-    tuple: (tuple,),
+    tuple: (tuple, Selected),
     set: (Set, MappingView),
-    frozenset: (Set,),
+    frozenset: (Set, Selected),
 }
 
 
@@ -66,8 +77,9 @@ def _scalar(cls: type, value: Any) -> Any:
 
 def _collection(type_: Collection, value: Any) -> Any:
     cls, parts = type_.cls, type_.parts
-    if cls is dict and isinstance(value, Mapping):
-        return {coerced(parts[0], key): coerced(parts[1], item) for key, item in value.items()}
+    if cls is dict and isinstance(value, Mapping | ItemsView):
+        pairs = value.items() if isinstance(value, Mapping) else value
+        return {coerced(parts[0], key): coerced(parts[1], item) for key, item in pairs}
     if isinstance(value, _STANDS_FOR.get(cls, ())) or type_.also_takes(type(value)):
         items: Any = value
         if type_.is_open or len(items) == len(parts):

@@ -1,0 +1,124 @@
+"""Assigns a whole value to a field that is a container.
+
+In Python, the old container lives on for whoever holds it. So the field gets a new container
+object, and the old one is detached: it goes on reading its rows, which are collected only after
+the command, and keeps its changes to itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, MappingView, Set
+from operator import is_
+from typing import Any
+from weakref import ref
+
+from dengine_sm._base.codec import encode
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.containers import (
+    Container,
+    Detached,
+    StateList,
+    StateSet,
+    copied,
+)
+from dengine_sm.application._containers.identity_map import IdentityMap, atomically
+from dengine_sm.application._containers.selection import Selection
+from dengine_sm.application._containers.selection_views import Rows, SelectedKeys
+from dengine_sm.application._types.base import NotInForceError, dict_contents
+
+_OWN_GENERATION = encode(1 << 62)
+"""The rows that a detached container adds cannot be mistaken for those of the state."""
+_ACCEPTED: dict[type, tuple[type, ...]] = {
+    dict: (Mapping, Selection),
+    list: (list, StateList, MappingView, Rows),
+    set: (Set, SelectedKeys),
+}
+
+
+class Assignment:
+    """Fills a new container in place of an old one, all or nothing.
+
+    Args:
+        attributes: of the machine, which has the old container.
+        name: of the field.
+        new: a second container on the field's rows.
+        value: what is assigned.
+        identity_map: of the machine.
+    """
+
+    def __init__(
+        self,
+        attributes: dict[str, Any],
+        name: str,
+        new: Any,
+        value: Any,
+        identity_map: IdentityMap | None,
+    ) -> None:
+        old = attributes[name]
+        inner, contents = _inner(old), _contents_for(new, name, value)
+        rows, key = inner._rows, inner._key
+        if inner._pending:
+            raise NotInForceError(inner._pending)
+        with atomically(rows, identity_map):
+            own = {one: rows.get(one) for one in (key, layout.last_key_row(key))}
+            tracked = identity_map.take_all(key) if identity_map else {}
+            rows.update({key: own[key]})  # it counts as a change, even if both are empty
+            new.clear()
+            if isinstance(new, StateList):
+                new[:] = contents
+            else:
+                new.update(contents)
+        detached = Detached(rows, own | {layout.GENERATION: _OWN_GENERATION})
+        inner._move(detached, identity_map and identity_map.detached(key, tracked))
+        attributes[name] = new
+        self._attributes, self._name, self._state = attributes, name, (rows, identity_map)
+        self._old, self._inner = ref(old), ref(inner)
+        self._source, self._fingerprint = value, _fingerprint(value)
+
+    def undo(self) -> None:
+        """Give the field its old container again, after the rows were rolled back."""
+        if (inner := self._inner()) is not None:
+            inner._move(*self._state)
+        if (old := self._old()) is not None:
+            self._attributes[self._name] = old
+
+    def keep_old_rows(self) -> None:
+        """Let the old container outlive the collection of its rows."""
+        if (inner := self._inner()) is not None and isinstance(inner._rows, Detached):
+            inner._rows.pin_base()
+
+
+def require_unchanged(assignments: Iterable[Assignment]) -> None:
+    """Raise TypeError if an object has changed since it was assigned, as the field would have."""
+    for name, one in {one._name: one for one in assignments}.items():
+        (count, before), (count_now, now) = one._fingerprint, _fingerprint(one._source)
+        if count != count_now or not all(map(is_, now, before)):
+            raise TypeError(
+                f"{name}: an object was changed after it was assigned to this field, which has a "
+                f"copy: change self.{name} instead, or assign the object after the change"
+            )
+
+
+def _inner(container: Any) -> Any:
+    return container._items if isinstance(container, StateSet) else container
+
+
+def _fingerprint(value: Any) -> tuple[int, tuple[Any, ...]]:
+    """Return a number and some objects, which stay the same until a container is changed."""
+    if isinstance(value, dict | list | set):
+        return len(value), dict_contents(value) if isinstance(value, dict) else tuple(value)
+    rows = _inner(value)._rows if isinstance(value, Container | StateSet) else None
+    return rows.writes if isinstance(rows, Detached) else 0, ()
+
+
+def _contents_for(container: Any, name: str, value: Any) -> Any:
+    """Read all of a value, which may depend on the container that it replaces."""
+    kind = {StateSet: set}.get(type(container), list if isinstance(container, StateList) else dict)
+    if not issubclass(type(value), _ACCEPTED[kind]):
+        raise TypeError(
+            f"{name}: expected a {kind.__name__}, observed {type(value).__name__}: assign "
+            f"{kind.__name__}(...), or change its items"
+        )
+    if isinstance(value, Rows):
+        return copied(value)
+    return [*value.items()] if isinstance(value, Mapping) else [*value]

@@ -1,0 +1,50 @@
+"""Adds the field and the row to the message of an error about a wrong value."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, NamedTuple
+
+from dengine_sm.application._types.base import NewerDataError
+
+WRONG_VALUE = (TypeError, ValueError)
+_MASK = "<secret>"
+_SHOWN = re.compile(r"(?s)(?<=, observed ).*|^.*(?= takes \d+ bytes)|^(?!.*, observed ).*")
+"""What may show the value in a message: its usual place, or else all of it."""
+
+
+class Label(NamedTuple):
+    """How errors name a field; without a name, they stay as they are."""
+
+    name: str = ""
+    hides_keys: bool = False
+    """Whether its keys, or the items of a set, are secret."""
+
+    def add_field(self, error: Exception) -> None:
+        """Name the field in an error."""
+        self._add(error, self.name)
+
+    def add_row(self, error: Exception, key: Any) -> None:
+        """Name the field and a key or position in an error about a value."""
+        self._add(error, f"{self.name}[{_MASK if self.hides_keys else f'{key!r:.80}'}]")
+
+    def add_key(self, error: Exception, key: Any, *, is_set: bool = False) -> None:
+        """Name the field in an error about a key, or about an item of a set."""
+        if self.hides_keys and self._can_add(error):
+            error.args = (_SHOWN.sub(_MASK, error.args[0]),)
+        if is_set:
+            self.add_field(error)
+        else:
+            self._add(error, "the key")
+            self.add_row(error, key)
+
+    def _can_add(self, error: Exception) -> bool:
+        is_text = [*map(type, error.args)] == [str]
+        return bool(self.name) and is_text and not isinstance(error, NewerDataError)
+
+    def _add(self, error: Exception, place: str) -> None:
+        if self._can_add(error):
+            error.args = (f"{place}: {error.args[0]}",)
+
+
+UNNAMED = Label()

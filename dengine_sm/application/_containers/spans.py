@@ -1,0 +1,91 @@
+"""The parts of a tree that a range selects, with or without the rows that have None.
+
+SQL cannot tell whether a row is in a range if comparing it with a bound, part by part, meets a
+NULL. The sort keys of those rows begin with some parts of the bound, followed by None.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import TypeAlias
+
+from dengine_sm.application._types.sort_keys import TUPLE, Parsed, joined, parse, sort_key
+
+Spans: TypeAlias = Sequence[tuple[bytes, bytes]]
+"""Ascending, disjoint intervals `[start, stop)` of entries."""
+
+END = b"\xff"
+"""Follows every sort key, and every part of one."""
+_NONE, _AFTER_NONE = sort_key(None), b"\x02"
+
+
+def clipped(spans: Spans, start: bytes, stop: bytes) -> Spans:
+    """Return the parts of some spans that are within `[start, stop)`."""
+    return [
+        (max(low, start), min(high, stop)) for low, high in spans if low < stop and start < high
+    ]
+
+
+def span_of(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the span of the entries that begin with a prefix, whose last part is None."""
+    return prefix, prefix[:-1] + _AFTER_NONE
+
+
+def undecided_in(low: bytes, high: bytes, is_compound: bool) -> tuple[bytes, ...]:
+    """Return how those entries of `[low, high)` begin that a bound compares with their None."""
+    if low[:1] != TUPLE and high[:1] != TUPLE:
+        return (_NONE,) if not low and high != END else ()
+    below, above = _undecided(low, high, is_compound, with_own=False)
+    return tuple(one for one in below + above if clipped([span_of(one)], low, high))
+
+
+def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> Spans:
+    """Return the spans for which SQL finds a range true, or with `include_none` not false."""
+    below, above = _undecided(low, high, is_compound, with_own=not include_none)
+    if not (below or above):  # a range without bounds is about the first field
+        below = above = (TUPLE * is_compound + _NONE,)
+    cuts = {b"", END, low, high}.union(*map(span_of, below + above))
+    spans: list[tuple[bytes, bytes]] = []
+    for start, stop in pairwise(sorted(cuts)):
+        passes_low = include_none if start.startswith(below) else low <= start
+        passes_high = include_none if start.startswith(above) else start < high
+        if passes_low and passes_high:
+            spans.append((spans.pop()[0] if spans and spans[-1][1] == start else start, stop))
+    return spans
+
+
+def _undecided(
+    low: bytes, high: bytes, is_compound: bool, *, with_own: bool
+) -> tuple[tuple[bytes, ...], ...]:
+    """Return for each bound how the entries begin that it cannot be compared with.
+
+    Args:
+        low: a sort key, or nothing.
+        high: a sort key, or `END`.
+        is_compound: whether every entry is a tuple.
+        with_own: whether that includes the parts in which the bound has None itself.
+    """
+    parts = [[*_parts(parse(one)[0], 0)] if one not in (b"", END) else [] for one in (low, high)]
+    ends = [end for _, end in parts[0] + parts[1] if end]
+    # Leading parts that both bounds share select by equality, as `find` does.
+    shared = [end for end in ends if end < max(ends) and low[:end] == high[:end]]
+    first = max(shared, default=int(is_compound))
+    return tuple(
+        tuple(
+            bound[:at] + _NONE
+            for at, end in own
+            if at >= first and (with_own or bound[at:end] != _NONE)
+        )
+        for bound, own in zip((low, high), parts, strict=True)
+    )
+
+
+def _parts(key: Parsed, at: int) -> Iterator[tuple[int, int]]:
+    """Yield the offset and end of a sort key and of all its parts; the end of a tuple is 0."""
+    yield at, at + len(key) if isinstance(key, bytes) else 0
+    if not isinstance(key, bytes):
+        at += len(TUPLE)
+        for item in key:
+            yield from _parts(item, at)
+            at += len(joined(item))

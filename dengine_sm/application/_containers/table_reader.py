@@ -1,0 +1,133 @@
+"""Reads the rows of a `Table` in the order of one of its trees."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+from typing import Any, Final, Literal, TypeAlias
+
+from dengine_sm._base.codec import decode_prefix
+from dengine_sm.application._containers import layout
+from dengine_sm.application._containers.btree import Tree
+from dengine_sm.application._containers.spans import Spans
+
+Form: TypeAlias = Literal["keys", "values", "items", "paged", "packed"]
+"""What a walk yields for each row."""
+KEYS: Final = "keys"
+VALUES: Final = "values"
+ITEMS: Final = "items"
+PAGED: Final = "paged"
+"""Entry, key and value."""
+PACKED: Final = "packed"
+"""Entry, sort key, and the packed key and value in a list."""
+
+
+class Reader:
+    """The rows that a table had when the reader was made, without those that were deleted since.
+
+    Args:
+        table: whose present values are read.
+        name: of the tree.
+        pins: False if the caller is done before anything can change.
+    """
+
+    __slots__ = ("_get", "_items", "_name", "_overwritten", "_table", "_tree")
+
+    def __init__(self, table: Any, name: str, pins: bool = True) -> None:
+        trees, rows = table._ready_trees(name), table._rows
+        self._table, self._name, self._items = table, name, trees.get("", b"")
+        if pins:
+            pinned = rows.pin()
+            self._get, self._overwritten = pinned.get, pinned.overwritten
+        else:
+            self._get, self._overwritten = rows.get, ()
+        self._tree = Tree(trees[name], self._get, {}, rows.fail) if name in trees else None
+
+    def is_current(self) -> bool:
+        """Tell whether a new reader would certainly have the same rows."""
+        identity_map = self._table._identity_map
+        is_unsaved = self._name and identity_map and identity_map.has_unsaved(self._table._key)
+        return not (is_unsaved or self._overwritten)
+
+    def may_lack_rows(self) -> bool:
+        """Tell whether the rows of some entries may have been deleted."""
+        return self._table._key in self._overwritten
+
+    def entries(self, spans: Spans, reverse: bool) -> Iterator[bytes]:
+        """Return an iterator of the entries in some spans."""
+        if (tree := self._tree) is None:
+            return iter(())
+        if len(spans) == 1:
+            start, stop = spans[0]
+            return tree.walk(start, stop, reverse=reverse)
+        return chain(*(tree.walk(*one, reverse=reverse) for one in spans[:: -1 if reverse else 1]))
+
+    def skip(self, spans: Spans, most: int, reverse: bool) -> tuple[int, bytes | None]:
+        """Skip up to `most` rows; return how many were skipped, and the entry of the next one."""
+        if (tree := self._tree) is None:
+            return 0, None
+        if self._overwritten and self.may_lack_rows():
+            rows = self.read([self.entries(spans, reverse)], PACKED)
+            return sum(1 for _ in islice(rows, most)), next(rows, [None])[0]
+        passed = 0
+        for start, stop in spans[::-1] if reverse else spans:
+            count, entry = tree.skip(start, stop, most - passed, reverse)
+            passed += count
+            if entry is not None:
+                return passed, entry
+        return passed, None
+
+    def read(self, waiting: list[Any], form: Form) -> Iterator[Any]:
+        """Yield the rows of some entries, which are the first item of a list.
+
+        The caller may replace them until the first row is read, which empties the list.
+        """
+        entries: Iterable[bytes] = waiting[0]
+        waiting.clear()
+        table, name, items = self._table, self._name, self._items
+        header, overwritten = table._key, self._overwritten
+        get, prefix = table._rows.get, items + b"k"
+        key_in, value_in = table._keys.unpack, table._value
+        # This loop runs for every row, so it has `sort_key_in` and `item_key` written out.
+        for entry in entries:
+            sort = entry[-2 - (entry[-2] << 8 | entry[-1]) : -2] if name else entry
+            place = prefix + sort if len(sort) <= layout.LONGEST_IDENTITY else item_key(items, sort)
+            if header not in overwritten:
+                row = get(place)
+            elif (row := table._rows.get(place)) is None or table._trees()[0].get("") != items:
+                continue
+            key, value = item = decode_prefix(row or table._present(row))
+            if form is ITEMS:
+                yield key_in(key), value_in(sort, value)
+            elif form is VALUES:
+                yield value_in(sort, value)
+            elif form is KEYS:
+                yield key_in(key)
+            elif form is PAGED:
+                yield entry, key_in(key), value_in(sort, value)
+            else:
+                yield entry, sort, item
+
+    def entries_of(self, key: object) -> list[bytes]:
+        """Look up the entries of a key's row."""
+        table, name = self._table, self._name
+        sort, row = table._find(key)
+        if row is not None and self._overwritten:
+            is_same = table._trees()[0].get("") == self._items
+            row = self._get(item_key(self._items, sort)) if is_same else None
+        if row is None or self._tree is None:
+            return []
+        if not name:
+            return [sort]
+        found = table._index_keys(decode_prefix(row)[1], [name])[name]
+        return [index_entry(fields, sort) for fields in found]
+
+
+def item_key(prefix: bytes, sort: bytes) -> bytes:
+    """Return the key of an item's row, given the prefix of the tree of the keys."""
+    return prefix + b"k" + layout.shortened(sort)
+
+
+def index_entry(fields: bytes, sort: bytes) -> bytes:
+    """Return the entry of a row in an index, given the sort keys of its fields and of its key."""
+    return fields + sort + len(sort).to_bytes(2, "big")
