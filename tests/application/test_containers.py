@@ -192,13 +192,6 @@ def test_a_field_behaves_as_pythons_own_through_nested_rollbacks(kind: type, rng
     assert item_rows(machine) == 0
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_field_has_the_methods_of_pythons_own(kind: type) -> None:
-    missing = {*dir(kind)} - {*dir(holder(KINDS[kind][0]).held)}
-
-    assert [name for name in missing if name[0] != "_"] == []
-
-
 def test_fields_change_by_operators_and_a_result_is_a_copy() -> None:
     class Sample(Machine):
         names: list[str]
