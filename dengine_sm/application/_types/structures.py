@@ -106,6 +106,11 @@ class Structure(Type):
         """Tell whether `construct` needs a field."""
         return name not in self.optional
 
+    def without_unknown(self, data: dict[str, Any]) -> dict[str, Any]:
+        """Return data from newer code without the fields that the class lacks."""
+        keys = {*self.keys.values(), _DERIVES}
+        return {key: one for key, one in data.items() if key in keys}
+
     def _read(self, names: Mapping[str, Any]) -> dict[str, Any]:
         raise NotImplementedError
 
@@ -325,6 +330,12 @@ class Record(Structure):
         """Tell whether the constructor needs a field."""
         return name in self.arguments and not records.has_default(self.cls, name)
 
+    def without_unknown(self, data: dict[str, Any]) -> dict[str, Any]:
+        """Also have the post-init method run: one of its attributes may have become a field."""
+        known = super().without_unknown(data)
+        may_derive = data.keys() - known.keys() - {UNSET} and records.post_init_of(self.cls)
+        return {**known, _DERIVES: 1} if may_derive else known
+
     def _compared(self) -> dict[str, Callable[[Any], Any] | None]:
         return records.compared(self.cls)
 
@@ -338,7 +349,7 @@ class Record(Structure):
         decoders = [(name, self.keys[name], codec.decode) for name, codec in codecs.items()]
         fills, pending = shape.fills, shape.pending
         may_derive = records.post_init_of(cls) is not None
-        may_have_more = may_derive or self._is_mutable
+        may_have_more, known = may_derive or self._is_mutable, {*self.keys.values(), UNSET}
 
         def encode(value: Any) -> Any:
             if type(value) is not cls:
@@ -366,7 +377,8 @@ class Record(Structure):
             values = self._decoded(data, codecs, shape, _DERIVES)
             if data.get(_DERIVES, 1) != 1:  # a call is logged as it came
                 raise TypeError(f"{self.name} has no field {_DERIVES!r}")
-            if _DERIVES not in data:
+            # Code that wrote a field which this class lacks had no attribute of that name to mark.
+            if _DERIVES not in data and not (may_derive and data.keys() - known):
                 return self._noted(build(values), data, own)
             record = build(deepcopy(values) if self.is_mutable else values)
             records.derive_attributes(record, values)

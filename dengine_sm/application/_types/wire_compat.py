@@ -42,7 +42,7 @@ def fitted(type_: Type, data: Any) -> Any:
     if only is not None and name == only.name:  # the type has become a union, or a larger one
         data = inner
     if isinstance(type_, Structure) and type(data) is dict:
-        data = {key: one for key, one in data.items() if key in type_.keys.values() or key == "+"}
+        data = type_.without_unknown(data)
     if type_.kind in ("int", "bool"):
         with suppress(TypeError, ArithmeticError):
             return narrowed(type_.graph({}), Decimal(data) if type(data) is str else data)
