@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from datetime import timedelta
 from difflib import get_close_matches
@@ -12,6 +12,7 @@ from inspect import Parameter
 from typing import Any
 
 from dengine_sm._base.json_text import HTTP, dumps, loads
+from dengine_sm.application._doubts import CALLED
 from dengine_sm.application._json.exclusions import without_excluded
 from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._json.reading import from_json, from_sent_json, from_text, is_word
@@ -44,14 +45,23 @@ def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> lis
     for word, parameter in zip(positional, call.signature.parameters.values(), strict=False):
         _refuse_unknown_name(word, parameter, call.arguments)
     bound = call.signature.bind(*positional, **named)
-    types = dict(zip(call.arguments, call.types, strict=True))
-    for name, text in bound.arguments.items():
-        try:
-            bound.arguments[name] = from_text(types[name], text)
-        except TypeError as exc:
-            raise TypeError(f"{name}: {exc}") from exc
-    bound.apply_defaults()
-    return list(bound.arguments.values())
+    return read_arguments(call, bound.arguments, from_text)
+
+
+def read_arguments(
+    call: Operation[Any, Any, Any], sent: Mapping[str, Any], read: Callable[[Type, Any], Any]
+) -> list[Any]:
+    """Return all arguments in order, given the JSON or text of some; or raise TypeError."""
+    given, outer = {}, CALLED.set(call)
+    try:
+        for name, type_ in zip(call.arguments, call.types, strict=True):
+            if name in sent:
+                given[name] = read(type_, sent[name])
+    except (TypeError, ValueError) as exc:
+        raise TypeError(f"{name}: {exc}") from exc
+    finally:
+        CALLED.reset(outer)
+    return [*given.values()] if len(given) == len(call.arguments) else [*call.bind((), given)]
 
 
 def _refuse_unknown_name(word: str, parameter: Parameter, names: Sequence[str]) -> None:

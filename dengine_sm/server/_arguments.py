@@ -9,7 +9,14 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from dengine_sm.application import Operation
-from dengine_sm.application.text import from_request, from_url_text, is_json_in_url, parse_request
+from dengine_sm.application._internal import StrictError
+from dengine_sm.application.text import (
+    from_request,
+    from_url_text,
+    is_json_in_url,
+    parse_request,
+    read_arguments,
+)
 from dengine_sm.application.values import Type
 
 MOST_LEVELS = 64
@@ -47,8 +54,12 @@ def _parameter(type_: Type, text: str) -> Any:
         with suppress(ValueError):  # a plain word, such as a date; only the limits matter
             _parse(text.encode())
     if is_json_in_url(type_):
-        with suppress(TypeError, ValueError):
+        try:
             return from_request(type_, _parse(text.encode()))
+        except StrictError:
+            raise
+        except (TypeError, ValueError):
+            pass
     return from_url_text(type_, text)
 
 
@@ -56,14 +67,7 @@ def _bound(
     call: Operation[Any, Any, Any], sent: Mapping[str, Any], read: Callable[[Type, Any], Any]
 ) -> list[Any]:
     _check_names(call, sent)
-    given = {}
-    for name, type_ in zip(call.arguments, call.types, strict=True):
-        if name in sent:
-            try:
-                given[name] = read(type_, sent[name])
-            except (TypeError, ValueError) as exc:
-                raise TypeError(f"{name}: {exc}") from exc
-    return [*call.bind((), given)]
+    return read_arguments(call, sent, read)
 
 
 def _check_names(call: Operation[Any, Any, Any], given: Collection[str]) -> None:

@@ -1,7 +1,8 @@
 """Values from JSON and from the words of a shell, by their types.
 
 The forms that `json_of` writes are tried first, so that they never mean something else. Only what
-fits none of them is read as pydantic and JSON Schema allow.
+fits none of them is read as pydantic and JSON Schema allow. JSON that is the form of two members of
+a union is read as the first, and is a doubt.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from contextlib import suppress
 from copy import copy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import lru_cache, reduce
+from enum import Enum
+from functools import cached_property, reduce
 from math import isfinite, isinf
 from operator import or_
 from types import NoneType
@@ -24,16 +26,22 @@ from uuid import UUID
 from dengine_sm._base import inputs
 from dengine_sm._base.json_text import SHELL, LimitError, Limits, dumps, loads
 from dengine_sm._base.points_in_time import date_of, datetime_of, time_of
-from dengine_sm.application._json import pydantic_rules
+from dengine_sm.application._doubts import CALLED, Doubt, doubt, first_line
+from dengine_sm.application._json import pydantic_rules, unions
+from dengine_sm.application._json.keys import keys_of, names_of
 from dengine_sm.application._json.pydantic_rules import Rules, rules_of
 from dengine_sm.application._json.writing import json_of
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import TOO_DEEP, Type, check_nesting
 from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar
-from dengine_sm.application._types.structures import Model, NamedItems, Record, Structure
+from dengine_sm.application._types.structures import Model, NamedItems, Record, Structure, TypedKeys
 from dengine_sm.application._types.values import call_codec
 
 Read: TypeAlias = Callable[[Type, Any], Any]
+Doubts: TypeAlias = list[tuple[Type, Type]]
+"""The members of unions that were chosen, each with another one that fits as well."""
+_Results: TypeAlias = dict[tuple[Type, int], tuple[Any, Any, Doubts]]
+"""By type and the id of some JSON: that JSON, its value or error, and the doubts within it."""
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 _MOST_CHARS = 1000
@@ -49,6 +57,7 @@ def from_json(type_: Type, value: Any) -> Any:
 
     Raises:
         TypeError: it does not fit; the text begins with the place, such as `lines[0].count`.
+            For a strict machine, also if it fits two members of a union.
     """
     return from_sent_json(type_, value, None)
 
@@ -56,7 +65,8 @@ def from_json(type_: Type, value: Any) -> Any:
 def from_sent_json(type_: Type, value: Any, limits: Limits | None) -> Any:
     """Return `from_json`, with limits on the numbers that stand in it as text."""
     check_nesting(value)
-    return _storable(type_, _LenientReader(limits).value, value)
+    reader = _LenientReader(limits)
+    return _storable(type_, reader.value, value, reader.doubts)
 
 
 def from_text(type_: Type, text: str, limits: Limits = SHELL) -> Any:
@@ -73,7 +83,8 @@ def from_text(type_: Type, text: str, limits: Limits = SHELL) -> Any:
         except RecursionError:
             raise TypeError(TOO_DEEP) from None
         return from_sent_json(type_, value, limits)
-    return _storable(type_, _LenientReader(limits).text, text)
+    reader = _LenientReader(limits)
+    return _storable(type_, reader.text, text, reader.doubts)
 
 
 def _is_meant_as_json(text: str) -> bool:
@@ -90,7 +101,7 @@ def is_word(type_: Type, *also: type) -> bool:
     return isinstance(type_, Choice)
 
 
-def _storable(type_: Type, read: Read, given: Any) -> Any:
+def _storable(type_: Type, read: Read, given: Any, doubts: Doubts) -> Any:
     try:
         value = read(type_, given)
     except _MisfitError as exc:
@@ -98,6 +109,12 @@ def _storable(type_: Type, read: Read, given: Any) -> Any:
     except RecursionError:
         raise TypeError(TOO_DEEP) from None
     call_codec(type_).encode(value)  # defaults and converters may give anything
+    # Only now is it known which readings are a part of the value.
+    for members in dict.fromkeys(doubts) if doubts else ():
+        # No code of the user's is running. A refusal goes to the caller, who is not told the file.
+        code = CALLED.get(None)
+        line = first_line(code.function) if code and not code.is_strict else ""
+        doubt(Doubt.AMBIGUOUS_JSON, *map(str, members), line=line)
     return value
 
 
@@ -134,6 +151,8 @@ _PLAIN: dict[type, tuple[set[type], Callable[[Any], Any]]] = {
     UUID: ({str}, UUID),
 }
 """The JSON values that each scalar accepts, and how they are converted."""
+_TIMES = date, time, timedelta
+_NARROW = *_TIMES, int, Decimal, UUID, Enum
 _TERSE = re.compile(
     r"(?i)-?(?:[\d._]++ *(?:ms|min|[smhd]) *)+|(\d{4}-\d\d-\d\d|\d\d(?![-/. ]))[-+\d:.,TZ ]*"
 )
@@ -174,29 +193,6 @@ def choices_of(type_: Choice) -> list[Any]:
     return [*map(json_of, type_.members.values())]
 
 
-def keys_of(type_: Structure) -> dict[str, str]:
-    """Return the key of each field in input."""
-    keys = {name: name for name in type_.fields}
-    if rules := rules_of(type_.cls):
-        for name, field in rules.fields.items():
-            keys[name] = next((path[0] for path in field.paths if len(path) == 1), name)
-    return keys
-
-
-@lru_cache(1024)
-def _names_of(type_: Structure) -> dict[str, str]:
-    """Return the field of each key that input may have; the later kinds of keys win."""
-    names = {name: name for name in type_.fields}
-    if rules := rules_of(type_.cls):
-        fields = [(name, rules.fields[name]) for name in type_.fields if name in rules.fields]
-        names = {field.key: name for name, field in fields} | names
-        if isinstance(type_, Model):
-            names |= {pydantic_support.key_of(type_.cls, name): name for name in type_.fields}
-        if not rules.has_overlaps:
-            names |= {p[0]: name for name, field in fields for p in field.paths if len(p) == 1}
-    return names
-
-
 def has_rules(type_: Type) -> bool:
     """Tell whether a type has a part whose form in results is not that in arguments."""
     for one in type_.reachable():
@@ -223,12 +219,17 @@ def may_be_pairs(type_: Collection) -> bool:
 class _Reader:
     """Reads one value in the forms that `json_of` writes."""
 
-    def __init__(self, limits: Limits | None) -> None:
-        self._limits = limits
+    def __init__(self, limits: Limits | None, doubts: Doubts) -> None:
+        self._limits, self.doubts = limits, doubts
         self._bytes_encoding = "utf8"
         """That of the pydantic class whose fields are being read."""
         # Members of a union may share parts; reading them again would take exponential time.
-        self._results: dict[tuple[Type, int], tuple[Any, Any]] = {}
+        self._results: _Results = {}
+
+    @cached_property
+    def _of_rivals(self) -> tuple[_Results, unions.Seen]:
+        """What later members of unions have read, and which members are complete."""
+        return {}, {}
 
     def text(self, type_: Type, text: str) -> Any:
         if isinstance(type_, OneOf):
@@ -258,14 +259,21 @@ class _Reader:
     def value(self, type_: Type, value: Any) -> Any:
         if type(value) is not dict and type(value) is not list:
             return self._read(type_, value)
-        key = type_, id(value)
-        if key not in self._results:
-            try:
-                self._results[key] = value, self._read(type_, value)  # keeps the id in use
-            except _MisfitError as exc:
-                self._results[key] = value, exc
-        if isinstance(result := self._results[key][1], _MisfitError):
-            raise result
+        key, doubts = (type_, id(value)), self.doubts
+        if key in self._results:
+            _, result, own = self._results[key]
+            if isinstance(result, _MisfitError):
+                raise result
+            doubts += own
+            return result
+        start = len(doubts)
+        try:
+            result = self._read(type_, value)
+        except _MisfitError as exc:
+            del doubts[start:]
+            self._results[key] = value, exc, []
+            raise
+        self._results[key] = value, result, doubts[start:]  # the value keeps its id in use
         return result
 
     def _at(self, place: str, read: Read, type_: Type, value: Any) -> Any:
@@ -300,9 +308,68 @@ class _Reader:
         return found
 
     def _first_fit(self, read: Read, union: OneOf, value: Any) -> Any:
-        found = next(fits := _fits(read, union, value))
-        is_loose = isinstance(found, date | time | timedelta) and not _TERSE.fullmatch(str(value))
-        return next(fits, found) if is_loose else found
+        start = len(self.doubts)
+        [(member, found)] = _fits(read, union, value, most=1)
+        if union.only:
+            return found
+        if isinstance(found, _TIMES) and not _TERSE.fullmatch(str(value)):
+            member, found = _fits(read, union, value, most=2)[-1]
+        rivals = unions.rivals_of(union, member, value)
+        return self._among(rivals, member, found, value, start) if rivals else found
+
+    def _among(self, rivals: list[Type], member: Type, found: Any, value: Any, start: int) -> Any:
+        """Return the first reading, unless only a rival writes such JSON; note a tie as a doubt.
+
+        The doubts from `start` on are those within the first reading.
+        """
+        # A constructor may change its arguments, so a rival gets objects of its own.
+        (results, seen), reader = self._of_rivals, copy(self)
+        reader._results, reader.doubts = results, []
+        is_scalar = type(value) is not dict and type(value) is not list
+
+        def is_written(part: Type, result: Any) -> bool:
+            if is_scalar:
+                return unions.is_form_of(result, value)
+            return unions.is_complete(part, value, seen)
+
+        is_own, tied = is_written(member, found), None
+        for rival in rivals:
+            if is_own and (tied or not (is_scalar or is_written(rival, None))):
+                continue
+            reader.doubts.clear()
+            try:
+                other = reader.value(rival, value)
+            except _MisfitError:
+                continue
+            if _agree(found, rival, other):
+                continue
+            is_rivals = is_written(rival, other)
+            if is_scalar and not is_own and (member.parts or not isinstance(other, _NARROW)):
+                continue  # a root model may convert its value, and a `SecretStr` takes any text
+            if is_rivals and not is_own:
+                member, found, is_own, tied = rival, other, True, None
+                self.doubts[start:] = reader.doubts
+            elif is_rivals or not (is_own or is_scalar):  # both forms, or both with defaults
+                tied = tied or rival
+        if tied:
+            self.doubts.append((member, tied))
+        return found
+
+    def _key(self, type_: Type, text: str) -> Any:
+        """Read the key of an object, which is JSON if it was no text."""
+        if not isinstance(type_, OneOf) or type_.only:
+            return self.text(type_, text)
+        if text.startswith(("[", "{")) and type_.classes.isdisjoint((str, bytes)):
+            with suppress(ValueError, ArithmeticError, _MisfitError):
+                return self.value(type_, self._loaded(text))
+        found = self.text(type_, text)
+        if type(found) is str and not text.startswith('"'):
+            with suppress(ValueError, ArithmeticError, _MisfitError):
+                (first, _), (other, _) = (
+                    _fits(self.value, type_, one, most=1)[0] for one in (text, self._loaded(text))
+                )
+                self.doubts.append((first, other))
+        return found
 
     def _array(self, type_: Collection, value: Any) -> Any:
         if type(value) is not list or not (type_.is_open or len(value) == len(type_.parts)):
@@ -317,7 +384,7 @@ class _Reader:
         pairs: Iterable[Any]
         read_key: Read
         if type(value) is dict:
-            pairs, read_key = value.items(), self.value if type(key_type) is Document else self.text
+            pairs, read_key = value.items(), self.value if type(key_type) is Document else self._key
         elif _are_pairs(value) and may_be_pairs(type_):
             pairs, read_key = value, self.value
         else:
@@ -367,7 +434,7 @@ class _Reader:
 
     def _fields(self, type_: Structure, value: dict[str, Any]) -> dict[str, Any]:
         takes_dicts = isinstance(type_, Model) and pydantic_support.takes_dicts(type_.cls)
-        names, rules, reader = _names_of(type_), rules_of(type_.cls), self
+        names, rules, reader = names_of(type_), rules_of(type_.cls), self
         if rules and rules.bytes_encoding != self._bytes_encoding:
             reader = copy(self)
             reader._bytes_encoding = rules.bytes_encoding
@@ -397,8 +464,8 @@ class _LenientReader(_Reader):
     """Also reads what pydantic accepts for its classes, and `1.0` as an integer."""
 
     def __init__(self, limits: Limits | None) -> None:
-        super().__init__(limits)
-        self._exact = _Reader(limits)
+        super().__init__(limits, [])
+        self._exact = _Reader(limits, self.doubts)
 
     def text(self, type_: Type, text: str) -> Any:
         try:
@@ -440,12 +507,37 @@ class _LenientReader(_Reader):
                 _check_converted(given, found, self._limits)
             return found
 
-        return _made(read, value)
+        found = _made(read, value)
+        names = names_of(type_)
+        fields = {"root": value} if isinstance(type_, Model) and type_.is_root else value
+        for key, item in fields.items() if type(fields) is dict else ():
+            # Pydantic too takes the first of two members that fit; this only finds the doubts.
+            if key in names and unions.has_rivals(field := type_.fields[names[key]]):
+                with suppress(_MisfitError):
+                    self.value(field, item)
+        return found
 
     def _first_fit(self, read: Read, union: OneOf, value: Any) -> Any:
         """Return the member that uses most fields, because models ignore unknown ones."""
-        fits = _fits(read, union, value)
-        return max(fits, key=lambda one: _fields_used(one, value))
+        doubts, start, within = self.doubts, len(self.doubts), {}
+
+        def read_apart(member: Type, given: Any) -> Any:
+            found = read(member, given)
+            within[member], doubts[start:] = doubts[start:], []
+            return found
+
+        fits = _fits(read_apart, union, value, most=len(union.parts))
+        used = [_fields_used(found, value) for _, found in fits]
+        (member, found), *tied = (one for one, n in zip(fits, used, strict=True) if n == max(used))
+        doubts += within[member]
+        doubts += [(member, rival) for rival, other in tied if not _agree(found, rival, other)][:1]
+        return found
+
+
+def _agree(found: Any, rival: Type, other: Any) -> bool:
+    """Tell whether two members have read some JSON alike; a `TypedDict` is not any `dict`."""
+    is_record = isinstance(rival, TypedKeys) and type(found) is not dict
+    return not is_record and unions.is_same(found, other)
 
 
 def _fields_used(found: Any, value: Any) -> int:
@@ -456,16 +548,18 @@ def _fields_used(found: Any, value: Any) -> int:
     return len(getattr(found, "model_fields_set", ()))
 
 
-def _fits(read: Read, union: OneOf, value: Any) -> Iterator[Any]:
-    """Yield the value as each member that it fits; raise if there is none."""
-    problems = []
+def _fits(read: Read, union: OneOf, value: Any, most: int) -> list[tuple[Type, Any]]:
+    """Return the first members that fit, each with its reading; raise if there is none."""
+    fits, problems = [], []
     for part in union.parts:
         try:
-            yield read(part, value)
+            fits.append((part, read(part, value)))
         except _MisfitError as exc:
             problems.append(exc)
-    if len(problems) < len(union.parts):
-        return
+        if len(fits) == most:
+            break
+    if fits:
+        return fits
     problems = [one for one in problems if one.place] or problems  # those that came further
     if len(problems) == 1:
         raise problems[0]

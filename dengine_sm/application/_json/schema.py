@@ -8,12 +8,12 @@ from copy import deepcopy
 from itertools import chain, count
 from typing import Any, TypeAlias, get_args
 
+from dengine_sm.application._json.keys import keys_of
 from dengine_sm.application._json.pydantic_rules import Rules, rules_of
 from dengine_sm.application._json.reading import (
     NOT_FINITE,
     choices_of,
     has_rules,
-    keys_of,
     may_be_pairs,
 )
 from dengine_sm.application._types import pydantic_support, records

@@ -115,9 +115,9 @@ def _aware(value: datetime) -> str:
 
     Python ignores such digits, so an earlier release reads the right instant and offset.
     """
-    if value.utcoffset() is None:
+    if (offset := value.utcoffset()) is None:
         raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
-    if type(value.tzinfo) in FIXED or not (name := name_of(value).encode()):
+    if type(value.tzinfo) in FIXED or not (name := name_of(value, offset).encode()):
         return value.isoformat()
     text = value.isoformat(timespec="microseconds")
     return text[:_ZONE_AT] + "%03d" * len(name) % tuple(name) + text[_ZONE_AT:]

@@ -23,7 +23,7 @@ _FIXED_NAMES = {
 _FILE_IN_REPR = re.compile(r"name='([^']+)'")
 
 
-def name_of(value: datetime) -> str:
+def name_of(value: datetime, offset: timedelta) -> str:
     """Return the name to store with an aware datetime; nothing if only its offset is kept.
 
     Raises:
@@ -39,7 +39,7 @@ def name_of(value: datetime) -> str:
         FIXED.add(type(zone))
         return ""
     named = _zone_named(_claimed_name(zone, library))
-    if named and any(same.utcoffset() == value.utcoffset() for same in in_zone(value, named)):
+    if named and any(same.utcoffset() == offset for same in in_zone(value, named)):
         return named.key
     # A zone of pytz is bound to one offset, so only its namesake shows the summer time.
     if len({*_offsets_in(value.year, named or zone)}) > 1:

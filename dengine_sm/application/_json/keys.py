@@ -1,0 +1,32 @@
+"""The keys that the fields of a record have in JSON input."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from dengine_sm.application._json.pydantic_rules import rules_of
+from dengine_sm.application._types import pydantic_support
+from dengine_sm.application._types.structures import Model, Structure
+
+
+def keys_of(type_: Structure) -> dict[str, str]:
+    """Return the key of each field in input."""
+    keys = {name: name for name in type_.fields}
+    if rules := rules_of(type_.cls):
+        for name, field in rules.fields.items():
+            keys[name] = next((path[0] for path in field.paths if len(path) == 1), name)
+    return keys
+
+
+@lru_cache(1024)
+def names_of(type_: Structure) -> dict[str, str]:
+    """Return the field of each key that input may have; the later kinds of keys win."""
+    names = {name: name for name in type_.fields}
+    if rules := rules_of(type_.cls):
+        fields = [(name, rules.fields[name]) for name in type_.fields if name in rules.fields]
+        names = {field.key: name for name, field in fields} | names
+        if isinstance(type_, Model):
+            names |= {pydantic_support.key_of(type_.cls, name): name for name in type_.fields}
+        if not rules.has_overlaps:
+            names |= {p[0]: name for name, field in fields for p in field.paths if len(p) == 1}
+    return names

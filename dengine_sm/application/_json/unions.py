@@ -1,0 +1,198 @@
+"""Tells the members of a union apart in JSON, which does not say what member a value was.
+
+Nothing here runs a constructor or a validator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection as Keys
+from decimal import Decimal
+from functools import lru_cache
+from types import NoneType
+from typing import Any, TypeAlias
+
+from dengine_sm.application._json.keys import keys_of, names_of
+from dengine_sm.application._json.pydantic_rules import rules_of
+from dengine_sm.application._json.writing import _order, json_of, stored_json_of
+from dengine_sm.application._types.base import Type
+from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar
+from dengine_sm.application._types.pydantic_support import EXTRA
+from dengine_sm.application._types.structures import Model, NamedItems, Record, Structure
+
+Seen: TypeAlias = dict[tuple[Type, int], bool]
+
+_NUMBERS = frozenset([int, float, Decimal])
+_ARRAYS, _SETS = (list, tuple, set, frozenset), (set, frozenset)
+_ANY_FORM = _NUMBERS | {NoneType, bool, str, list, dict}
+_FORMS: dict[str, frozenset[type]] = {
+    **{cls.__name__: frozenset([cls]) for cls in (NoneType, bool, int)},
+    **dict.fromkeys(("float", "Decimal"), _NUMBERS | {str}),
+    "bytes": frozenset([str, dict]),
+}
+
+
+def rivals_of(union: OneOf, member: Type, value: Any) -> list[Type]:
+    """Return the later members that may fit some JSON too, and mean something else."""
+    rivals: list[Type] = []
+    for tag, group in _rivals_by_tag(union, member):
+        if tag is None or type(value) is not dict or tag not in value:
+            rivals += [one for one in group if _may_fit(one, value)]
+    return rivals
+
+
+@lru_cache(1024)
+def has_rivals(type_: Type) -> bool:
+    """Tell whether a type has a union in it whose members may be alike, even with all fields."""
+    unions = [one for one in type_.reachable() if isinstance(one, OneOf)]
+    groups = (
+        group for one in unions for member in one.parts for group in _rivals_by_tag(one, member)
+    )
+    return any(tag is None for tag, _ in groups)
+
+
+@lru_cache(4096)
+def _rivals_by_tag(union: OneOf, member: Type) -> list[tuple[str | None, list[Type]]]:
+    """Group the rivals by the key of the `Literal` field that rules them out, if it is given."""
+    groups: dict[str | None, list[Type]] = {}
+    for other in union.parts[union.parts.index(member) + 1 :]:
+        takes_the_rest = isinstance(other, Document) or other.kind == "str"
+        are_equal = member.kind in ("int", "Decimal") and other.kind in ("int", "float", "Decimal")
+        if takes_the_rest or are_equal or not _forms_of(member) & _forms_of(other):
+            continue
+        if not (_has_fields(member) and _has_fields(other)):
+            groups.setdefault(None, []).append(other)
+        elif _may_have_fields(member, other) and _may_have_fields(other, member):
+            groups.setdefault(_tag_between(member, other), []).append(other)
+    return [*groups.items()]
+
+
+def _has_fields(type_: Type) -> bool:
+    """Tell whether the JSON of a type is always an object of its fields."""
+    return isinstance(type_, Structure) and _forms_of(type_) == {dict}
+
+
+def _may_have_fields(type_: Any, other: Any) -> bool:
+    """Tell whether input for a structure can have all fields that another one requires."""
+    return EXTRA in type_.attributes or _lacks_none(other, names_of(type_))
+
+
+def _tag_between(first: Any, second: Any) -> str | None:
+    for name, key in keys_of(first).items():
+        own, other = first.fields[name], second.fields.get(names_of(second).get(key))
+        are_literals = other and own.kind == other.kind == "literal"
+        if are_literals and {*_choices(own)}.isdisjoint(_choices(other)):
+            return key
+    return None
+
+
+def _choices(literal: Any) -> list[str]:
+    return [repr(json_of(one)) for one in literal.members.values()]
+
+
+@lru_cache(4096)
+def _forms_of(type_: Type) -> frozenset[type]:
+    """Return the classes of JSON values that a type may accept."""
+    if isinstance(type_, Scalar):
+        return _FORMS.get(type_.kind, frozenset([str]))
+    if isinstance(type_, Choice):
+        forms = {type(json_of(one)) for one in type_.members.values()}
+        return frozenset(forms | ({Decimal} if float in forms else set()))
+    if isinstance(type_, Collection):
+        return frozenset([dict, list] if type_.cls is dict else [list])
+    if isinstance(type_, Structure) and not (isinstance(type_, Model) and type_.is_root):
+        return frozenset([dict, list] if isinstance(type_, NamedItems) else [dict])
+    return _ANY_FORM
+
+
+def _may_fit(type_: Type, value: Any) -> bool:
+    if type(value) not in _forms_of(type_):
+        return False
+    return not _has_fields(type_) or _lacks_none(type_, value)
+
+
+def _lacks_none(type_: Any, keys: Keys[str]) -> bool:
+    """Tell whether some keys include all fields that a structure requires."""
+    return _required(type_).issubset(map(names_of(type_).get, keys))
+
+
+@lru_cache(1024)
+def _required(type_: Structure) -> frozenset[str]:
+    return frozenset(filter(type_.is_required, type_.fields))
+
+
+@lru_cache(1024)
+def _always_written(type_: Structure) -> frozenset[str]:
+    omitted = {*type_.optional, *type_.exclusions}
+    if rules := rules_of(type_.cls):
+        omitted |= {name for name, one in rules.fields.items() if one.is_excluded or one.exclude_if}
+    given = type_.arguments if isinstance(type_, Record) else type_.fields
+    return frozenset(given.keys() - omitted)
+
+
+def is_complete(type_: Type, value: Any, seen: Seen) -> bool:
+    """Tell whether JSON has every field at any depth, as that of a value of the type has."""
+    if type(value) is not dict and type(value) is not list:
+        return type(value) in _forms_of(type_)
+    key = type_, id(value)
+    if key not in seen:
+        seen[key] = type(value) in _forms_of(type_) and _has_all_parts(type_, value, seen)
+    return seen[key]
+
+
+def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
+    if isinstance(type_, OneOf):
+        return any(is_complete(one, value, seen) for one in type_.parts)
+    if isinstance(type_, Collection):
+        if type_.cls is dict:
+            pairs = value.items() if type(value) is dict else value
+            items = [one[-1] if type(one) in (list, tuple) and one else None for one in pairs]
+            return all(is_complete(type_.parts[1], one, seen) for one in items)
+        parts = [*type_.parts] * (len(value) if type_.is_open else 1)
+        return len(parts) == len(value) and all(map(is_complete, parts, value, [seen] * len(value)))
+    if not isinstance(type_, Structure):
+        return True
+    rules, names = rules_of(type_.cls), names_of(type_)
+    if rules and rules.is_serialized:  # it may have any form
+        return True
+    if rules and rules.is_root:
+        return is_complete(type_.fields["root"], value, seen)
+    if type(value) is not dict or not _always_written(type_).issubset(map(names.get, value)):
+        return False
+    return all(is_complete(type_.fields[names[k]], value[k], seen) for k in value if k in names)
+
+
+def is_form_of(found: Any, value: Any) -> bool:
+    """Tell whether a JSON scalar is what a value is written as; a number may be of any class."""
+    if type(value) in _NUMBERS and type(found) in _NUMBERS:
+        return is_same(found, value)
+    is_masked = hasattr(found, "get_secret_value")
+    return is_masked or is_same(value, stored_json_of(found))
+
+
+def is_same(first: Any, later: Any) -> bool:
+    """Tell whether two readings of some JSON have one meaning, so that the first is right.
+
+    A number is the same in any class, and so are the items of an array. A later `str`, `bytes`
+    or `dict` is there for the values that the first member does not take.
+    """
+    cls, other = type(first), type(later)
+    if cls in _NUMBERS and other in _NUMBERS:
+        return bool(first == later if int in (cls, other) else float(first) == float(later))
+    if other in (str, bytes, dict) and cls is not other:
+        return True
+    if cls is str:
+        return bool(isinstance(later, str) and first == later)
+    if cls is other is dict:
+        first, later = [*first.items()], [*later.items()]
+    elif other in _ARRAYS and isinstance(first, _ARRAYS):
+        if other in _SETS or cls in _SETS:
+            first, later = _as_set(first), _as_set(later) if other in _SETS else later
+    else:
+        return cls is other and bool(first == later)
+    return len(first) == len(later) and all(map(is_same, first, later))
+
+
+def _as_set(items: Any) -> list[Any]:
+    """Return the items without repeats, in the order in which a set is written."""
+    by_order = {_order(stored_json_of(one)): one for one in items}
+    return [by_order[key] for key in sorted(by_order)]
