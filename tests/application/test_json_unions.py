@@ -18,7 +18,7 @@ from support.cli import cli_async
 from typing_extensions import TypedDict
 
 from dengine_sm import Machine, command, query
-from dengine_sm.application import _doubts
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application.text import from_json, json_of, parse_arguments
 from dengine_sm.application.values import type_of
 from dengine_sm.server import NodeServer
@@ -63,7 +63,7 @@ class Positive:
 
 @pytest.fixture(autouse=True)
 def _forget_warnings():
-    _doubts._warn.cache_clear()
+    warn_once.cache_clear()
 
 
 def read(hint, sent):

@@ -14,7 +14,7 @@ from dateutil import tz
 from support.applications import node_of
 
 from dengine_sm import CommandFailed, Machine, Table, after_commit, command, query, table, task
-from dengine_sm.application import _doubts
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._types import scalars
 from dengine_sm.application._types.misfits import IS_REPLAYING
 from dengine_sm.application._types.values import call_codec, type_of
@@ -43,7 +43,7 @@ class OwnFixed(tzinfo):
 
 @pytest.fixture(autouse=True)
 def _forget_warnings():
-    _doubts._warn.cache_clear()
+    warn_once.cache_clear()
 
 
 def copy_of(value):
