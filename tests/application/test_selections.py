@@ -15,7 +15,7 @@ import pytest
 from support.applications import node_of
 from support.effort import EFFORT
 
-from dengine_sm import CommandFailed, Machine, Table, command, query, table
+from dengine_sm import CommandFailed, Machine, Rejected, Table, command, query, table
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers import btree
 from dengine_sm.application._doubts import StrictError
@@ -250,7 +250,18 @@ def test_a_result_is_a_copy_of_its_annotated_class(mark, annotation, result, exp
     assert repr(observed) == repr(expected)
 
 
+class Taken(Rejected):
+    keys: list[int]
+
+
 class Remote(Shop):
+    @command
+    def refuse(self) -> None:
+        self.orders |= {key: Order(1) for key in range(10, 300)}
+        keys = odd(self).keys()
+        self.orders |= {key: Order(1) for key in range(300, 600)}
+        raise Taken(keys=keys)
+
     @command
     def fill(self) -> dict[int, Order]:
         self.orders = {key: Order(key % 2, key) for key in range(4)}
@@ -281,6 +292,15 @@ async def test_a_timer_gets_the_keys_from_when_it_was_scheduled(tmp_path):
             await node.query(Remote.wrong)
 
     assert kept == [1, 3]
+
+
+async def test_a_view_in_a_rejection_is_read_after_the_rollback(tmp_path):
+    async with node_of(Remote, tmp_path) as node:
+        await node.execute(Remote.fill)
+        with pytest.raises(Taken) as caught:
+            await node.execute(Remote.refuse)
+
+    assert caught.value.keys == [1, 3, 5]
 
 
 # None

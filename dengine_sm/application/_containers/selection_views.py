@@ -113,18 +113,24 @@ class _View(Rows, Generic[T]):
     `sorted` ask for that, and `islice` does not.
     """
 
-    __slots__ = ("_loop", "_reader", "_selection", "_use", "_waiting")
+    __slots__ = ("_is_of_call", "_loop", "_reader", "_selection", "_use", "_waiting")
     _first_use: ClassVar[_Use] = _NOT_YET
 
     def __init__(self, selection: Any, reader: Reader) -> None:
         self._selection, self._reader, self._use = selection, reader, self._first_use
+        self._is_of_call: bool = reader._table._rows.has_savepoint
         self._loop: Any = None
         """The generator of the latest loop."""
         self._waiting: list[Any] | None = None
         """Its entries, until it begins."""
 
     def _source(self, *, pins: bool = False) -> tuple[Any, Reader]:
+        if self._has_outlived_call():  # as in the field of a rejection
+            return self._selection, self._selection._open(pins)
         return self._selection, self._reader
+
+    def _has_outlived_call(self) -> bool:
+        return self._is_of_call and self._reader.may_be_torn()
 
     def __iter__(self) -> Iterator[T]:
         use = self._use
@@ -195,6 +201,8 @@ class _Iterator(_View[T]):
         """Return what a loop would yield, without using it up; after a whole loop, all rows."""
         if self._use is not _ITERATOR:
             return self._copy()
+        if self._has_outlived_call():
+            raise TypeError("expected a list of the remaining rows, since the call has ended")
         rest = Selected(self._loop)
         self._loop = iter([*rest])
         return rest

@@ -49,6 +49,10 @@ class Reader:
         is_unsaved = self._name and identity_map and identity_map.has_unsaved(self._table._key)
         return not (is_unsaved or self._overwritten)
 
+    def may_be_torn(self) -> bool:
+        """Tell whether a rollback may have removed rows that the pinned ones refer to."""
+        return bool(self._overwritten) and not self._table._rows.has_savepoint
+
     def may_lack_rows(self) -> bool:
         """Tell whether the rows of some entries may have been deleted."""
         return self._table._key in self._overwritten
