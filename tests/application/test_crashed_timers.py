@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import uuid
 from contextlib import suppress
 from datetime import timedelta
 from typing import Annotated
@@ -11,6 +12,7 @@ import pytest
 from releases.processes import Release
 from support.applications import application_of, builder, node_of, program, rows_of
 from support.cli import cli, cli_json
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.shared_nodes import Cluster
 
 from dengine_sm import Machine, ManualClock, Rejected, Secret, Timer, command, connect, query
@@ -419,16 +421,16 @@ def test_a_crash_and_the_status_read_the_same_however_many_have_crashed(monkeypa
     assert reads(1000) == reads(10)
 
 
-def look_with(release, source, directory, *calls):
+def look_with(release, source, location, *calls):
     """Start a class on an earlier release; return what `look` does."""
-    (file := directory.with_name("main.py")).write_text(
+    script = (
         "import dataclasses, json, sys\nfrom datetime import timedelta\n"
         "from dengine_sm import Machine, command, connect\n"
         f"if True:{source}\nwith connect(Shop, sys.argv[1]) as app:\n"
         "    for name in sys.argv[2:]: app.execute(getattr(Shop, name))\n"
         "    print(json.dumps(app.execute(Shop.look)))"
     )
-    finished = release.run(file, directory, *calls)
+    finished = release.run("-c", script, location, *calls)
     assert finished.returncode == 0, finished.stderr
     return json.loads(finished.stdout)
 
@@ -463,3 +465,25 @@ def test_the_timers_that_0_4_0_has_deleted_do_not_hold_up_the_others(tmp_path):
     assert [one["failures"] for one in cli_json("timers", "list", *target)] == [2]
     cli("timers", "cancel", "--failed", *target)
     assert cli_json("timers", "list", *target) == []
+
+
+@pytest.mark.slow
+def test_a_retry_on_a_shared_log_needs_no_code_and_may_run_on_0_4_0(tmp_path, request, monkeypatch):
+    dsn = request.getfixturevalue("postgres_dsn")
+    url = f"{dsn}{'&' if '?' in dsn else '?'}schema=s{uuid.uuid4().hex}"
+    release = Release.from_history(tmp_path / "release", "117e0d6")
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new"))
+    crash_shipping(url)
+    with connect(broken := shop("1 / 0"), url) as app:
+        app.execute(broken.look)
+        with monkeypatch.context() as other_host:
+            other_host.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "old"))
+            assert look_with(release, shop_source(), url) == []
+
+    assert cli_json("timers", "retry", "--failed", "--target", url) == [
+        {"id": "1", "result": "retried"}
+    ]
+
+    assert len(look_with(release, shop_source(), url)) == 1
+    assert cli_json("timers", "list", "--target", url) == []
+    assert len(look(shop(), url)) == 1
