@@ -39,7 +39,7 @@ class LeaseLost(Rejected):
     """Another worker may have the job by now: the result must not be used."""
 
 
-class Jobs(Machine):
+class Jobs(Machine, strict=True):
     """Jobs wait, are leased to workers, and end as done or given up."""
 
     waiting: dict[int, Job]

@@ -24,7 +24,7 @@ class Bucket:
     filled: datetime
 
 
-class RateLimiter(Machine):
+class RateLimiter(Machine, strict=True):
     """Each client may make `burst` calls at once, and `per_second` in the long run."""
 
     buckets: dict[str, Bucket]
