@@ -15,8 +15,9 @@ import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
-from dengine_sm.application._containers.containers import COPIES, Changes, StateDict
+from dengine_sm.application._containers.containers import COPIES, Changes, StateDict, length_in
 from dengine_sm.application._containers.layout import (
+    CRASHED_TIMERS,
     EARLIER_COMMANDS,
     NEXT_DUE,
     PARKED,
@@ -205,24 +206,28 @@ class Timers(StateDict[int, Scheduled]):
 
     def __setitem__(self, key: int, value: Scheduled) -> None:
         super().__setitem__(key, value)
-        self.crashed.discard(key)  # a retry would run it a second time
+        self._discard_crashed(key)  # a retry would run it a second time
 
     def __delitem__(self, key: int) -> None:
         try:
             super().__delitem__(key)
         except KeyError:
-            self.crashed.discard(key)
+            self._discard_crashed(key)
             raise
 
     def pop(self, key: int, default: Any = _NO_DEFAULT) -> Any:
         """Cancel a timer, and return it if it was pending."""
-        timer = self.get(key, default)
-        try:
+        if timer := self.get(key):
             del self[key]
-        except KeyError:
-            if default is _NO_DEFAULT:
-                raise
-        return timer
+            return timer
+        self._discard_crashed(key)
+        if default is _NO_DEFAULT:
+            raise KeyError(key)
+        return default
+
+    def _discard_crashed(self, number: int) -> None:
+        if length_in(self._rows.get(CRASHED_TIMERS)):
+            self.crashed.discard(number)
 
     def clear(self) -> None:
         """Cancel all timers, except those of periodic commands."""
