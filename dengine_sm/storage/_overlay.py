@@ -142,6 +142,9 @@ class Overlay(Patched):
         while len(self._undo) > savepoint:
             for key, old in self._undo.pop().items():
                 self._order = None
+                for kept in [*self._pins.values()] if self._pins else ():
+                    if key not in kept:
+                        kept[key] = self.get(key)
                 if old is _ABSENT:
                     self._changes.pop(key, None)  # an `update` may have failed
                 else:

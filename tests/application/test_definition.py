@@ -226,6 +226,13 @@ def test_an_empty_default_and_a_missing_none_are_accepted() -> None:
     assert (first.queue, second.queue) == ([0], [])
 
 
+def test_the_problems_of_a_record_are_reported_together() -> None:
+    record = dataclasses.make_dataclass("Row", [("a", complex), ("b", int), ("c", list[object])])
+
+    with pytest.raises(TypeError, match=r"Row\.a: complex cannot .* Row\.c: object cannot"):
+        define(dict[int, record])()
+
+
 def test_the_problems_of_a_class_are_reported_together() -> None:
     with pytest.raises(TypeError) as caught:
 

@@ -93,6 +93,15 @@ def test_an_index_says_how_to_select(use):
         use(Shop().orders.index("show"))
 
 
+def batch_of(keys):
+    batch = []
+    for key in keys:
+        batch.append(key)
+        if len(batch) == 3:
+            break
+    return batch
+
+
 def batches(keys):
     return [*islice(iter(lambda: list(islice(keys, 3)), []), 9)]
 
@@ -106,7 +115,7 @@ RELEASED = {
     "batches": (batches, True),
     "zip": (lambda keys: [*zip(keys, keys, strict=False)], True),
     "head and rest": (lambda keys: [list(islice(keys, 3)), list(keys), list(keys)], True),
-    "two loops": (lambda keys: [sum(keys), sum(keys)], True),
+    "batches by hand": (lambda keys: [*islice(iter(lambda: batch_of(keys), []), 9)], True),
 }
 
 
@@ -121,6 +130,33 @@ def test_a_view_continues_as_a_generator_does(name, count, caplog):
     if is_doubt:
         with pytest.raises(StrictError, match=r"keep list\(selection.keys\(\)\)"):
             in_command(strict, lambda: use(strict.orders.range().keys()))
+
+
+def test_a_view_starts_again_after_a_whole_loop(caplog):
+    keys = odd(shop_of(8)).keys()
+
+    assert (sum(keys), max(keys), [one + 1 for one in keys]) == (16, 7, [2, 4, 6, 8])
+    assert caplog.text == ""
+
+
+def test_a_view_outlives_an_inner_command_that_is_rolled_back():
+    class Inner(Machine):
+        rows: Table[int, int]
+
+        @command
+        def fail(self, views: list[int]):
+            self.rows.update(dict.fromkeys(range(1, 500), 0))
+            views.append(self.rows.range().keys())
+            raise Rejected("no")
+
+        @command
+        def go(self) -> list[int]:
+            self.rows[0], views = 0, []
+            with pytest.raises(Rejected):
+                self.fail(views)
+            return [one for one in views[0]]  # noqa: C416
+
+    assert Inner().go() == [0]
 
 
 @pytest.mark.parametrize("first", [len, list, sorted, lambda view: [*view]])

@@ -105,7 +105,7 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
                 operations[name] = new = copy(member)  # it may be another name for an inherited one
                 new.name, new.function = name, observing(new.function)
                 new.read_types(names)
-    refuse(cls, problems)
+    _refuse(cls, problems)
     return Body(cls, members, fields, operations)
 
 
@@ -115,10 +115,10 @@ def _collected(problems: list[str], place: str) -> Iterator[None]:
     try:
         yield
     except (TypeError, NameError) as exc:
-        problems += [f"{place}: {line}" for line in getattr(exc, "problems", [exc])]
+        problems.append(f"{place}: {exc}")
 
 
-def refuse(cls: type, problems: Sequence[str]) -> None:
+def _refuse(cls: type, problems: Sequence[str]) -> None:
     """Raise TypeError with all problems of a class, if it has any."""
     if len(problems) > 1:
         raise TypeError("\n  - ".join([f"{cls.__name__} has {len(problems)} problems:", *problems]))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping, MappingView, Set
+from collections import UserString
+from collections.abc import Callable, Mapping, MappingView, Sequence, Set
 from contextlib import suppress
 from copy import deepcopy
 from enum import Enum
@@ -18,6 +19,7 @@ from dengine_sm.application._types.hints import hints_of, unqualified
 from dengine_sm.application._types.scalars import SCALARS
 
 _LEAVES = frozenset(SCALARS)
+_TEXT = str, bytes, UserString
 _Excuse = Callable[[type, Exception], None]
 
 
@@ -197,7 +199,7 @@ def _validator_of(cls: type) -> Callable[[Any, _Excuse | None], None] | None:
         return None
     if has_fields(cls):
         return _validate_record
-    if issubclass(cls, list | tuple | Set | Mapping | MappingView):
+    if issubclass(cls, Sequence | Set | Mapping | MappingView) and not issubclass(cls, _TEXT):
         return _validate_items
     if not pydantic_support.is_model(cls):
         return None

@@ -8,7 +8,8 @@ rows lack: values for record fields that came later, and the union member that h
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from enum import Enum, Flag
 from functools import lru_cache
 from types import NoneType, UnionType
@@ -71,11 +72,12 @@ def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
     try:
         type_ = reader.read(annotation)
         while reader.later:
-            reader.later.popleft()()
+            with reader.noting_problems():
+                reader.later.popleft()()
     except RecursionError:
         raise TypeError(f"{annotation} cannot be stored: it stands for itself") from None
-    except TypeError as exc:
-        raise (TypeError(f"{reader.place}: {exc}") if reader.place else exc) from None
+    if reader.problems:
+        raise TypeError("; ".join(dict.fromkeys(reader.problems)))
     _require_hashable_keys(type_)
     return type_
 
@@ -100,10 +102,19 @@ class _Reader:
         self.later: deque[Callable[[], None]] = deque()
         self.place = ""
         """The field that is being read."""
+        self.problems: list[str] = []
         self._model: Any = None
         """The pydantic model that has this field, if any."""
         self._known: list[tuple[Any, Type]] = []  # the metadata of a hint may be unhashable
         self._variants = Counter[Any]()
+
+    @contextmanager
+    def noting_problems(self) -> Iterator[None]:
+        """Go on after a field that cannot be stored, so that all of them are reported together."""
+        try:
+            yield
+        except TypeError as exc:
+            self.problems.append(f"{self.place}: {exc}" if self.place else str(exc))
 
     def read(self, hint: Any) -> Type:
         hint = pydantic_support.dereferenced(unqualified(hint)[0], self._model)
@@ -176,7 +187,8 @@ class _Reader:
             attributes = {}
             for name, hint in type_.annotations.items():
                 self.place = f"{type_.name}.{name}"
-                attributes[name] = self.read(hint)
+                with self.noting_problems():
+                    attributes[name] = self.read(hint)
             type_.complete(attributes)
 
         self.later.append(complete)
