@@ -7,7 +7,6 @@ from support.cli import cli
 from support.site import site
 
 from dengine_sm import Machine, command, connect
-from dengine_sm.application._containers import containers
 from dengine_sm.client import BlockingClient
 
 
@@ -48,7 +47,6 @@ def test_a_loop_that_misses_appended_items_warns(caplog):
             for page in self.to_visit:
                 self.to_visit.extend([page + 1] * follows)
 
-    containers._warn_of_missed_items.cache_clear()
     crawler = Crawler()
     crawler.add(1)
     crawler.crawl(False)
@@ -57,4 +55,4 @@ def test_a_loop_that_misses_appended_items_warns(caplog):
     crawler.crawl(True)
 
     assert "has not visited" in caplog.text
-    assert "in crawl" in caplog.records[0].stack_info
+    assert caplog.messages[0].startswith(f"{__file__}:")

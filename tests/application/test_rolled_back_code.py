@@ -114,7 +114,7 @@ async def test_code_that_knows_a_field_changes_it_for_an_older_caller(tmp_path, 
 @pytest.mark.parametrize(
     ("code", "text"),
     [
-        ("self.users[1] = replace(deepcopy(self.users[2]), name='new')", "may be a copy"),
+        ("self.users[1] = replace(self.users[2], age=2000, visited=[])", "may be a copy"),
         ("self.users[3] = replace(self.users.pop(1), name='new', visited=[])", "may be a copy"),
         ("self.users[3] = deepcopy(self.users[1])", "may be a copy"),
         ("after_commit(greet, [replace(self.users[1])])", "may be a copy"),
