@@ -30,7 +30,8 @@ class Doubt(Enum):
     )
     SECOND_LOOP = (
         "a second loop over one {0}() of a selection continues where the first one stopped. To "
-        "start again, keep list(selection.{0}()); to continue, keep iter(selection.{0}())"
+        "start again, keep list(selection.{0}()), or use strict=True; to continue, keep "
+        "iter(selection.{0}())"
     )
     GROWN_LIST = (
         "a loop over the list {} has not visited the items that were added in the loop. To visit "
@@ -134,6 +135,11 @@ def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") 
     line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
     text = kind.text(*details, function=function)
     warn_once("dengine_sm.application", "%s%s", line and f"{line}: ", text, source=function)
+
+
+def is_strict() -> bool:
+    """Tell whether a command or query of a strict machine is running."""
+    return bool(RUNNING.get(_UNKNOWN).is_strict)
 
 
 def refusal(text: str) -> str:

@@ -71,6 +71,13 @@ async def test_only_a_value_that_reads_no_state_is_kept(tmp_path, cache, value, 
     assert len(module.runs) == runs
 
 
+def test_a_function_that_reads_the_state_later_is_not_kept():
+    cache = "functools.cached_property(lambda self: functools.cache(lambda: self.total))"
+    machine = program(HALL.format(cache=cache, use="self.x()", value="0")).Hall()
+
+    assert [machine.sell() for _ in range(3)] == [1, 2, 3]
+
+
 def test_a_cache_can_be_cleared_as_usual():
     for value in "7", "self.total":
         machine = hall("functools.cached_property(compute)", value).Hall()

@@ -71,6 +71,9 @@ async def send(node, caller, code, user="User(name='Ann')"):
         ("del self.users[1]; self.users.add(user)", {2: 200, 3: 0}),
         ("assert self.users.pop(1).name; self.users.add(User('u1'))", {2: 200, 3: 0}),
         ("del self.users[1]; self.users[1] = User('eve')", {1: 0, 2: 200}),
+        ("self.users[3] = deepcopy(self.users[1])", {1: 100, 2: 200, 3: 0}),
+        ("self.users = {2: self.users[1], 3: User('eve')}", {2: 100, 3: 0}),
+        ("self.queue = [*self.queue[1:], User('eve')]", {1: 100, 2: 200}),
         ("self.users.clear(); self.users[1] = User('eve')", {1: 0}),
         ("self.queue.append(User('eve')); self.queue.pop(0)", {1: 100, 2: 200}),
         ("self.queue[:] = [*self.queue[1:], User('eve')]", {1: 100, 2: 200}),
@@ -116,8 +119,6 @@ async def test_code_that_knows_a_field_changes_it_for_an_older_caller(tmp_path, 
     [
         ("self.users[1] = replace(self.users[2], age=2000, visited=[])", "may be a copy"),
         ("self.users[3] = replace(self.users.pop(1), name='new', visited=[])", "may be a copy"),
-        ("self.users[3] = deepcopy(self.users[1])", "may be a copy"),
-        ("after_commit(greet, [replace(self.users[1])])", "may be a copy"),
         ("del self.users[1]; self.users[3] = user", "inserts a similar one from a caller"),
     ],
 )
@@ -135,6 +136,21 @@ async def test_a_record_that_may_be_a_copy_is_a_doubt(tmp_path, caplog, code, te
     assert (text in caplog.text) != is_strict
     if is_strict:
         assert await run(new, tmp_path, show=CREDITS) == "{1: 100, 2: 200}"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "self.users = {1: User('u1'), 2: self.users[2]}",
+        "self.queue = [User(one.name[:1] + '1') for one in self.queue]",
+        "self.users[3] = replace(self.users.pop(1), name='new')",
+    ],
+)
+async def test_an_assignment_or_an_edited_move_loses_no_field(tmp_path, code):
+    old, _ = await releases(tmp_path)
+
+    with pytest.raises(CommandFailed, match="would lose its value"):
+        await run(old, tmp_path, code)
 
 
 async def test_a_callers_copy_of_a_removed_record_is_refused(tmp_path):

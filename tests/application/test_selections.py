@@ -115,6 +115,8 @@ RELEASED = {
     "batches": (batches, True),
     "zip": (lambda keys: [*zip(keys, keys, strict=False)], True),
     "head and rest": (lambda keys: [list(islice(keys, 3)), list(keys), list(keys)], True),
+    "list and next": (lambda keys: [list(keys), next(keys, None)], False),
+    "two loops": (lambda keys: [sum(keys), sum(keys)], True),
     "batches by hand": (lambda keys: [*islice(iter(lambda: batch_of(keys), []), 9)], True),
 }
 
@@ -123,20 +125,22 @@ RELEASED = {
 @pytest.mark.parametrize("name", RELEASED)
 def test_a_view_continues_as_a_generator_does(name, count, caplog):
     use, is_doubt = RELEASED[name]
-    shop, strict = shop_of(count, Lenient), shop_of(count)
+    shop = shop_of(count, Lenient)
 
     assert use(shop.orders.range().keys()) == use(one for one in range(count))
     assert caplog.text.count("a second loop over one keys()") == is_doubt
-    if is_doubt:
-        with pytest.raises(StrictError, match=r"keep list\(selection.keys\(\)\)"):
-            in_command(strict, lambda: use(strict.orders.range().keys()))
 
 
-def test_a_view_starts_again_after_a_whole_loop(caplog):
-    keys = odd(shop_of(8)).keys()
+def test_in_a_strict_machine_each_loop_starts_again():
+    shop = shop_of(8)
 
-    assert (sum(keys), max(keys), [one + 1 for one in keys]) == (16, 7, [2, 4, 6, 8])
-    assert caplog.text == ""
+    def use():
+        keys, pairs = odd(shop).keys(), odd(shop).keys()
+        assert (any(keys), sum(keys), max(keys)) == (True, 16, 7)
+        assert [(a, b) for a in pairs for b in pairs] == [*product([1, 3, 5, 7], repeat=2)]
+        assert batches(iter(odd(shop).keys())) == [[1, 3, 5], [7]]
+
+    in_command(shop, use)
 
 
 def test_a_view_outlives_an_inner_command_that_is_rolled_back():
@@ -167,7 +171,6 @@ def test_a_view_that_was_measured_starts_each_loop_again(first, caplog):
     first(keys)
 
     assert [(a, b) for a in keys for b in keys] == [*product([1, 3, 5, 7], repeat=2)]
-    assert (next(keys), [*keys]) == (1, [3, 5, 7])
     assert caplog.text == ""
 
 

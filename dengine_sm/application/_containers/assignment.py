@@ -17,6 +17,7 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import (
     Container,
     Detached,
+    StateDict,
     StateList,
     StateSet,
     copied,
@@ -25,6 +26,7 @@ from dengine_sm.application._containers.identity_map import IdentityMap, atomica
 from dengine_sm.application._containers.selection import Selection
 from dengine_sm.application._containers.selection_views import Rows, SelectedKeys
 from dengine_sm.application._types.base import NotInForceError, dict_contents
+from dengine_sm.application._types.unknown_fields import note_replaced
 
 _OWN_GENERATION = encode(1 << 62)
 """The rows that a detached container adds cannot be mistaken for those of the state."""
@@ -59,6 +61,8 @@ class Assignment:
         rows, key = inner._rows, inner._key
         if inner._pending:
             raise NotInForceError(inner._pending)
+        if inner._values.marked is not None:
+            _note_replaced(inner, contents)
         with atomically(rows, identity_map):
             own = {one: rows.get(one) for one in (key, layout.last_key_row(key))}
             tracked = identity_map.take_all(key) if identity_map else {}
@@ -97,6 +101,18 @@ def require_unchanged(assignments: Iterable[Assignment]) -> None:
                 f"{name}: an object was changed after it was assigned to this field, which has a "
                 f"copy: change self.{name} instead, or assign the object after the change"
             )
+
+
+def _note_replaced(old: Any, contents: Any) -> None:
+    """Keep a built record from resetting the newer fields of the row with its key or position."""
+    column = old._values
+    if isinstance(old, StateList):
+        pairs = [*zip(contents, old._all_rows(), strict=True)] if len(contents) == len(old) else []
+    else:
+        find = old._item if isinstance(old, StateDict) else old._find
+        pairs = [(one, old._item_in(row)[1]) for key, one in contents if (row := find(key)[1])]
+    new = [column.codec.encode(one) for one, _ in pairs]
+    note_replaced(column.marked, new, [column.data_in(row) for _, row in pairs])
 
 
 def _inner(container: Any) -> Any:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import operator
-import sys
 from collections.abc import Callable, Iterable, Iterator, Set
 from copy import deepcopy
 from enum import Enum, auto
 from itertools import islice
-from types import FrameType
 from typing import Any, ClassVar, Generic, TypeVar, overload
 
 from dengine_sm.application._containers.containers import COPIES, StateList
@@ -20,7 +18,7 @@ from dengine_sm.application._containers.table_reader import (
     Form,
     Reader,
 )
-from dengine_sm.application._doubts import Doubt, doubt
+from dengine_sm.application._doubts import Doubt, doubt, is_strict
 from dengine_sm.application._types.coercion import Selected, SelectedPairs
 
 K = TypeVar("K")
@@ -110,12 +108,12 @@ _NOT_YET, _LOOP, _COLLECTION, _ITERATOR = _Use
 class _View(Rows, Generic[T]):
     """The rows that were selected when the view was made, without those deleted since.
 
-    In released programs it is an iterator, from which they may take batches until one is empty. So
-    its loops start again only once it is known to be a collection: `list` or `sorted` has asked for
-    its length, or a loop that read every row is followed by one that cannot be the next batch.
+    Released programs take batches from a view until one is empty, which looks like several whole
+    loops. So loops start again only in a strict machine, which no released program has, or once
+    `list` or `sorted` has asked for the length.
     """
 
-    __slots__ = ("_is_of_call", "_loop", "_reader", "_selection", "_site", "_use", "_waiting")
+    __slots__ = ("_is_of_call", "_loop", "_reader", "_selection", "_use", "_waiting")
     _first_use: ClassVar[_Use] = _NOT_YET
 
     def __init__(self, selection: Any, reader: Reader) -> None:
@@ -136,10 +134,7 @@ class _View(Rows, Generic[T]):
 
     def __iter__(self) -> Iterator[T]:
         use = self._use
-        if use is _NOT_YET:
-            caller = sys._getframe(1)
-            self._site = caller.f_code, caller.f_lasti
-        elif use is _LOOP and self._loop.gi_frame is None and not self._may_batch(sys._getframe(1)):
+        if use is _LOOP and is_strict():
             self._use = use = _COLLECTION
         if use is _NOT_YET or use is _COLLECTION:
             selection, reader = self._selection, self._reader
@@ -153,12 +148,6 @@ class _View(Rows, Generic[T]):
             self._use = _ITERATOR
         loop: Iterator[T] = self._loop
         return loop
-
-    def _may_batch(self, caller: FrameType) -> bool:
-        """Tell whether the first loop may have ended only because its batch was not full."""
-        code, place = self._site
-        is_repeated = code is caller.f_code and place == caller.f_lasti
-        return is_repeated or "islice" in code.co_names
 
     def __len__(self) -> int:
         waiting = self._waiting
@@ -200,7 +189,7 @@ class _Iterator(_View[T]):
 
     def __next__(self) -> T:
         if self._use is not _ITERATOR:
-            if self._loop is None or (self._use is _COLLECTION and self._loop.gi_frame is None):
+            if self._loop is None:
                 iter(self)
             self._use = _ITERATOR
         row: T = next(self._loop)

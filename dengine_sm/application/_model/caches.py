@@ -5,8 +5,11 @@ An instance outlives calls and rollbacks, so any other value would go stale.
 
 from __future__ import annotations
 
+import gc
+import inspect
 from collections.abc import Callable, Sequence
 from functools import cached_property, lru_cache, partial, wraps
+from types import FunctionType
 from typing import Any
 
 _CACHED_FUNCTION: Any = type(lru_cache(0)(len))
@@ -40,10 +43,22 @@ def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any
             hidden.append((own, held := {name: own.pop(name) for name in names}))
             own[_SCOPE] = _Observer(held[_SCOPE], uses)
     try:
-        return compute(), bool(uses)
+        value = compute()
+        return value, bool(uses) or _reads_later(value, [own for own, _ in hidden])
     finally:
         for own, held in reversed(hidden):
             own.update(held)
+
+
+def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
+    """Tell whether a value is a generator or function that holds a machine with some attributes."""
+    held: list[Any] = []
+    if inspect.isgenerator(value):
+        held += inspect.getgeneratorlocals(value).values()
+    elif isinstance(value, _CACHED_FUNCTION | FunctionType):
+        cells = getattr(inspect.unwrap(value), "__closure__", None) or ()
+        held += gc.get_referents(*cells)
+    return any(getattr(one, "__dict__", None) is own for one in held for own in attributes)
 
 
 class ObservedProperty(cached_property[Any]):

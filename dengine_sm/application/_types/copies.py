@@ -168,10 +168,9 @@ class Copies:
         if is_argument:
             self._arguments |= {_content(shape, new), *_fields(shape, new)}
         original, traces = self._find(shape, new)
-        if original is None:
-            self._inserted_traces |= traces
-        else:
-            self._note_copy(original.values, frozenset())
+        self._inserted_traces |= traces
+        if original is not None:
+            self._note_copy(original.values)
 
     def overwrite(self, shape: RecordShape, new: Any, old: Any, *, has_read_old: bool) -> None:
         """Note a built record that has got the unknown fields of the one that it overwrites."""
@@ -187,7 +186,9 @@ class Copies:
             return
         own, (original, traces) = _unknown_values(shape, new), self._find(shape, new)
         if original is not None:
-            self._note_copy(original.values, own)
+            self._note_copy(original.values - own)
+            if original.values != own:
+                self.doubt(Doubt.MAY_BE_COPY, *min(original.values ^ own)[:2])
             if original.values != own and original.content == _content(shape, new):
                 cls, key, _ = min(original.values ^ own)
                 self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
@@ -197,18 +198,17 @@ class Copies:
             for values in self._traced.get(trace, ()) if trace[1] in {"", *changed} else ():
                 if values != own:
                     self.doubt(Doubt.MAY_BE_COPY, *min(values ^ own)[:2])
+                    self._note_copy(values - own if type(trace[2]) is int else frozenset())
                     break
 
     def overwrite_item(self, shape: Shape, old: Any) -> None:
-        """Note that a list item is overwritten by a record which cannot get its newer fields."""
-        reason = "overwrites an item of a list with a new or copied one"
+        """Note that an item is overwritten by a record which cannot get its newer fields."""
+        reason = "replaces a list item, or an assigned container's row, with a new or copied one"
         self._at_stake |= dict.fromkeys(_values_in(shape, old), reason)
 
-    def _note_copy(self, original: Values, own: Values) -> None:
-        for value in original - own:
+    def _note_copy(self, missing: Values) -> None:
+        for value in missing:
             self._at_stake[value] = f"removes such a {value[0]}, and stores a copy of it"
-        if original != own:
-            self.doubt(Doubt.MAY_BE_COPY, *min(original ^ own)[:2])
 
     def require_kept(self, rows: Iterable[tuple[Shape, Any, Any]], *, can_wait: bool) -> None:
         """Raise `NewerDataError` if the command has lost a value; note a doubt if it may have.
@@ -226,7 +226,12 @@ class Copies:
                 displaced.update(was - now)
             if self._arguments and was:
                 self._note_resent(shape, old, new)
-        removed = {*+balance}
+        removed, similar = {*+balance}, set[Value]()
+        for trace in self._inserted_traces:
+            for values in self._traced.get(trace, ()):
+                similar |= values
+                if type(trace[2]) is int:  # the very object, so it is taken from that record
+                    self._note_copy(values)
         for value in sorted(removed | displaced):
             if value in self._at_stake:
                 raise lost(*value[:2], self._at_stake[value])
@@ -234,8 +239,6 @@ class Copies:
                 raise lost(*value[:2], f"removes such a {value[0]}, and stores another")
         if self.error:
             raise self.error
-        traced = (self._traced.get(trace, ()) for trace in self._inserted_traces)
-        similar = {value for group in traced for values in group for value in values}
         for value in sorted(removed | displaced):
             if value in similar or value in self._resent:
                 kind = Doubt.MAY_BE_COPY if value in similar else Doubt.MAY_BE_RESENT

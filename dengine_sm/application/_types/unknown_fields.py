@@ -101,6 +101,15 @@ def kept_items(
     return [kept(shape, one, before.get(key)) for key, one in zip(new_keys, new, strict=True)]
 
 
+def note_replaced(shape: Shape, new: list[Any], old: list[Any]) -> None:
+    """Note items that take the places of others, without getting their unknown fields."""
+    if origins := ORIGINS.get():
+        moved = {repr(known_in(shape, one)) for one in new if not _is_built(shape, one)}
+        for one, was in zip(new, old, strict=True):
+            if _is_built(shape, one) and repr(known_in(shape, was)) not in moved:
+                origins.copies.overwrite_item(shape, was)
+
+
 def _is_built(shape: Shape, data: Any) -> bool:
     """Tell whether the outermost records with unknown fields in some data include an unread one."""
     if isinstance(shape, RecordShape) and shape.unknown and data is not None:
