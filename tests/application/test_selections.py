@@ -131,6 +131,27 @@ def test_a_view_continues_as_a_generator_does(name, count, caplog):
     assert caplog.text.count("a second loop over one keys()") == is_doubt
 
 
+def test_a_key_is_in_a_slice_as_in_its_selection():
+    first = odd(shop_of(8))[:2]
+
+    assert (3 in first, 5 in first, first[0] in first) == (True, False, True)
+    assert [*dict(first)] == [1, 3]
+
+
+def test_a_query_returns_a_slice():
+    class Pages(Machine, strict=True):
+        rows: Table[int, str]
+
+        @query
+        def first(self) -> tuple[list[tuple[int, str]], dict[int, str]]:
+            return self.rows.range()[:1], self.rows.range()[1:]
+
+    pages = Pages()
+    pages.rows |= {1: "a", 2: "b"}
+
+    assert pages.first() == ([(1, "a")], {2: "b"})
+
+
 def test_in_a_strict_machine_each_loop_starts_again():
     shop = shop_of(8)
 

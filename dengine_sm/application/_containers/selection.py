@@ -28,6 +28,7 @@ from dengine_sm.application._containers.spans import (
 )
 from dengine_sm.application._containers.table_reader import ITEMS, PAGED, VALUES, Reader
 from dengine_sm.application._doubts import Doubt, doubt
+from dengine_sm.application._types.coercion import SelectedPairs
 from dengine_sm.application.failures import Rejected
 
 __all__ = ["END", "Index", "Page", "Selection"]
@@ -49,6 +50,13 @@ class Page(Generic[K, V]):
     """Keys and values."""
     cursor: str | None
     """Pass it as `after` for the next page; None on the last one."""
+
+
+class Slice(SelectedPairs):
+    """A list of keys and values, in which `in` also finds a key, as it does in the selection."""
+
+    def __contains__(self, key: object) -> bool:
+        return super().__contains__(key) or any(key == one for one, _ in self)
 
 
 class Selection(Rows, Generic[K, V]):
@@ -162,7 +170,7 @@ class Selection(Rows, Generic[K, V]):
     def __getitem__(self, key: Any) -> Any:
         # An int is no position, because `dict` and `update` subscript whatever has `keys`.
         if isinstance(key, slice):
-            return self._slice(key)
+            return Slice(self._slice(key))
         if (value := self.get(key, self)) is not self:
             return value
         if type(key) is int:
