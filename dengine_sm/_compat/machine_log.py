@@ -23,7 +23,6 @@ from dengine_sm.application._model import migration, schema, schema_agreement
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Operation
-from dengine_sm.application._model.timers import ROUNDS_DOWN
 from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Applying
@@ -159,7 +158,6 @@ class Replay(Evaluation):
 def replay(state: ApplicationState, block: EntryBlock, start: int, applying: Applying) -> int:
     """Implement `EarlierLog`."""
     context = copy_context()
-    context.run(ROUNDS_DOWN.set, True)
     context.run(IS_REPLAYING.set, True)
     context.run(GROWS_AS_RELEASED.set, True)
     return context.run(Replay(state).apply, block, start, applying)

@@ -142,6 +142,11 @@ def is_strict() -> bool:
     return bool(RUNNING.get(_UNKNOWN).is_strict)
 
 
+def running_name() -> str:
+    """Return the name of the outermost command or query, for a warning."""
+    return getattr(RUNNING.get(_UNKNOWN).function, "__qualname__", "code outside of a command")
+
+
 def refusal(text: str) -> str:
     """Return the message with which a strict machine refuses a doubt."""
     return f"{text} (refused because of strict=True)"

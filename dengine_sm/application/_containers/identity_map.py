@@ -27,7 +27,7 @@ from dengine_sm.application._containers.labels import WRONG_VALUE
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.undo import UndoLog
 from dengine_sm.application._containers.watch import Watch
-from dengine_sm.application._doubts import Doubt, doubt
+from dengine_sm.application._doubts import Doubt, doubt, running_name
 from dengine_sm.storage._overlay import Overlay
 
 K = TypeVar("K")
@@ -92,8 +92,6 @@ class IdentityMap:
         self._has_stored = False
         self.orders: dict[bytes, Mapping[str, Order]] = {}
         """For each table, the orders that its lookups depend on."""
-        self.command = "code outside of a command"
-        """The name of the outermost call, for warnings."""
         self.recent: list[Slot] | None = None
         """The slots that a query has loaded since the last `_sweep`; None in a command."""
         self.checks: list[Callable[[], None]] = []
@@ -151,7 +149,7 @@ class IdentityMap:
     def detached(self, field: bytes, held: dict[Slot, Tracked]) -> IdentityMap:
         """Return a map for a detached container, given what `take_all` has returned."""
         own = IdentityMap()
-        own._held, own.orders, own.command = held, self.orders, self.command
+        own._held, own.orders = held, self.orders
         if field in self._indexed:
             own._indexed[field] = dict.fromkeys(self._indexed[field])
         return own
@@ -181,7 +179,7 @@ class IdentityMap:
         if len(places) > _MANY_HELD:
             self._comparisons += len(places)
             if self._comparisons > _MANY_COMPARISONS:
-                warn_once("dengine_sm.application", _QUADRATIC, self.command)
+                warn_once("dengine_sm.application", _QUADRATIC, running_name())
         return has_saved
 
     def has_unsaved(self, field: bytes) -> bool:

@@ -151,7 +151,6 @@ class Scope:
         if identity_map is not None:
             if not rows.has_savepoint:
                 identity_map.flush(for_query=read_only)  # a test may have changed values in place
-                identity_map.command = getattr(function, "__qualname__", "a command")
             else:
                 if read_only:
                     identity_map.prepare_query()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextvars import ContextVar
 from datetime import timedelta
 from functools import lru_cache, partial
 from hashlib import sha256
@@ -31,6 +30,7 @@ from dengine_sm.application._model import schema
 from dengine_sm.application._model.crashed_timers import CrashedTimers
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command, Operation
+from dengine_sm.application._types.misfits import IS_REPLAYING
 from dengine_sm.application._types.passed_on import passed_on
 from dengine_sm.application._types.record_origins import arguments_in
 from dengine_sm.application._types.scalars import Codec
@@ -49,8 +49,6 @@ _NOTHING_DUE = [[NEVER, b""], [NEVER, b""]]
 _VALUES = Column(Codec(list, tuple))
 _NO_DEFAULT = object()
 MILLISECOND = timedelta(milliseconds=1)
-ROUNDS_DOWN = ContextVar("rounds_down", default=False)
-"""Set while calls of release 6286cdb are replayed: their timers have to run where they did."""
 
 
 def next_deadline(row: bytes | None, time_ms: int, elapsed_ms: int) -> int | None:
@@ -243,9 +241,9 @@ class Timers(StateDict[int, Scheduled]):
 
     @staticmethod
     def in_ms(time: timedelta) -> int:
-        """Round a due time up, so that no timer runs early."""
+        """Round a due time up, so that no timer runs early; a replayed call has rounded it down."""
         whole, rest = divmod(time, MILLISECOND)
-        return whole + bool(rest and not ROUNDS_DOWN.get())
+        return whole + bool(rest and not IS_REPLAYING.get())
 
     def call_of(self, operation: Operation[Any, Any, Any], args: Sequence[Any]) -> bytes:
         """Return a call for a timer, and store the types of its arguments."""

@@ -167,10 +167,7 @@ class Copies:
         self._inserted.add(encode(new))
         if is_argument:
             self._arguments |= {_content(shape, new), *_fields(shape, new)}
-        original, traces = self._find(shape, new)
-        self._inserted_traces |= traces
-        if original is not None:
-            self._note_copy(original.values)
+        self._inserted_traces |= self._find(shape, new)[1]
 
     def overwrite(self, shape: RecordShape, new: Any, old: Any, *, has_read_old: bool) -> None:
         """Note a built record that has got the unknown fields of the one that it overwrites."""
@@ -188,10 +185,10 @@ class Copies:
         if original is not None:
             self._note_copy(original.values - own)
             if original.values != own:
-                self.doubt(Doubt.MAY_BE_COPY, *min(original.values ^ own)[:2])
-            if original.values != own and original.content == _content(shape, new):
                 cls, key, _ = min(original.values ^ own)
-                self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
+                self.doubt(Doubt.MAY_BE_COPY, cls, key)
+                if original.content == _content(shape, new):
+                    self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
             return
         # A value that the overwritten record has too says nothing about another one.
         for trace in traces:
