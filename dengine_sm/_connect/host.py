@@ -187,6 +187,8 @@ class Hosting:
                 self._attempt = asyncio.create_task(self._compete())
             elif self.node is not None:
                 self._check_sockets()
+            elif self.own.host is None:
+                self._hang_up()  # to meet the host again
         return max(0, self._due_ms - self.clock.boot_ms()) / 1000
 
     def _schedule(self, delay_ms: int) -> None:
@@ -374,6 +376,8 @@ class Hosting:
             self.obstacle = "the host runs older code, and has not stepped down"
         if action is Action.CHALLENGE:
             _send(writer, self.own.code)
+        elif action is Action.HOLD_CALLS and not host.has_commanded:
+            self._schedule(_AFTER_FAILURE_MS)  # its first command may make its code the newer one
 
     # This process is the host
 

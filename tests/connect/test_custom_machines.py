@@ -331,7 +331,9 @@ def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opene
         with pytest.raises(ClientError, match="Sum has raised ZeroDivisionError"):
             one.query(b"total")
         assert not one._opener.dispatcher().run(hosting(one)._host())  # it starts no node
-    assert opened(Fixed, where).execute(b"add 1") == b"8"
+    fixed = opened(Fixed, where)
+    until(lambda: "not stepped down" in hosting(workers[caller]).obstacle)  # it may be a script
+    assert fixed.execute(b"add 1") == b"8"
     until(lambda: hosting(workers[caller]).own.host)
     assert workers[caller].execute(b"add 1") == b"9"
 
