@@ -237,7 +237,7 @@ class SharedLog:
 
     async def _beat(self) -> None:
         """Announce this node, sync its place, and give up batches that do not come back."""
-        while True:
+        while self._is_open:  # a store may swallow the cancellation of this task
             await sleep(_BEAT_S, self._announce_now)
             self._announce_now.clear()
             began_s = time.monotonic()

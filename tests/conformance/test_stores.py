@@ -126,6 +126,30 @@ def test_a_store_that_drops_silent_connections_passes(tmp_path, echo_port):
 
 
 @pytest.mark.slow
+def test_the_network_check_ends_although_a_store_swallows_a_cancellation(tmp_path, echo_port):
+    class Swallows(BROKEN["WaitsForTheGreeting"][1]):
+        """As `asyncio.wait_for` of Python 3.11 does, if the answer comes at the same moment."""
+
+        async def slowly(self, call):
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.2)
+            return await call
+
+        async def tail(self, after):
+            return await self.slowly(super().tail(after))
+
+        async def announce(self, member):
+            return await self.slowly(super().announce(member))
+
+    trial = routed_trial_of(Swallows, tmp_path, echo_port)
+    trial.recovery_s = 1
+
+    (finding,) = trial.run(CHECKS["STORE-12"])
+
+    assert "a silent drop during its start" in finding.what
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "found"),
     [

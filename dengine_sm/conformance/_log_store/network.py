@@ -36,7 +36,7 @@ _PAUSE_S = 0.1
 
 
 class _Writer:
-    """A node behind a proxy, which writes and reads until it is cancelled."""
+    """A node behind a proxy, which writes and reads until it is stopped."""
 
     def __init__(self, trial: StoreTrial, name: str, create: Callable[[Proxy], LogStore]) -> None:
         self.proxy = Proxy()
@@ -45,6 +45,8 @@ class _Writer:
         self.worked_s = -math.inf
         """When the last round began in which the node wrote, read, and reported no outage."""
         self.problem = "no answer"
+        self.is_stopped = False
+        """A store may swallow a cancellation, as `asyncio.wait_for` of Python 3.11 does."""
         self._cut: tuple[Direction, asyncio.Future[None]] | None = None
         self._trial, self._name, self._create = trial, name, create
         trial.cleanup.push_async_callback(self.proxy.close)
@@ -58,6 +60,8 @@ class _Writer:
     async def run(self) -> None:
         node = await self._start()
         for number in itertools.count():
+            if node is None or self.is_stopped:
+                return
             if self._cut is not None:
                 (directions, done), self._cut = self._cut, None
                 self.proxy.cut(directions)
@@ -73,14 +77,15 @@ class _Writer:
                 self.problem = str(exc)
             await asyncio.sleep(_PAUSE_S)
 
-    async def _start(self) -> Node:
-        while True:
+    async def _start(self) -> Node | None:
+        while not self.is_stopped:
             node = new_node(self._trial, self._trial.root / self._name, self._create(self.proxy))
             try:
                 return await self._trial.cleanup.enter_async_context(node)
             except DEngineError as exc:
                 self.problem = str(exc)
             await asyncio.sleep(_PAUSE_S)
+        return None
 
     async def _write(self, node: Node, key: bytes) -> None:
         command = encode_command(Put(key, b"written"))
@@ -139,6 +144,7 @@ async def faults(trial: StoreTrial) -> None:
         await require_work("that gets late bytes after", trial.timeout_s)
     finally:
         for writer in writers.values():
+            writer.is_stopped = True
             writer.proxy.release()
         await cancel_all(running.values())
     await _compare(watcher, writers)
