@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
+from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -50,6 +52,14 @@ def pytest_collection_finish() -> None:
     """Keep the modules and the tests out of garbage collections; each full one took 0.2 s."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _own_log_level() -> Iterator[None]:
+    """Undo the level that a command has set in this process, or later tests capture more."""
+    level = (logger := logging.getLogger("dengine_sm")).level
+    yield
+    logger.setLevel(level)
 
 
 @pytest.fixture(autouse=True, scope="session")
