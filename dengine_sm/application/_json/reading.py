@@ -318,7 +318,7 @@ class _Reader:
         return self._among(rivals, member, found, value, start) if rivals else found
 
     def _among(self, rivals: list[Type], member: Type, found: Any, value: Any, start: int) -> Any:
-        """Return the first reading, unless only a rival writes such JSON; note a tie as a doubt.
+        """Return the first reading, unless only a rival writes such a scalar; note each doubt.
 
         The doubts from `start` on are those within the first reading.
         """
@@ -346,10 +346,10 @@ class _Reader:
             is_rivals = is_written(rival, other)
             if is_scalar and not is_own and (member.parts or not isinstance(other, _NARROW)):
                 continue  # a root model may convert its value, and a `SecretStr` takes any text
-            if is_rivals and not is_own:
+            if is_rivals and is_scalar and not is_own:
                 member, found, is_own, tied = rival, other, True, None
                 self.doubts[start:] = reader.doubts
-            elif is_rivals or not (is_own or is_scalar):  # both forms, or both with defaults
+            elif is_rivals or not (is_own or is_scalar):  # a caller may rely on defaults
                 tied = tied or rival
         if tied:
             self.doubts.append((member, tied))
