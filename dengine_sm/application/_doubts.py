@@ -129,11 +129,11 @@ def doubt(kind: Doubt, *details: str, code: Code | None = None, line: str = "") 
         line: from `user_line`, if the doubt came up earlier.
     """
     code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
-    if code.is_strict:
-        raise StrictError(f"{line and f'{line}: '}{refusal(kind.text(*details))}")
     function = code.function
-    line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
     text = kind.text(*details, function=function)
+    if code.is_strict:
+        raise StrictError(f"{line and f'{line}: '}{refusal(text)}")
+    line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
     warn_once("dengine_sm.application", "%s%s", line and f"{line}: ", text, source=function)
 
 

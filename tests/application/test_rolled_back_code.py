@@ -215,3 +215,41 @@ async def test_a_task_carries_the_newer_fields(tmp_path, kind, runs_in):
     credits = [None, None] if runs_in == "old" else [100, 0]
     assert [getattr(one, "credit", None) for one in greeted] == credits
     assert [one.name for one in greeted] == ["u1", "eve"]
+
+
+async def test_a_timer_that_would_store_a_copy_of_its_argument_waits(tmp_path, caplog):
+    (old, new), clock = await releases(tmp_path), ManualClock()
+    code = "later(self, 'self.users[9] = replace(user, age=5)', self.users.pop(1))"
+
+    async with builder(old, tmp_path).clock(clock).build() as node:
+        await node.execute(old.do, code)
+        clock.advance(120)
+        await node.execute(old.do, "assert 9 not in self.users")
+    async with builder(new, tmp_path).clock(clock).build() as node:
+        clock.advance(120)
+        await node.execute(new.do, "pass")
+
+    assert "would lose its value" in caplog.text
+    assert await run(new, tmp_path, show=CREDITS) == "{2: 200, 9: 100}"
+
+
+SENDS_BACK = """
+@task
+async def send_back(user: User) -> None:
+    greeted.append(user)
+    await node.execute(Site.take, "self.users[9] = user", user)
+"""
+
+
+async def test_a_task_that_would_send_its_argument_back_waits(tmp_path, caplog):
+    await releases(tmp_path)
+    old = site(Site=TAKE, more=MORE + SENDS_BACK)
+    caplog.set_level("INFO", "dengine_sm")
+
+    async with node_of(old, tmp_path) as node:
+        old.take.function.__globals__["node"] = node
+        await node.execute(old.do, "after_commit(send_back, self.users.pop(1))")
+        await until_async(lambda: "waits for a deploy" in caplog.text or "failed" in caplog.text)
+        await node.execute(old.do, "assert 9 not in self.users")
+
+    assert "whose call cannot carry that field" in caplog.text

@@ -36,10 +36,10 @@ from dengine_sm.application._model.tasks import (
 from dengine_sm.application._runtime import call_metrics
 from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
+from dengine_sm.application._types.copies import NewerDataError
+from dengine_sm.application._types.passed_on import origins_for_task
 from dengine_sm.application._types.record_origins import (
     TASK_ORIGINS,
-    OlderArguments,
-    Origins,
     arguments_in,
 )
 from dengine_sm.application.failures import DeployPending
@@ -215,8 +215,7 @@ class Attempts:
             running.is_missing = True
             raise
         task, arguments = call
-        incomplete = call.incomplete if isinstance(call, OlderArguments) else None
-        TASK_ORIGINS.set(Origins(incomplete) if incomplete else None)
+        TASK_ORIGINS.set(origins_for_task(call))
         running.timeout_s = task.timeout.total_seconds()
         running.is_last = running.pending.failures + 1 >= (task.attempts or float("inf"))
         running.pause_ms = backoff_ms(running.pending.failures, *task._delays)
@@ -229,7 +228,7 @@ class Attempts:
     def _end(self, key: Any, running: _Running, error: BaseException | None) -> bool:
         """Note an outcome; return False if the attempt has ended before."""
         text = None if error is None else _text(error)
-        is_deferred = isinstance(error, DeployPending)
+        is_deferred = isinstance(error, DeployPending | NewerDataError)
         is_final = not is_deferred and (running.is_last or isinstance(error, PermanentError))
         with self._lock:
             if self._running.get(key) is not running or self._is_closed:

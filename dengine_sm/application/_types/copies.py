@@ -118,6 +118,8 @@ class Copies:
         """Fails the command when it ends, unless it has to run again."""
         self.lines: dict[str, str] = {}
         """For each class, where the command has first stored a record that it has not read."""
+        self.received = Counter[Value]()
+        """The newer values in the arguments of a timer or task that it has not passed on."""
         self._read: dict[tuple[Any, ...], _Read] = {}
         """By class and the ids of the scalars."""
         self._traced: dict[Trace, set[Values]] = {}
@@ -214,7 +216,7 @@ class Copies:
             rows: the shape, and the data before and after, of each row that may have changed.
             can_wait: the fields are about to be dropped, so a refusal only delays the command.
         """
-        balance, displaced = Counter[Value](), set[Value]()
+        balance, displaced = self.received.copy(), set[Value]()
         for shape, old, new in rows if self.lines else ():
             was, now = _values_in(shape, old), _values_in(shape, new)
             balance.update(was)

@@ -13,7 +13,14 @@ from typing import Any
 import attrs
 
 from dengine_sm.application._types.base import Type
-from dengine_sm.application._types.record_origins import ORIGINS, PASSED_ON, TASK_ORIGINS
+from dengine_sm.application._types.copies import lost
+from dengine_sm.application._types.record_origins import (
+    ORIGINS,
+    PASSED_ON,
+    TASK_ORIGINS,
+    OlderArguments,
+    Origins,
+)
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import (
     RecordShape,
@@ -38,13 +45,33 @@ def passed_on(
     return data, [_shape_with(one, carried) for one in types] if carried else None
 
 
+def origins_for_task(call: Sequence[Any]) -> Origins | None:
+    """Return the value of `TASK_ORIGINS`, given a task's result of `arguments_in`."""
+    if not isinstance(call, OlderArguments):
+        return None
+    origins = Origins(call.incomplete)
+    origins.receive(call.carriers)
+    return origins
+
+
 def sent_by_task(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
-    """Encode the arguments of a task's call; what the task's own arguments omit stays omitted."""
-    token = ORIGINS.set(TASK_ORIGINS.get())
+    """Encode the arguments of a task's call; what the task's own arguments omit stays omitted.
+
+    Raises:
+        NewerDataError: the call has a record of a class whose newer fields the task carries.
+    """
+    origins = TASK_ORIGINS.get()
+    assert origins is not None
+    origins.copies.lines.clear()
+    token = ORIGINS.set(origins)
     try:
-        return _encoded(types, args)
+        values = _encoded(types, args)
     finally:
         ORIGINS.reset(token)
+    for cls, key, _ in sorted(origins.copies.received):
+        if cls in origins.copies.lines:
+            raise lost(cls, key, f"gets a {cls} from a task, whose call cannot carry that field")
+    return values
 
 
 def _encoded(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:

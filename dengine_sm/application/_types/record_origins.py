@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._doubts import Doubt
-from dengine_sm.application._types.copies import Copies, lost
+from dengine_sm.application._types.copies import Copies, lost, newer_values
 from dengine_sm.application._types.generated import UNSET
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import RecordShape, StoredShape
@@ -83,9 +83,15 @@ class Origins:
         """By class, the newer fields in the arguments of the timer or task that is being stored."""
         for carrier in carriers:
             self.note(*carrier)
+        self.receive(carriers)
         self._carriers = len(self._data)
         """The first numbers are those of a timer's arguments."""
         self._numbers.clear()
+
+    def receive(self, carriers: Sequence[Carrier]) -> None:
+        """Note the newer values that the arguments of a timer or task bring along."""
+        for _, data, shape in carriers:
+            self.copies.received.update(newer_values(shape, data))
 
     def note(self, record: object, data: dict[str, Any], shape: RecordShape) -> None:
         """Remember the data that a record was decoded from."""
@@ -116,6 +122,8 @@ class Origins:
         if shape.unknown is PASSED_ON:
             self.copies.note_stored(shape.name)
             if found and found[1] >= 0:
+                if found[1] < self._carriers:
+                    self.copies.received.subtract(newer_values(found[2], self._data[found[1]]))
                 return self._carrying(shape.name, data, self._data[found[1]], found[2])
             self.copies.unindexed.append((shape, data, False))
             self.copies.insert(shape, data, is_argument=id(record) in self.arguments)
@@ -174,7 +182,7 @@ class Origins:
 
 ORIGINS: ContextVar[Origins | None] = ContextVar("origins", default=None)
 TASK_ORIGINS: ContextVar[Origins | None] = ContextVar("task_origins", default=None)
-"""Set while a task runs whose arguments have records with missing fields."""
+"""Set while a task runs whose arguments have records with missing or newer fields."""
 
 
 def traced(codec: Codec, shape: RecordShape) -> Codec:
