@@ -6,9 +6,11 @@ import asyncio
 import subprocess
 
 import pytest
+from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._connection import connect
 from dengine_sm_postgres._dsn import options_of, servers_of
 from dengine_sm_postgres._local import programs
+from dengine_sm_postgres._store import PostgresStore
 
 from dengine_sm import ConfigError
 
@@ -189,3 +191,23 @@ def test_spellings_that_only_asyncpg_took_keep_working(monkeypatch):
     [(name, parameters)] = servers_of("hostaddr=localhost port=1").items()
     assert (name, parameters["hostaddr"]) == ("localhost:1", "")
     assert parameters["sslmode"] == "verify-full"
+
+
+@pytest.mark.parametrize(
+    ("query", "place"),
+    [
+        ("", ""),
+        ("search_path=&options=-cwork_mem%3D7MB", ""),
+        ("search_path=staging", "search_path=staging"),
+        ("options=-csearch_path%3Dstaging", "search_path=staging"),
+        ("options=-c%20SEARCH_PATH=Staging%20-c%20work_mem=7MB", "search_path=staging"),
+        ('options=--search-path="staging"', "search_path=staging"),
+        ("options=-csearch_path=a,%5C%20public", "search_path=a,public"),
+        ("search_path=last&options=-csearch_path=first", "search_path=last"),
+        ('search_path="$user", "My, App"', 'search_path=$user,"My, App"'),
+    ],
+)
+def test_the_place_is_the_search_path_of_the_url_in_one_spelling(monkeypatch, query, place):
+    monkeypatch.setenv("PGOPTIONS", "-csearch_path=of_this_shell")
+
+    assert place == PostgresStore(PostgresLogOptions(dsn=f"postgresql://db.invalid?{query}")).place

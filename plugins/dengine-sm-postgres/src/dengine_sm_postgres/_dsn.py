@@ -102,6 +102,20 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
     return servers
 
 
+def search_path_of(dsn: str) -> str:
+    """Return the `search_path` that the string itself sets, in one spelling; empty if none."""
+    pairs = _parsed(dsn)
+    words = map(_unescaped, re.findall(r"(?:\\.|[^\\\s])+", pairs.get("options", "")))
+    settings = [re.sub("^-[c-]", "", word).partition("=")[::2] for word in words]
+    settings += [one for one in pairs.items() if one[1]]  # sent later, so they take precedence
+    path = {key.lower().replace("-", "_"): value for key, value in settings}.get("search_path", "")
+    names = [
+        name if name.startswith('"') else name.lower()
+        for name in re.findall(r'(?:"[^"]*")+|[^\s,]+', path)
+    ]
+    return ",".join(re.sub(r'^"([a-z_$][a-z0-9_$]*)"$', r"\1", name) for name in names)
+
+
 def start_connecting(parameters: Mapping[str, str]) -> PGconn:
     """Hand parameters to libpq; an empty `service` keeps it from reading any service file."""
     from psycopg import pq

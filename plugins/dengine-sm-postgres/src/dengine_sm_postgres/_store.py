@@ -13,7 +13,7 @@ from dengine_sm.errors import CommitLogError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Identity, Member, MissingLogError, Place, Record
 from dengine_sm_postgres import PostgresLogOptions
-from dengine_sm_postgres._dsn import servers_of
+from dengine_sm_postgres._dsn import search_path_of, servers_of
 from dengine_sm_postgres._primary import MARK, Primary
 from dengine_sm_postgres._schema import creation, upgrade
 from dengine_sm_postgres._settings import FSYNC_OFF_ALLOWED, HEARD
@@ -38,6 +38,17 @@ class PostgresStore:
         self._primary: Primary | None = None
         self._statements: dict[str, str] = {}
         """By template."""
+
+    @property
+    def place(self) -> str:
+        """The URL's `search_path`, which parts an ORM's data but selects no log; or empty."""
+        path = search_path_of(self._options.dsn)
+        return path and f"search_path={path}"
+
+    @property
+    def own_log_hint(self) -> str:
+        """Tells how an application gets a log of its own."""
+        return "add schema=NAME to the URL"
 
     def _fetch(self, template: str, *arguments: Any) -> Awaitable[list[Any]]:
         if self._primary is None:
