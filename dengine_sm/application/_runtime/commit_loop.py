@@ -1,4 +1,4 @@
-"""Commits evaluations through a node's log: conflicts, write leases and large effects."""
+"""Commits evaluations through a node's log: conflicts, timers and large effects."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dengine_sm.application._deploy.coordinator import Deployer
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._model.timers import Backlog, code_of, name_in
-from dengine_sm.application._runtime import calls, effects
+from dengine_sm.application._runtime import calls, effects, write_lease
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Effect
 from dengine_sm.application._runtime.executor import Answer, Evaluation
@@ -35,13 +35,9 @@ from dengine_sm.errors import (
     ProposalOutcomeUnknown,
 )
 
-_SILENT_LEASE_S = 1.0
-"""Waiters end a write lease that was not renewed for so long."""
-_RENEW_S = 0.25
-_LONGEST_LEASE_S = 30.0
 _MAINTENANCE_S = 0.005
-_PASS_S, _MOST_PASSES = 0.5, 3
-"""How long, and how often in one commit, a node waits for another to run a timer."""
+_MOST_PASSES = 3
+"""How often in one commit a node waits for another to run a timer."""
 _THREAD = "dengine-sm-evaluate"
 _TIMER_IS_DUE = (
     "a timer is due, and has to run before any command, but no service has run it; start the "
@@ -81,6 +77,7 @@ class Evaluator:
         self._evaluation = self._state().new_evaluation()
         self._evaluated = self._state()
         self._worker = Worker(_THREAD)
+        self._lease = write_lease.WriteLease(context, self._append)
         self._note = TimerNote(
             context.directory / "TIMER", code_of(*self._state().newest.operations.values())
         )
@@ -175,7 +172,7 @@ class Evaluator:
         while True:
             if self._context.is_rebuilding():
                 await self._context.wait_applied(0)
-            has_lease = not self._node or await self._acquire_lease(wants_lease)
+            has_lease = not self._node or await self._lease.acquire(wants_lease)
             # Read after the wait: it has applied the others' effects, and a rebuild may have ended.
             state, began_s = self._state(), time.monotonic()
             self._evaluation.timers.resumed, backlog = backlog, None
@@ -196,7 +193,7 @@ class Evaluator:
                 continue
             postponed = self._evaluation.timers.postponed
             if postponed and passes < _MOST_PASSES and self._deployer.peers.could_run(postponed):
-                passes += 1 if await self._pass_lease(effect.base) else _MOST_PASSES
+                passes += 1 if await self._lease.pass_on(effect.base) else _MOST_PASSES
                 continue
             if requests and not answers:
                 wants_lease = True  # a timer is due, or was parked
@@ -204,7 +201,7 @@ class Evaluator:
                     # Without a service it fails at once, so the caller learns that nothing ran.
                     has_service = await self._deployer.peers.has_service(state)
                     if has_service or has_lease:
-                        await self._pass_lease(effect.base)
+                        await self._lease.pass_on(effect.base)
                     if not has_service or (passes := passes + 1) > _MOST_PASSES:
                         raise NotRunningError(_TIMER_IS_DUE)
                 backlog = await self._commit_timers(effect)
@@ -214,7 +211,7 @@ class Evaluator:
             # state.
             if not (requests or effect.rows or (self._node and has_lease)):
                 return []
-            is_too_slow = time.monotonic() - began_s > _LONGEST_LEASE_S
+            is_too_slow = time.monotonic() - began_s > write_lease.LONGEST_S
             try:
                 result = await self._append_evaluated(effect)
             except DEngineError as exc:
@@ -226,7 +223,8 @@ class Evaluator:
             # The effect has lost a conflict, and changed nothing. Another attempt is safe, but one
             # that outlasts a write lease could lose for ever.
             if is_too_slow and answers:
-                text = f"a command ran longer than a write lease may last, {_LONGEST_LEASE_S:g} s"
+                limit_s = write_lease.LONGEST_S
+                text = f"a command ran longer than a write lease may last, {limit_s:g} s"
                 return [CommitLogError(f"{text}; nothing was committed")] * len(answers)
 
     async def _commit_timers(self, effect: Effect) -> Backlog | None:
@@ -298,19 +296,18 @@ class Evaluator:
 
     async def _renew_lease(self, running: asyncio.Future[Any], has_lease: bool) -> bool:
         """Renew the write lease during an evaluation; return whether a timer was quarantined."""
-        number, end_s = 0, time.monotonic() + _LONGEST_LEASE_S
+        number, end_s = 0, time.monotonic() + write_lease.LONGEST_S
         while has_lease and time.monotonic() < end_s:
-            if (await asyncio.wait([running], timeout=_RENEW_S))[0]:
+            if (await asyncio.wait([running], timeout=write_lease.RENEW_S))[0]:
                 return False
             if number != (number := self._note.running):  # each timer has the whole time
-                end_s = time.monotonic() + _LONGEST_LEASE_S
-            with suppress(DEngineError):  # then its effect may lose, and is evaluated again
-                await self._append(effects.wait_entry(self._node))
+                end_s = time.monotonic() + write_lease.LONGEST_S
+            await self._lease.renew()
         # A thread cannot be killed. Quarantine its timer through the log, or each next holder of
         # the lease would hang in it too. That takes a new evaluation: the thread uses the old one.
         with suppress(DEngineError):
             while has_lease and number and not running.done():
-                await self._acquire_lease(True)
+                await self._lease.acquire(True)
                 state = self._state()
                 effect, _ = state.evaluate(
                     state.new_evaluation(), (), self._present(), lambda new: new.timers.park(number)
@@ -321,37 +318,6 @@ class Evaluator:
         return False
 
     # The log
-
-    async def _acquire_lease(self, is_wanted: bool) -> bool:
-        """Wait until this node may write; return whether the others wait for it."""
-        while True:
-            progress = self._state().progress
-            if progress.turns[:1] == (self._node,) or not (progress.turns or is_wanted):
-                return bool(progress.turns)
-            if self._node not in progress.turns:
-                await self._append(effects.wait_entry(self._node))
-                continue
-            # The timeout applies to one lease number, and a renewal starts it again. The entry that
-            # ends the lease names that number, so it is void if the renewal reaches the log first.
-            try:
-                async with asyncio.timeout(_SILENT_LEASE_S):
-                    while (latest := self._state().progress).turn == progress.turn:
-                        await self._context.wait_applied(latest.index + 1)
-            except TimeoutError:
-                await self._append(effects.end_entry(progress.turn))
-
-    async def _pass_lease(self, base: bytes) -> bool:
-        """Leave the due timers to another node; return whether one has committed in time.
-
-        Postponing them instead would starve them, because a busy node always comes first.
-        """
-        if (progress := self._state().progress).turns[:1] == (self._node,):
-            await self._append(effects.end_entry(progress.turn))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_PASS_S):
-                while (latest := self._state().progress).base == base:
-                    await self._context.wait_applied(latest.index + 1)
-        return self._state().progress.base != base
 
     async def _append(self, entry: bytes) -> ApplyResult:
         """Append an entry that commits no command."""

@@ -21,7 +21,7 @@ from dengine_sm import Machine, NodeBuilder, Rejected, UniqueViolation, command,
 from dengine_sm.application import SchemaError
 from dengine_sm.application._deploy import coordinator
 from dengine_sm.application._model import schema_agreement
-from dengine_sm.application._runtime import commit_loop
+from dengine_sm.application._runtime import write_lease
 from dengine_sm.client import Client
 from dengine_sm.config import StateMachineSection
 from dengine_sm.errors import CommitLogError, NotRunningError, ProposalOutcomeUnknown
@@ -168,20 +168,20 @@ async def test_a_slow_command_keeps_its_turn_among_quick_ones(start):
     slow, quick = await start("slow"), await start("quick")
 
     async with writing(quick), asyncio.timeout(60):
-        await slow.execute(Notes.add, "slow", 1.5 * commit_loop._SILENT_LEASE_S)
+        await slow.execute(Notes.add, "slow", 1.5 * write_lease.SILENT_S)
 
     assert (await quick.query(Notes.all)).count("slow") == 1
 
 
 @pytest.mark.slow
 async def test_a_command_that_outlasts_the_longest_turn_fails_alone(start, monkeypatch):
-    monkeypatch.setattr(commit_loop, "_LONGEST_LEASE_S", 0.3)
+    monkeypatch.setattr(write_lease, "LONGEST_S", 0.3)
     slow, quick = await start("slow"), await start("quick")
 
     async with writing(quick):
         hanging = asyncio.create_task(slow.execute(Notes.hang))
         await until_async(lambda: "hang" in evaluated)
-        await asyncio.sleep(commit_loop._LONGEST_LEASE_S)  # it must run at least so long
+        await asyncio.sleep(write_lease.LONGEST_S)  # it must run at least so long
         await quick.execute(Notes.add, "quick")  # and lose against this one
         released.set()
         with pytest.raises(CommitLogError, match="longer than a write lease may last"):
@@ -341,8 +341,8 @@ async def test_clients_leave_a_node_that_lacks_the_version_in_force(start, monke
 
 
 async def test_a_timer_that_outlasts_its_turn_is_parked(start, monkeypatch):
-    monkeypatch.setattr(commit_loop, "_LONGEST_LEASE_S", 0.5)
-    monkeypatch.setattr(commit_loop, "_SILENT_LEASE_S", 60.0)  # or a slow machine tries it twice
+    monkeypatch.setattr(write_lease, "LONGEST_S", 0.5)
+    monkeypatch.setattr(write_lease, "SILENT_S", 60.0)  # or a slow machine tries it twice
     stuck = await start("stuck")
 
     async def is_parked():
@@ -376,7 +376,7 @@ async def test_a_node_stops_while_a_timer_hangs(start, monkeypatch):
 
 @pytest.mark.slow
 async def test_timers_that_outlast_a_turn_only_together_are_not_parked(start, monkeypatch):
-    monkeypatch.setattr(commit_loop, "_LONGEST_LEASE_S", 2.0)
+    monkeypatch.setattr(write_lease, "LONGEST_S", 2.0)
     node = await start("node")
 
     await node.execute(Notes.add_soon, 50, 0.05)
