@@ -106,6 +106,26 @@ async def test_a_client_key_that_others_may_read_works_as_in_0_3_0(server, tmp_p
         assert await node.read(b"k") == b"v"
 
 
+@pytest.mark.parametrize(
+    ("parts", "mode", "newline", "named_by"),
+    [(("crt", "key"), 0o600, "\n", "url"), (("key", "crt"), 0o644, "\r\n", "variable")],
+)
+async def test_one_file_may_have_the_certificate_and_its_key(
+    server, tmp_path, monkeypatch, parts, mode, newline, named_by
+):
+    both, query = tmp_path / "client.pem", "sslmode=require&schema=certified"
+    texts = [(server.directory / f"data/server.{part}").read_text() for part in parts]
+    both.write_text("Bag Attributes\n".join(texts), newline=newline)
+    both.chmod(mode)
+    if named_by == "url":
+        query += f"&sslcert={both}"
+    else:
+        monkeypatch.setenv("PGSSLCERT", str(both))
+
+    async with node_at(url_of(server, query, user="certified"), tmp_path / "node") as node:
+        await node.propose(PUT)
+
+
 @pytest.mark.parametrize("pgbouncer", [False, True])
 async def test_fsync_off_works_with_the_option_that_the_refusal_names(
     database, tmp_path, pgbouncer

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psycopg
 from psycopg import pq
@@ -51,6 +51,13 @@ class ServerError(Exception):
     def __init__(self, message: str, sqlstate: str) -> None:
         super().__init__(message)
         self.sqlstate = sqlstate
+
+
+class Address(NamedTuple):
+    """libpq's parameters that locate one server without a lookup."""
+
+    host: str
+    hostaddr: str = ""
 
 
 class Connection:
@@ -213,10 +220,9 @@ def _line(message: object) -> str:
 
 
 async def connect(parameters: Mapping[str, str]) -> Connection:
-    """Connect to the one server of libpq's parameters; the caller limits the time."""
-    located = {**parameters, **await _location(parameters)}
-    with _private_key(parameters.get("sslkey", "")) as key:
-        pgconn = start_connecting(located | key)
+    """Connect to one of `addresses_of` a server; the caller limits the time."""
+    with _private_key(parameters) as key:
+        pgconn = start_connecting({**parameters, **key})
         try:
             if pgconn.status == _BAD or not await _establish(pgconn, pgconn.connect_poll):
                 text = _line(pgconn.error_message.decode(errors="replace"))
@@ -231,29 +237,40 @@ async def connect(parameters: Mapping[str, str]) -> Connection:
             raise
 
 
-async def _location(parameters: Mapping[str, str]) -> dict[str, str]:
+async def addresses_of(parameters: Mapping[str, str]) -> list[Address]:
     """Find the server's socket or addresses; libpq's own lookup would block the event loop."""
     host, port = parameters["host"], parameters["port"] or "5432"
     if parameters["hostaddr"] or host.startswith(("/", "@")):
-        return {}
+        return [Address(host, parameters["hostaddr"])]
     if not host:
         for directory in _SOCKET_DIRECTORIES:
             if os.access(f"{directory}/.s.PGSQL.{port}", os.F_OK):
-                return {"host": directory}
+                return [Address(directory)]
         host = "localhost"
     with suppress(ValueError):
-        return {"hostaddr": str(ipaddress.ip_address(host))}
+        return [Address(host, str(ipaddress.ip_address(host)))]
     found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    addresses = dict.fromkeys(str(one[4][0]) for one in found)
-    return {"host": ",".join([host] * len(addresses)), "hostaddr": ",".join(addresses)}
+    return [*dict.fromkeys(Address(host, str(one[4][0])) for one in found)]
+
+
+def _key_file(parameters: Mapping[str, str]) -> Path:
+    """Return `sslkey`, or else the certificate's file if it has the key too, as in 0.3.0."""
+    if given := parameters.get("sslkey"):
+        return Path(given)
+    default = Path(os.path.expanduser("~/.postgresql/postgresql.key"))
+    certificate = Path(parameters.get("sslcert") or default.with_suffix(".crt"))
+    with suppress(OSError):
+        if b"PRIVATE KEY-----" in certificate.read_bytes():
+            return certificate
+    return default
 
 
 @contextmanager
-def _private_key(path: str) -> Iterator[dict[str, str]]:
-    """Copy a client key that others may read: libpq refuses it, but 0.3.0 accepted it."""
-    key = Path(path or os.path.expanduser("~/.postgresql/postgresql.key"))
+def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
+    """Name the client's key; copy one that others may read, which 0.3.0 took and libpq refuses."""
+    key = _key_file(parameters)
     if not os.access(key, os.R_OK) or not key.stat().st_mode & 0o077:
-        yield {}
+        yield {"sslkey": str(key)}
         return
     with tempfile.NamedTemporaryFile(buffering=0) as copy:
         copy.write(key.read_bytes())

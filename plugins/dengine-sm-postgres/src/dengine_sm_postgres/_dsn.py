@@ -79,7 +79,7 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
         raise _refusal("connect_timeout is not a whole number of seconds")
     # A node has to reach standbys too, to notice their promotion.
     given |= {"target_session_attrs": "any", "client_encoding": "UTF8"}
-    given |= {key: found[key] for key in ("connect_timeout", "sslkey") if key in found}
+    given |= {key: found[key] for key in ("connect_timeout", "sslcert", "sslkey") if key in found}
     if settings:
         given |= {"options": found.get("options", ""), SETTINGS: " ".join(settings)}
     if found.get("sslrootcert") == "system":  # the OpenSSL in psycopg's wheel has its own paths

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreUnavailableError
-from dengine_sm_postgres._connection import Connection, ServerError, connect
+from dengine_sm_postgres._connection import Address, Connection, ServerError, addresses_of, connect
 from dengine_sm_postgres._dsn import SETTINGS
 from dengine_sm_postgres._settings import for_session, for_transaction
 
@@ -29,8 +29,12 @@ _OF_SETTINGS = ("23505", "25P03", "25P04", "40001", "55P03", "57014")
 """SQLSTATEs that come of an isolation level or a timeout."""
 _OWN: dict[str, type[Exception]] = {"DS002": DataLossError, "DS003": PurgedError}
 _SERVER = """SELECT pg_is_in_recovery(), pg_backend_pid(),
-    current_setting('default_transaction_read_only') = 'on',
+    CASE WHEN current_setting('default_transaction_read_only') = 'on'
+        THEN (SELECT source FROM pg_settings WHERE name = 'default_transaction_read_only') END,
     current_setting('default_transaction_isolation') IN ('repeatable read', 'serializable')"""
+_OF_THE_CLIENT = "user", "database user", "client"
+"""The sources of a setting that concern one role or URL, and do not fence the database."""
+_READ_ONLY = "default_transaction_read_only is on"
 _TIMELINE = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 _SYSTEM = "SELECT system_identifier FROM pg_control_system()"
 _WAITS = """SELECT DISTINCT CASE WHEN wait_event = 'SyncRep'
@@ -75,7 +79,12 @@ class Primary:
         self._timelines: dict[int, int] = {}
         """The highest of each system. pg_upgrade makes a new system, which begins with 1."""
         self._system = 0
-        self._problems: dict[str, Exception] = {}
+        self._problems: dict[str, dict[Address, Exception | None]] = {one: {} for one in servers}
+        """What the last probe of each address has found; None before the first."""
+        self._addresses: dict[str, Address] = {}
+        """Where a name last led to the primary. Its other addresses may be dead, or standbys."""
+        self._was_writable = False
+        """Whether any server has let this role write. If so, one that does not was fenced."""
         self._unasked = set(servers)
         self._first_connect_s = max(_CONNECT_S, min(timeout_s, _FIRST_CONNECT_S))
         self._distances_s: dict[str, float] = {}
@@ -105,7 +114,9 @@ class Primary:
         await asyncio.wait(self._watching)
         while self._busy:  # noqa: ASYNC110 - they end within a few turns of the loop
             await asyncio.sleep(0)
-        await asyncio.gather(*self._ending, return_exceptions=True)
+        while self._ending:  # a probe that ends may leave an attempt to connect
+            await asyncio.gather(*self._ending, return_exceptions=True)
+            await asyncio.sleep(0)
 
     def _condemn_all(self) -> None:
         """Close the idle connections, and interrupt the statements on the others."""
@@ -140,7 +151,7 @@ class Primary:
     def _is_direct(self, name: str) -> bool:
         return self._listen is not None and name not in self._pooled
 
-    async def _connect(self, name: str) -> Connection:
+    async def _connect(self, name: str, address: Address | None = None) -> Connection:
         """Connect. While the first attempt has no answer, make a new one beside it now and then.
 
         The first may be only slow. But if its packets were dropped, TCP's back-off would keep it
@@ -157,7 +168,8 @@ class Primary:
             while (left_s := began_s + limit_s - time.monotonic()) > 0:
                 if len(attempts) > 1:
                     self._abandon(attempts.pop())
-                attempts.append(asyncio.create_task(connect(server)))
+                located = server | (address or self._addresses[name])._asdict()
+                attempts.append(asyncio.create_task(connect(located)))
                 wait_s = usual_s if left_s > usual_s + 1 else left_s + 0.01
                 done, _ = await asyncio.wait(
                     attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
@@ -186,19 +198,48 @@ class Primary:
     async def _watch(self, name: str) -> None:
         """Ask a server whether it is the primary: often, while none answers."""
         asked_s = 0.0
-        while True:
-            now_s = time.monotonic()
-            is_due = name != self.name and now_s - asked_s > _IDLE_PROBE_S
-            if is_due or self._stalled_s() > _STALLED_S or not self.name:
-                asked_s = now_s
-                try:
-                    await self._probe(name)
-                    self._problems.pop(name, None)
-                except _FAILURES as exc:
-                    self._problems[name] = exc
-                    self._drop_refused_settings(name, exc)
-                self._unasked.discard(name)
-            await asyncio.sleep(_PROBE_S)
+        probes: dict[Address, asyncio.Task[None]] = {}
+        try:
+            while True:
+                now_s = time.monotonic()
+                is_due = name != self.name and now_s - asked_s > _IDLE_PROBE_S
+                if is_due or self._stalled_s() > _STALLED_S or not self.name:
+                    asked_s = now_s
+                    # Each address has a probe of its own, so that a silent one delays no other.
+                    addresses = await self._look_up(name)
+                    probes = {one: task for one, task in probes.items() if not task.done()}
+                    for one in addresses:
+                        if one not in probes:
+                            probes[one] = asyncio.create_task(self._ask_address(name, one))
+                await asyncio.sleep(_PROBE_S)
+        finally:
+            for task in probes.values():
+                task.cancel()
+                self._end_later(task)
+
+    async def _look_up(self, name: str) -> list[Address]:
+        try:
+            async with asyncio.timeout(self._first_connect_s):
+                addresses = await addresses_of(self._servers[name])
+        except _FAILURES as exc:
+            cause = exc if str(exc) else TimeoutError("the lookup of the name got no answer")
+            self._problems[name] = {Address(name): cause}
+            self._unasked.discard(name)
+            return []
+        self._problems[name] = {one: self._problems[name].get(one) for one in addresses}
+        return addresses
+
+    async def _ask_address(self, name: str, address: Address) -> None:
+        try:
+            await self._probe(name, address)
+        except _FAILURES as exc:
+            self._problems[name][address] = exc
+            self._drop_refused_settings(name, exc)
+            if not all(self._problems[name].values()):
+                return
+        else:
+            self._problems[name][address] = None
+        self._unasked.discard(name)
 
     def _drop_refused_settings(self, name: str, error: Exception) -> None:
         """Go on without the settings: libpq sends them in `options`, which a pooler may refuse.
@@ -213,32 +254,43 @@ class Primary:
                 f"{name} refuses settings of the session, so these have no effect: {names}"
             )
 
-    async def _probe(self, name: str) -> None:
-        connection = await self._connect(name)
+    async def _probe(self, name: str, address: Address) -> None:
+        connection = await self._connect(name, address)
         try:
-            [(is_standby, pid, is_read_only, is_isolated)] = await _ask(connection, _SERVER)
-            if is_standby or is_read_only:
-                raise ConnectionError(
-                    "it is a standby" if is_standby else "default_transaction_read_only is on"
-                )
+            [(is_standby, pid, read_only_by, is_isolated)] = await _ask(connection, _SERVER)
+            if is_standby:
+                raise ConnectionError("it is a standby")
+            if read_only_by and read_only_by not in _OF_THE_CLIENT:
+                raise ConnectionError(_READ_ONLY)
             timeline = await self._optional(name, connection, _TIMELINE)
             system = await self._optional(name, connection, _SYSTEM)
             if self._is_direct(name) and pid != connection.pid:
-                await self._examine_pooler(name, connection)
+                await self._examine_pooler(name, address, connection)
             if name == self.name and self._stalled_s() > _REPORTED_STALL_S:
                 await self._examine_stall(name, connection)
         finally:
             connection.close()
+        if read_only_by:
+            await self._admit_reader(name)
+        self._was_writable |= not read_only_by
         highest = self._timelines.setdefault(system, timeline)
         timeline = timeline or highest
         if timeline < highest:
             raise ConnectionError(f"it was deposed: its timeline is {timeline}, not {highest}")
-        self._timelines[system] = timeline
+        self._timelines[system], self._addresses[name] = timeline, address
         self._needs_transactions |= is_isolated
         if not self.name or (system == self._system and timeline > highest):
             self._use(name)
         if name == self.name:
             self._system = system
+
+    async def _admit_reader(self, name: str) -> None:
+        """Accept a primary on which this role only reads, unless it may write on another."""
+        self._unasked.discard(name)
+        while self._unasked:  # noqa: ASYNC110 - once, at the start
+            await asyncio.sleep(0.01)
+        if self._was_writable:
+            raise ConnectionError(_READ_ONLY)
 
     async def _optional(self, name: str, connection: Connection, sql: str) -> int:
         """Return a number, or 0 from a service that withholds it; safety rests on none of them."""
@@ -260,9 +312,9 @@ class Primary:
         except ServerError as exc:
             self._report(f"{name}: cannot end the sessions of silent nodes: {exc}")
 
-    async def _examine_pooler(self, name: str, listener: Connection) -> None:
+    async def _examine_pooler(self, name: str, address: Address, listener: Connection) -> None:
         """Stop listening unless a notification reaches an idle client, as in session mode."""
-        channel, sender = f"dengine_{secrets.token_hex(8)}", await self._connect(name)
+        channel, sender = f"dengine_{secrets.token_hex(8)}", await self._connect(name, address)
         heard, is_session = asyncio.Event(), False
 
         def hear(is_listener: bool, pid: int) -> None:
@@ -278,10 +330,9 @@ class Primary:
             with suppress(TimeoutError):
                 await asyncio.wait_for(heard.wait(), 0.5 + self._distances_s[name])
             if not is_session:
-                logger.warning(
-                    "%s pools transactions, so this node polls for the writes of others every "
-                    "0.1 s; set pgbouncer = true in [log.options] or in the URL to accept that",
-                    name,
+                self._report(
+                    f"{name} pools transactions, so this node polls for the writes of others every "
+                    "0.1 s; set pgbouncer = true in [log.options] or in the URL to accept that"
                 )
                 self._listen = None
             self._pooled.add(name)
@@ -302,11 +353,17 @@ class Primary:
                 return
             if not self._unasked:  # else a distant server may still answer
                 break
-        problems = [self._problems.get(name, TimeoutError()) for name in self._servers]
-        text = "no primary: " + "; ".join(map(_text, self._servers, problems))
-        if all(map(_is_final, problems)):
+        text = "no primary: " + "; ".join(map(self._explain, self._servers))
+        if all(any(map(_is_final, one.values())) for one in self._problems.values()):
             raise CommitLogError(text)
         raise StoreUnavailableError(text, is_in_doubt=False)
+
+    def _explain(self, name: str) -> str:
+        """Tell why a name leads to no primary; by address, if the reasons differ."""
+        problems = self._problems[name]
+        if len(texts := {_text(name, one) for one in problems.values()}) < 2:
+            return min(texts, default=f"{name}: the lookup of the name got no answer")
+        return "; ".join(_text(f"{name} at {at.hostaddr}", one) for at, one in problems.items())
 
     async def fetch(self, sql: str, *arguments: Any) -> list[Any]:
         """Run a statement as a transaction, and return its rows once it is committed."""
@@ -373,6 +430,9 @@ class Primary:
         if _is_final(error):
             return _OWN.get(state, CommitLogError)(text)
         self._needs_transactions |= state in _OF_SETTINGS
+        if state == "25006" and not self._was_writable:
+            text += f"; {_READ_ONLY} for this role, which suits only readonly=True"
+            is_in_doubt = False
         if state == "53300":  # the connections that this node has still work
             self._report(f"{text}; a node uses up to {_CONNECTIONS + 1}")
         elif name == self.name and not isinstance(error, TimeoutError):
@@ -408,11 +468,11 @@ async def _ask(connection: Connection, sql: str) -> list[Any]:
         return await connection.fetch(sql)
 
 
-def _is_final(error: BaseException) -> bool:
+def _is_final(error: BaseException | None) -> bool:
     if isinstance(error, ServerError):
         return not error.sqlstate.startswith(_TRANSIENT)
     return isinstance(error, UnicodeError)  # such as in a host's name
 
 
-def _text(name: str, error: BaseException) -> str:
-    return f"{name}: {str(error) or 'no answer'}"
+def _text(name: str, error: BaseException | None) -> str:
+    return f"{name}: {str(error or '') or 'no answer'}"

@@ -80,7 +80,7 @@ class PostgresStore:
         self._ready: dict[Place, Record] = {}
         """Records that came with other answers, by the place before them."""
         self._last, self._busy_until_s, self._hurried_until_s = 0, 0.0, 0.0
-        self._sharing = asyncio.Lock()
+        self._sharing, self._has_checked_ids = asyncio.Lock(), False
         self._answers: dict[str, tuple[float, list[Any]]] = {}
         """By query: when it began, and its rows."""
         listen = f'"{options.schema}"', self._changed.set
@@ -102,7 +102,13 @@ class PostgresStore:
             )
         if faults := [f"{name} {found[name]}" for name in _OWN if found.get(name)]:
             raise CommitLogError(f"{self.name} is not safe: {'; '.join(faults)}")
-        [(format,)] = await self._fetch("SELECT format FROM {s}.log")
+        rows = await self._fetch("SELECT format FROM {s}.log WHERE EXISTS (TABLE {s}.records)")
+        if not rows:
+            raise CommitLogError(
+                f"{self.name} has its tables but not their rows, as after a dump of the schema "
+                "alone; copy the rows too, or drop the schema to begin a new log"
+            )
+        [(format,)] = rows
         if format != _FORMAT:
             raise CommitLogError(f"{self.name} has the format {format!r:.80}; upgrade this plugin")
         await self._fetch(upgrade())
@@ -187,6 +193,7 @@ class PostgresStore:
 
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
         """Store a row for each chunk; return the blob's id, and how many there are."""
+        await self._checked(_SKIP_USED_IDS)
         [(id,)], number = await self._checked("SELECT nextval('{s}.blob_ids') WHERE {ok}"), 0
         async for chunk in chunks:
             await self._checked(
@@ -226,6 +233,9 @@ class PostgresStore:
     async def announce(self, member: Member) -> None:
         """Write the row of this node, and delete those that are a day old."""
         await self._checked(_ANNOUNCE, *member)
+        if not self._has_checked_ids:  # for nodes of 0.4.0; not in `open`, which readers call too
+            await self._checked(_SKIP_USED_IDS)
+            self._has_checked_ids = True
 
     async def members(self) -> Sequence[Member]:
         """Return the nodes that wrote their rows in the last three seconds."""
@@ -255,6 +265,14 @@ _RISKS = """SELECT * FROM (VALUES
     ('track_counts', 'autovacuum needs it'),
     ('full_page_writes', 'a power loss corrupts the log unless the storage writes pages atomically')
     ) AS risks (name, risk) WHERE current_setting(name) = 'off'"""
+_SKIP_USED_IDS = """SELECT count(nextval('{s}.blob_ids')) FROM generate_series(
+    CASE WHEN has_sequence_privilege('{s}.blob_ids', 'USAGE')
+        THEN coalesce(pg_sequence_last_value('{s}.blob_ids'), 0) + 1 END,
+    (SELECT max(id) FROM {s}.blobs)) WHERE {ok}"""
+"""Logical replication copies no sequence, and `trim_blobs` would take a low id for an old blob.
+
+`setval` would need another privilege, and could move the sequence back in a race.
+"""
 _ANNOUNCE = """
     WITH old AS (DELETE FROM {s}.members WHERE seen < now() - interval '1 day' AND name <> $1)
     INSERT INTO {s}.members SELECT $1, $2, $3, $4, now() WHERE {ok} ON CONFLICT (name) DO UPDATE
